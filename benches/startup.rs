@@ -13,8 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::Process;
-use harness::{Client, TestServer, free_addresses};
+use harness::{Client, Process, TestServer, free_addresses};
 
 /// Long enough for the background work after startup to finish.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -67,7 +66,7 @@ async fn measure_test_server(samples: &mut Samples, binary: &Path, members: usiz
     let began = Instant::now();
     let server = TestServer::start(binary, &["--members", &members.to_string()]);
     first_put(server.client(0).address()).await;
-    samples.add_start("test-server", members, began, &[server.child.id()]).await;
+    samples.add_start("test-server", members, began, &[server.process.id()]).await;
     let mut took = Duration::ZERO;
     for _ in 0..RESETS {
         first_put(server.client(0).address()).await;

@@ -23,9 +23,8 @@ use harness::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, has_open_de
 use harness::moving::{compare, content, moved};
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
-use harness::setting;
 use harness::watch::{WatchStream, is_progress};
-use harness::{Clients, Kind, Reference, Standalone, render};
+use harness::{Clients, Kind, Reference, Standalone, render, setting};
 
 /// The ID of a watch that every stream always has, because progress requests are answered only on streams that have a watch.
 const SENTINEL: i64 = 1_000_000;

@@ -3,11 +3,11 @@
 
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use harness::ports::free_port;
 use harness::trio::{Trio, url};
-use harness::{Clients, Kind, ports::free_port};
+use harness::{Clients, Kind, TIMEOUT};
 use tokio_stream::StreamExt;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};

@@ -204,7 +204,7 @@ fn log_is_written_to_all_outputs() {
     child.signal(Signal::TERM);
     let (mut rest, mut stdout) = (String::new(), String::new());
     stderr.read_to_string(&mut rest).unwrap();
-    child.0.stdout.take().unwrap().read_to_string(&mut stdout).unwrap();
+    child.child().stdout.take().unwrap().read_to_string(&mut stdout).unwrap();
     assert_eq!(child.wait().code(), Some(0));
     let logged = lines.concat() + &rest;
     assert_eq!(stdout, logged);

@@ -15,9 +15,8 @@ mod queues;
 
 use std::time::Duration;
 
-use harness::secure;
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone, ports};
+use harness::{Kind, Standalone};
 use quorate::client::{RemoteOptions, Secret};
 use quorate::{Client, Config, Server, Url};
 use tempfile::TempDir;
@@ -92,7 +91,7 @@ impl Store {
         let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
         Users::of(&process).await.enable().await;
         let mut options = pki.options();
-        (options.username, options.password) = ("root".into(), Secret::new(secure::ROOT_PASSWORD));
+        (options.username, options.password) = ("root".into(), Secret::new(harness::users::ROOT_PASSWORD));
         let client = remote_client_with(&[process.tls_url()], options);
         Store { client, is_etcd: true, held: Held::Standalone(Box::new(process)), pki: Some(pki) }
     }

@@ -8,18 +8,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::disk;
-use harness::until;
+use harness::ports::free_port;
+use harness::{Kind, Standalone, TIMEOUT, disk, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, restore};
 use quorate::client::WatchMessage;
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::{MemberAddRequest, PutRequest, RangeRequest, RangeResponse, WatchCreateRequest};
 use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
-
-use harness::ports::free_port;
-use harness::{Kind, Standalone};
 
 /// The revision bump of an in-place restore.
 const BUMP: u64 = 1_000_000;

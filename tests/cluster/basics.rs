@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use harness::in_process;
+use harness::in_process::{config, insist, ports, start_all, stop_all};
 use harness::until;
 use quorate::proto::etcdserverpb::request_op::Request;
 use quorate::proto::etcdserverpb::response_op::Response;
@@ -14,8 +14,6 @@ use quorate::proto::peer::ProposeRequest;
 use quorate::proto::peer::peer_client::PeerClient;
 use quorate::proto::peer::proposed::Outcome;
 use quorate::{ApplyError, Client, Config, Error, Server};
-
-use harness::in_process::{config, insist, ports, start_all, stop_all};
 
 /// Configures a member that keeps its leader through a stall of several seconds, and has a request timeout of 25 s.
 fn stall_tolerant_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {

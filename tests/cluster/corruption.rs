@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use harness::in_process;
-use harness::until;
+use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::ports::free_port;
+use harness::{in_process, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -20,9 +21,6 @@ use quorate::storage::sled::Sled;
 use quorate::storage::{Backend, Record};
 use quorate::{ApplyError, Client, Config, Error, Server};
 use tonic::transport::Channel;
-
-use harness::in_process::{insist, ports, start_all, stop_all};
-use harness::ports::free_port;
 
 /// Configures a member that retains almost no log for lagging followers, and compares hashes only when the test requests it.
 fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::until;
+use harness::ports::free_port;
+use harness::{TIMEOUT, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
@@ -25,8 +25,6 @@ use quorate::proto::health::health_client::HealthClient;
 use quorate::{Client, Config, Error, Server};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-
-use harness::ports::free_port;
 
 /// The errors of etcd 3.7. etcd 3.5 differs: it returns `Unavailable` to a learner's clients.
 mod etcd {

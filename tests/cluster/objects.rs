@@ -4,14 +4,12 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::ports;
-use harness::until;
+use harness::bucket::{Fault, SECRET, Store};
+use harness::{ports, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, StoreOptions, restore};
 use quorate::embed::{Access, EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use quorate::{Client, Config, Error, ErrorKind, Server};
-
-use harness::bucket::{Fault, SECRET, Store};
 
 /// Time limit of every wait; a test that exceeds it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);

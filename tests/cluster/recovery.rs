@@ -6,11 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use harness::nodes;
 use harness::pb::{HashKvRequest, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest};
-use harness::ports::{self, free_port};
+use harness::ports::free_port;
 use harness::trio::{NAMES, Trio, url};
-use harness::{Kind, Standalone};
+use harness::{Kind, Standalone, nodes};
 use quorate::backup::{BUMP_REVISION, InspectOptions, RestoreOptions, inspect, restore};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::{Config, Error, Server};

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::in_process;
-use harness::until;
+use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::{TIMEOUT, in_process, until};
 use quorate::client::WatchMessage;
 use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, WatchCreateRequest};
 use quorate::proto::internal::{LogId, Vote};
@@ -21,8 +20,6 @@ use quorate::storage::wal;
 use quorate::{Client, Config, Server};
 use tokio::io::AsyncReadExt;
 use tonic::transport::Channel;
-
-use harness::in_process::{insist, ports, start_all, stop_all};
 
 /// The number of concurrent puts. It is high enough that puts are batched into entries, and low enough to produce more entries than the log
 /// retains.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use harness::in_process;
-use harness::ports;
+use harness::certificates::{Ca, Signed, replace};
+use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::{in_process, ports};
 use hyper_util::rt::TokioIo;
 use quorate::config::TransportSecurity;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
@@ -21,9 +22,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
-
-use harness::certificates::{Ca, Signed, replace};
-use harness::in_process::{insist, ports, start_all, stop_all};
 
 /// Time limit of every wait; a test that exceeds it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);

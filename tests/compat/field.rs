@@ -8,9 +8,8 @@ mod watches;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::Kind;
-use harness::TIMEOUT;
 use harness::trio::Trio;
+use harness::{Kind, TIMEOUT};
 use quorate::{Client, Config, Server};
 
 fn quorate() -> Kind {

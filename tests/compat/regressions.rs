@@ -28,9 +28,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use harness::TIMEOUT;
-use harness::in_process;
-use harness::until;
+use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::{TIMEOUT, in_process, until};
 use quorate::client::{EventKind, WatchMessage, Watcher};
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::etcdserverpb::request_op::Request;
@@ -38,8 +37,6 @@ use quorate::proto::etcdserverpb::*;
 use quorate::storage::wal;
 use quorate::{ApplyError, Client, Config, Error, Server};
 use tonic::transport::Channel;
-
-use harness::in_process::{insist, ports, start_all, stop_all};
 
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 

@@ -3,18 +3,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::Process;
-use harness::TIMEOUT;
-use harness::nodes;
-use harness::until;
+use harness::nodes::{config, join, places, start_all, stop_all, until_access};
+use harness::ports::free_port;
+use harness::{Process, TIMEOUT, until};
 use quorate::Error;
 use quorate::embed::{Access, EmbedConfig, Node, Role, Token};
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::{MemberRemoveRequest, RangeRequest};
 use tonic::transport::Channel;
-
-use harness::nodes::{config, join, places, start_all, stop_all, until_access};
-use harness::ports::free_port;
 
 /// The scenario of the README: three of five nodes are servers. One server stops, then a second server stops, then one of them returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

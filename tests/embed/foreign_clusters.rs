@@ -4,12 +4,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::nodes;
+use harness::nodes::{Place, join, places};
+use harness::{TIMEOUT, nodes};
 use quorate::Error;
 use quorate::embed::{EmbedConfig, Node, Role};
-
-use harness::nodes::{Place, join, places};
 
 fn config(dir: &Path, name: &str, place: Place, listed: &[Place]) -> EmbedConfig {
     let mut config = nodes::config(dir, 0, place, join(listed));

@@ -9,15 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::Process;
-use harness::TIMEOUT;
-use harness::nodes;
-use harness::until;
-use quorate::embed::{Access, EmbedConfig, Node, Role, Servers};
-use quorate::{Client, Error};
-
 use harness::nodes::{get, places, put, start, start_all, start_replaced, until_access};
 use harness::ports::free_port;
+use harness::{Process, TIMEOUT, nodes, until};
+use quorate::embed::{Access, EmbedConfig, Node, Role, Servers};
+use quorate::{Client, Error};
 
 fn config(dir: &Path, name: &str, join: &[String]) -> EmbedConfig {
     let mut config = nodes::config(dir, 0, places(1)[0], join.to_vec());

@@ -14,8 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::Process;
-use harness::TIMEOUT;
+use harness::{Process, TIMEOUT};
 
 const NODES: usize = 5;
 

@@ -4,12 +4,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
 use harness::certificates::{Ca, replace};
 use harness::nodes::{Place, config, get, join, places, put, start, start_all, start_replaced, stop_all, until_available};
-use harness::ports::{self, free_port};
+use harness::ports::free_port;
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone};
+use harness::{Kind, Standalone, TIMEOUT};
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error, ErrorKind};

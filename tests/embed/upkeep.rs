@@ -6,16 +6,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::nodes;
-use harness::until;
+use harness::nodes::{config, get, join, places, put, until_access};
+use harness::ports::free_port;
+use harness::{TIMEOUT, nodes, until};
 use quorate::backup::BUMP_REVISION;
 use quorate::embed::{Access, BackupConfig, EmbedConfig, Node, Role, Servers};
 use quorate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use quorate::{Error, ErrorKind};
-
-use harness::nodes::{config, get, join, places, put, until_access};
-use harness::ports::free_port;
 
 /// Starts a node, which must succeed.
 async fn start(config: &EmbedConfig) -> Node {

@@ -39,18 +39,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::member;
-use harness::Kind;
-use harness::checkers;
-use harness::setting;
-use rand::prelude::*;
-use rand::rngs::StdRng;
-
-use cluster::Cluster;
 use harness::checkers::history::{Op, Outcome};
 use harness::checkers::log::{Log, check_hashes};
 use harness::checkers::watch::{self, Scope, Told};
 use harness::checkers::{kv, log};
+use harness::{Kind, checkers, setting};
+use rand::prelude::*;
+use rand::rngs::StdRng;
+
+use cluster::Cluster;
 use leases::Held;
 use links::MEMBERS;
 use load::{Load, Record, WITNESSES};
@@ -246,7 +243,7 @@ impl Seen {
     fn summary(&self) -> String {
         let answered = self.ops.iter().filter(|op| op.answer().is_some()).count();
         let notes = || self.notes.iter().filter_map(|note| Some(note.trim_start().split_once(' ')?.1));
-        let faults: Vec<&str> = notes().filter_map(|note| Some(note.split_once(": any")?.0)).collect();
+        let faults: Vec<&str> = notes().filter_map(|note| Some(note.split_once(": random member")?.0)).collect();
         let paused: String = notes().filter(|note| note.contains("paused leader")).map(|note| format!("; {note}")).collect();
         let revisions = self.log.revisions.len();
         let pause = self.longest_pause();
@@ -463,7 +460,7 @@ impl Run {
             for at in (0..MEMBERS).map(|at| (first + at) % MEMBERS) {
                 let member = &self.cluster.members[at];
                 // A replaced member has only the tail of the log.
-                let read = self.order.read(&member.program.path, &member.data, seen.log.end);
+                let read = self.order.read(member.program.program(), &member.data, seen.log.end);
                 if read.map_err(|err| format!("the log of member {at}: {err}"))?.is_none() {
                     continue;
                 }

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use harness::checkers::history::Request;
 use quorate::sim::{Cluster, DiskFault, End, Fault, HostNetwork, NetworkConditions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 
 use crate::load::{self, Record};
-use harness::checkers::history::Request;
 
 /// The time limit for each round of requests. It allows for two elections with slow syncs over long round trips, and a request that times
 /// out.

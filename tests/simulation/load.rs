@@ -5,6 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use harness::checkers::history::{Answer, Change, Item, Op, Outcome, Request};
+use harness::checkers::requests::{SCOPES, answer_of, answer_of_read, choose, delete, put, read, revision, txn, watch};
+use harness::checkers::watch::{Event, Scope, Told, next_revision};
 use quorate::client::{EventKind, WatchMessage};
 use quorate::proto::etcdserverpb::*;
 use quorate::proto::{EncodedKv, KeyValue};
@@ -12,10 +15,6 @@ use quorate::sim::Cluster;
 use quorate::{ApplyError, Client, Error};
 use rand::prelude::*;
 use rand::rngs::StdRng;
-
-use harness::checkers::history::{Answer, Change, Item, Op, Outcome, Request};
-use harness::checkers::requests::{SCOPES, answer_of, answer_of_read, choose, delete, put, read, revision, txn, watch};
-use harness::checkers::watch::{Event, Scope, Told, next_revision};
 
 /// Timeouts of a client's requests. The long timeout exceeds a member's own request timeout; the short timeout often expires.
 const LONG_TIMEOUT: Duration = Duration::from_secs(9);

@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 
 use harness::setting;
 use quorate::sim::Fault;
+
 use scenario::Report;
 
 /// Seeds that have found a bug, each with a short description. They run every time.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
+use harness::checkers::history::Request;
 use quorate::Config;
 use quorate::sim::{Cluster, DiskFault, Fault, HostConditions, HostNetwork, NetworkConditions};
 use rand::prelude::*;
@@ -12,7 +13,6 @@ use rand::rngs::StdRng;
 
 use crate::load::{self, Record, WITNESSES};
 use crate::{faults, liveness, verify};
-use harness::checkers::history::Request;
 
 /// The range of durations of the phase with load and faults, in milliseconds.
 const WORK_MS: std::ops::Range<u64> = 4_000..14_000;

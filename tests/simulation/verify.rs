@@ -15,14 +15,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use quorate::proto::etcdserverpb::RangeRequest;
-
-use crate::load::{FULL_WITNESSES, LEASED, Record, WITNESSES, early, lock, scope};
-use crate::{faults, scenario};
 use harness::checkers::history::{Op, Request};
 use harness::checkers::log::{Hash, Log, check_hashes};
 use harness::checkers::watch::{self, Told, next_revision};
 use harness::checkers::{kv, log};
+use quorate::proto::etcdserverpb::RangeRequest;
+
+use crate::load::{FULL_WITNESSES, LEASED, Record, WITNESSES, early, lock, scope};
+use crate::{faults, scenario};
 
 /// Time after the end of the faults until each member accepts writes again: two elections, a snapshot, and a request timeout.
 const RECOVERY: Duration = Duration::from_secs(40);

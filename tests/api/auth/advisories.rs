@@ -1,5 +1,10 @@
 //! Regression tests for authorization bypasses that etcd once had. Each test names its advisory.
 
+use harness::pb::*;
+use harness::secure::Pki;
+use harness::users::ROOT_PASSWORD;
+use harness::users::{Token, User};
+use harness::{Standalone, raw};
 use quorate::proto::authpb::permission::Type;
 use quorate::proto::etcdserverpb::compare::TargetUnion;
 use quorate::proto::etcdserverpb::request_op::Request as Union;
@@ -7,12 +12,7 @@ use tonic::{Code, Response, Status};
 
 use crate::auth::tls::TlsClient;
 use crate::auth::watches::UserStream;
-use crate::auth::{CHEAP, Member, common, release};
-use harness::pb::*;
-use harness::secure::Pki;
-use harness::users::ROOT_PASSWORD;
-use harness::users::{Token, User};
-use harness::{Standalone, raw};
+use crate::auth::{CHEAP, Member, release};
 
 const DENIED: &str = "etcdserver: permission denied";
 const NO_USER: &str = "etcdserver: user name is empty";

@@ -16,8 +16,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::setting;
+use harness::pb::*;
+use harness::trio::{NAMES, Trio, url};
+use harness::users::ROOT_PASSWORD;
+use harness::users::{User, changed, enable, settled};
+use harness::{Kind, TIMEOUT, setting};
 use quorate::ApplyError;
 use quorate::proto::authpb::permission::Type;
 use quorate::proto::etcdserverpb::request_op::Request as Union;
@@ -31,11 +34,6 @@ use crate::auth::tls::{TlsClient, post};
 use crate::auth::watches::UserStream;
 use crate::auth::windows::{Call, Outcome, Window, check_calls};
 use crate::auth::{CHEAP, keys};
-use harness::Kind;
-use harness::pb::*;
-use harness::trio::{NAMES, Trio, url};
-use harness::users::ROOT_PASSWORD;
-use harness::users::{User, changed, enable, settled};
 
 const USERS: usize = 4;
 

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use harness::generate::{KEYS, Known, LEASES, Op, STREAMS, has_open_delete, has_put};
+use harness::pb::*;
+use harness::{self, Kind, setting};
+
 use crate::auth::requests::{Accounts, QUEUES, ROOT, Requests, SESSIONS, Step, Who, changes_accounts, root};
 use crate::auth::side::Side;
 use crate::auth::{keys, release};
-use harness::generate::{KEYS, Known, LEASES, Op, STREAMS, has_open_delete, has_put};
-use harness::pb::*;
-use harness::setting;
-use harness::{self, Kind};
 
 /// The key that is written to advance the revision.
 const FILLER: &[u8] = b"filler";

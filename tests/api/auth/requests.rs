@@ -6,14 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use harness::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, each_op, prefix_end};
+use harness::pb::request_op::Request;
+use harness::pb::*;
 use harness::users::ROOT_PASSWORD;
 use quorate::proto::authpb::{Permission, UserAddOptions};
 use rand::prelude::*;
 use rand::rngs::StdRng;
-
-use harness::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, each_op, prefix_end};
-use harness::pb::request_op::Request;
-use harness::pb::*;
 
 /// A bcrypt hash of `hashed`, in base64.
 const HASHED: (&str, &str) = ("hashed", "JDJiJDA0JGFiY2RlZmdoaWprbG1ub3BxcnN0dXUzNjlMWWpKbGVnUWVHRDBDV3NqczU4ZkFTZVBLaldx");

@@ -2,7 +2,12 @@
 
 use std::fmt::Write;
 
+use harness::generate::{LONG_TTL, Op, STREAMS};
+use harness::pb::*;
+use harness::render::{self, outcome};
 use harness::users::ROOT_PASSWORD;
+use harness::users::{Token, User};
+use harness::{Kind, Standalone};
 use quorate::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest};
 use quorate::proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::transport::Channel;
@@ -10,11 +15,6 @@ use tonic::transport::Channel;
 use crate::auth::print;
 use crate::auth::requests::{ROOT, SESSIONS, Step, Who};
 use crate::auth::watches::UserStream;
-use harness::generate::{LONG_TTL, Op, STREAMS};
-use harness::pb::*;
-use harness::render::{self, outcome};
-use harness::users::{Token, User};
-use harness::{Kind, Standalone};
 
 /// An ID that belongs to no member.
 const NO_MEMBER: u64 = 99;

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, Instant};
 
+use harness::pb::*;
+use harness::raw;
+use harness::users::ROOT_PASSWORD;
+use harness::users::{Token, User};
 use prost::Message;
 use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Status};
 
 use crate::auth::{CHEAP, Member, signing_keys};
-use harness::pb::*;
-use harness::raw;
-use harness::users::ROOT_PASSWORD;
-use harness::users::{Token, User};
 
 fn is_invalid(answer: &Result<PutResponse, Status>) -> bool {
     let invalid = (Code::Unauthenticated, "etcdserver: invalid auth token");

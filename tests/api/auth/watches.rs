@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::time::{Duration, Instant};
 
-use tokio::sync::mpsc;
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
-
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::render;
 use harness::users::User;
 use harness::watch::is_progress;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 /// Timeout for an expected response. Only a broken server reaches it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::binary;
-use harness::{Cluster, TestServer, eventually};
+use harness::{Cluster, TestServer, binary, eventually};
 use serde_json::{Value, json};
 
 use crate::test_server::TIMEOUT;

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::conformance::{Store, common};
 use harness::Process;
+
+use crate::conformance::Store;
 
 /// Timeout for etcdctl to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(60);

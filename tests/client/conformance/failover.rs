@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::TIMEOUT;
-use harness::until;
+use harness::gate::Gate;
+use harness::{TIMEOUT, in_process, until};
 use quorate::client::{ListUpdate, RemoteOptions, WatchMessage, prefix_end};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use quorate::{Client, Error, ErrorKind, Server, Url};
 use tempfile::TempDir;
 
-use crate::conformance::{remote_client, three};
-use harness::gate::Gate;
+use crate::conformance::remote_client;
 
 /// How long the test keeps cutting connections. Longer than the session's TTL.
 const DISRUPTION: Duration = Duration::from_secs(18);

@@ -3,12 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::field::leases::{LEASE, open_session};
-use crate::field::{leader_of, quorate, until};
 use harness::build::put;
 use harness::pb::auth_client::AuthClient;
 use harness::pb::*;
 use harness::trio::{NAMES, Trio, url};
+
+use crate::field::leases::{LEASE, open_session};
+use crate::field::{leader_of, quorate, until};
 
 /// The path of libfaketime, which shifts the wall clock of one process.
 fn faketime() -> PathBuf {

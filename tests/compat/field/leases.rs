@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use rustix::process::Signal;
-
-use crate::field::{leader_of, quorate, start, until};
 use harness::build::{put, range};
 use harness::pb::*;
 use harness::trio::{NAMES, Trio};
+use rustix::process::Signal;
+
+use crate::field::{leader_of, quorate, start, until};
 
 pub const LEASE: i64 = 7;
 

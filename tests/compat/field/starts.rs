@@ -5,16 +5,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-use harness::Process;
-use quorate::client::RemoteOptions;
-use quorate::{Client, Config, Server, Url};
-
-use crate::field::{config, leader_of, quorate, try_http_get, until};
-use harness::Standalone;
 use harness::certificates::Ca;
 use harness::pb::*;
 use harness::ports::free_port;
 use harness::trio::{NAMES, Trio, url};
+use harness::{Process, Standalone};
+use quorate::client::RemoteOptions;
+use quorate::{Client, Config, Server, Url};
+
+use crate::field::{config, leader_of, quorate, try_http_get, until};
 
 /// The ids of the cluster and the member at a URL, in hexadecimal.
 async fn ids(url: &str) -> [String; 2] {

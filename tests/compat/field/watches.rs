@@ -2,15 +2,14 @@
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
-use harness::TIMEOUT;
-use quorate::client::{WatchMessage, Watcher};
-
-use crate::field::{http_get, quorate, start, until};
-use harness::Standalone;
 use harness::build::{put, watch};
 use harness::pb::StatusRequest;
 use harness::pb::watch_request::RequestUnion;
 use harness::watch::WatchStream;
+use harness::{Standalone, TIMEOUT};
+use quorate::client::{WatchMessage, Watcher};
+
+use crate::field::{http_get, quorate, start, until};
 
 /// Reads one event of each revision from `next` to at least `last`. Returns the next expected revision.
 async fn read(watcher: &mut Watcher, mut next: i64, last: i64) -> i64 {

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
+use harness::pb::PutRequest;
+use harness::{Clients, Standalone, until};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -16,9 +18,6 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use crate::observability::ports::free_port;
 use crate::observability::quorate;
-use harness::nodes::until;
-use harness::pb::PutRequest;
-use harness::{Clients, Standalone};
 
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<ResourceSpans>>>);

@@ -5,8 +5,11 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use harness::TIMEOUT;
-use harness::until;
+use harness::nodes::{config, join, places, put, start, start_all, stop_all};
+use harness::raw::http_get;
+use harness::trio::{Trio, url};
+use harness::users::User;
+use harness::{Kind, Standalone, TIMEOUT, reference, until};
 use quorate::backup::BackupConfig;
 use quorate::embed::{Backend, EmbedConfig, Role};
 use quorate::proto::etcdserverpb::AuthenticateRequest;
@@ -15,11 +18,6 @@ use tonic::transport::Endpoint;
 
 use crate::observability::ports::free_port;
 use crate::observability::quorate;
-use harness::nodes::{config, join, places, put, start, start_all, stop_all};
-use harness::raw::http_get;
-use harness::trio::{Trio, url};
-use harness::users::User;
-use harness::{Kind, Standalone, reference};
 
 fn configs(dir: &tempfile::TempDir, count: usize) -> Vec<EmbedConfig> {
     let places = places(count);

@@ -1,12 +1,10 @@
 //! Assertions on a [`Fleet`], and a node in this process that writes to it.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use harness::binary;
-use harness::{Fleet, eventually};
+use harness::{Fleet, binary, eventually};
 use quorate::embed::{EmbedConfig, Node};
 use serde_json::Value;
 use tempfile::TempDir;

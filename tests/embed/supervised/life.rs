@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use harness::eventually;
+use harness::nodes::{get, put};
 
 use crate::supervised::fleet::{Observer, command, fleet, healths, list, until_health, until_logged, until_role, until_writable};
 use crate::supervised::loopback::TIMEOUT;
-use harness::nodes::{get, put};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]

@@ -4,14 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use harness::eventually;
+use harness::{eventually, nodes};
 use quorate::Error;
 use quorate::embed::admin::{Admin, NodeSummary};
 use quorate::embed::{EmbedConfig, Node, Role, TlsMode, Token};
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
-
-use harness::nodes;
 
 /// Timeout for every wait. Even a slow machine needs only a fraction of it.
 pub const TIMEOUT: Duration = Duration::from_secs(120);

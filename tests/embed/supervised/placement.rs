@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use harness::eventually;
+use harness::nodes::{get, put, stop_all};
 use quorate::embed::Role;
 
 use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_listed, until_servers};
-use harness::nodes::{get, put, stop_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_spread_over_zones() {

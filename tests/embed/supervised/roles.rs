@@ -1,7 +1,8 @@
 //! Tests of role changes, as seen by the host program.
 
-use harness::eventually;
-use harness::until;
+use harness::nodes::{get, put, stop_all, until_access};
+use harness::ports::free_port;
+use harness::{eventually, until};
 use quorate::Error;
 use quorate::backup::RestoreOptions;
 use quorate::client::WatchMessage;
@@ -9,8 +10,6 @@ use quorate::embed::{Access, Backend, BackupConfig, EmbedConfig, Node, Role, res
 use quorate::proto::etcdserverpb::WatchCreateRequest;
 
 use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_refused, until_role, until_servers};
-use harness::nodes::{get, put, stop_all, until_access};
-use harness::ports::free_port;
 
 fn copies_aside(config: &EmbedConfig) -> usize {
     let entries = std::fs::read_dir(&config.data_dir).unwrap().map(Result::unwrap);

@@ -3,16 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
-use harness::until;
-use harness::{Fleet, eventually};
+use harness::nodes::{get, put, stop_all, until_access};
+use harness::{Fleet, binary, eventually, until};
 use quorate::Client;
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::admin::Admin;
 use quorate::embed::{Access, EmbedConfig, Token};
 
-use crate::supervised::fleet::{Observer, binary, command, fleet, healths, list, until_health, until_logged, until_writable};
+use crate::supervised::fleet::{Observer, command, fleet, healths, list, until_health, until_logged, until_writable};
 use crate::supervised::loopback::{TIMEOUT, configs, restart, supervise};
-use harness::nodes::{get, put, stop_all, until_access};
 
 /// A new client with the credentials in `dir`.
 fn operator(config: &EmbedConfig, dir: &Path) -> Client {

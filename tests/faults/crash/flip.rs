@@ -13,8 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 
-use harness::Kind;
-use harness::log_tail;
+use harness::{Kind, log_tail};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 

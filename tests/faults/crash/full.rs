@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::Kind;
-use harness::log_tail;
+use harness::disk::small_disk;
+use harness::{Kind, log_tail};
 use rand::rngs::StdRng;
 
 use crate::crash::ledger::{Ledger, Mirror};
@@ -14,7 +14,6 @@ use crate::crash::load::{Entry, Load, Outcome, Round, Shape};
 use crate::crash::model::Op;
 use crate::crash::{random, run};
 use crate::member::{Home, Member};
-use harness::disk::small_disk;
 
 /// Room for two segments of the log, a small state, and not much more.
 const DISK_BYTES: u64 = 160 << 20;

@@ -366,6 +366,6 @@ impl Mirror {
         }
         let theirs = client.hash().await.expect("HashKV succeeds");
         let ours = member.client().hash().await.expect("HashKV succeeds");
-        assert_eq!(ours, theirs, "revision, compaction and HashKV of {} and of the reference", member.program.path.display());
+        assert_eq!(ours, theirs, "revision, compaction and HashKV of {} and of the reference", member.program.program().display());
     }
 }

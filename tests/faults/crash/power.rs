@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use harness::Kind;
+use harness::disk::PowerDisk;
 use rustix::process::Signal;
 
 use crate::crash::kill::{run_for_a_while, shape, start_again};
@@ -10,7 +11,6 @@ use crate::crash::ledger::{Ledger, Mirror};
 use crate::crash::load::Load;
 use crate::crash::{random, run, setting};
 use crate::member::{Home, Member};
-use harness::disk::PowerDisk;
 
 const DISK_BYTES: u64 = 3 << 30;
 

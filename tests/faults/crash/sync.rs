@@ -8,12 +8,13 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use harness::log_tail;
+
 use crate::crash::kill::start_again;
 use crate::crash::ledger::Ledger;
 use crate::crash::load::{Load, Outcome, Shape};
 use crate::crash::{random, run, setting};
 use crate::member::{Home, LIMIT, Member};
-use harness::log_tail;
 
 /// An strace attached to a member. It detaches on drop.
 struct Fault {

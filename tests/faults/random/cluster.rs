@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use harness::Kind;
+use harness::checkers::history::Request;
+use harness::disk::PowerDisk;
 use quorate::storage::wal;
 use rand::prelude::*;
 use rand::rngs::StdRng;
@@ -17,8 +19,6 @@ use crate::member::{Home, Member};
 use crate::random::links::{Links, MEMBERS};
 use crate::random::load::Record;
 use crate::random::wire::Client;
-use harness::checkers::history::Request;
-use harness::disk::PowerDisk;
 
 /// Timeout for the cluster to reach an expected state, generous enough for a busy machine. After it the cluster counts as stuck.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
+use harness::checkers::history::{Change, Op, Outcome, Request};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
@@ -21,7 +22,6 @@ use crate::random::cluster::ELECTION_MS;
 use crate::random::links::MEMBERS;
 use crate::random::load::Record;
 use crate::random::wire::Client;
-use harness::checkers::history::{Change, Op, Outcome, Request};
 
 /// Timeout of a holder's request. It is longer than a member's own request timeout.
 const LIMIT: Duration = Duration::from_secs(9);

@@ -8,6 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use harness::checkers::history::{Op, Outcome, Request};
+use harness::checkers::requests::{SCOPES, choose};
+use harness::checkers::watch::{Scope, Told};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -16,9 +19,6 @@ use tonic::Code;
 use crate::random::leases::{self, Held};
 use crate::random::links::MEMBERS;
 use crate::random::wire::Client;
-use harness::checkers::history::{Op, Outcome, Request};
-use harness::checkers::requests::{SCOPES, choose};
-use harness::checkers::watch::{Scope, Told};
 
 /// The number of watchers: one watcher of all keys per member, plus one watcher for each narrower scope.
 pub const WITNESSES: usize = MEMBERS + SCOPES.len();

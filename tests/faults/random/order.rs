@@ -12,9 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-use serde_json::Value;
-
 use harness::checkers::history::Change;
+use serde_json::Value;
 
 /// Replays a log from the cluster's first entry on, one part at a time.
 #[derive(Debug)]

@@ -6,8 +6,9 @@
 use std::fs;
 use std::path::Path;
 
-use crate::member::Member;
 use harness::checkers::history::Op;
+
+use crate::member::Member;
 
 /// Each measure, with the factor and the amount by which it may grow. Latency comes last.
 const MEASURES: [(&str, f64, f64); 5] = [

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+use harness::checkers::history::{Answer, Change, Item, Request};
+use harness::checkers::log::Hash;
+use harness::checkers::requests::{answer_of, answer_of_read, delete, put, read, revision, txn, watch};
+use harness::checkers::watch::{Event, Scope, Told};
 use quorate::proto::EncodedKv;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
@@ -14,11 +18,6 @@ use quorate::proto::mvccpb::event::EventType;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
-
-use harness::checkers::history::{Answer, Change, Item, Request};
-use harness::checkers::log::Hash;
-use harness::checkers::requests::{answer_of, answer_of_read, delete, put, read, revision, txn, watch};
-use harness::checkers::watch::{Event, Scope, Told};
 
 /// Time limit of a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);

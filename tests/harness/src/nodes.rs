@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error};
 
+use crate::TIMEOUT;
 use crate::ports::free_port;
-use crate::{TIMEOUT, until};
 
 /// A node's address: its peer port and its client port.
 pub type Place = (u16, u16);

@@ -21,11 +21,6 @@ pub fn header(h: &Option<pb::ResponseHeader>) -> String {
     format!("rev={} cluster={} member={} term={}", h.revision, set(h.cluster_id), set(h.member_id), set(h.raft_term))
 }
 
-/// The header inside a Txn's response: etcd sets only the revision.
-fn inner_header(h: &Option<pb::ResponseHeader>) -> String {
-    header(h)
-}
-
 pub fn kv(kv: &KeyValue) -> String {
     let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     format!("{}={} create={create_revision} mod={mod_revision} version={version} lease={lease:x}", bytes(key), bytes(value))

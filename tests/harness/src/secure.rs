@@ -29,6 +29,12 @@ pub struct Pki {
     pub client: (PathBuf, PathBuf),
 }
 
+impl Default for Pki {
+    fn default() -> Pki {
+        Pki::new()
+    }
+}
+
 impl Pki {
     pub fn new() -> Pki {
         let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("the CA"));
