@@ -29,7 +29,7 @@ const TIMEOUTS: [&str; 3] = [
     "Unavailable: etcdserver: request timed out, possibly due to previous leader failure",
 ];
 
-/// Ensures that only one cluster is being timed at any moment.
+/// Runs this module's tests one at a time, because their clusters have short timeouts.
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// The program under test, and the reference if it is available.

@@ -112,8 +112,8 @@ fn neighbouring_blocks_are_prefetched() {
     history.scan(Revision::default(), END, &mut |_, _| Ok(true)).unwrap();
     assert_eq!(reads(&backend), 8);
 
-    // A compaction reads the same runs, and the manifest.
-    history.mark_dead(&all().step_by(4).collect::<Vec<_>>());
+    // A compaction that fits into one batch reads the same runs, and the manifest.
+    history.mark_dead(&all().step_by(BLOCK_RECORDS).collect::<Vec<_>>());
     assert!(history.write_out().unwrap());
     assert_eq!(reads(&backend), 9);
 
