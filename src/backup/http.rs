@@ -1,9 +1,9 @@
 //! The HTTP client for object stores: HTTP/1.1 over TLS, with one connection per request.
 //!
-//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's default client would add a second
-//! HTTP implementation and a second set of root certificates. This client uses hyper and rustls with *ring*, which are already
-//! dependencies, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Backup parts are large, so a new connection per
-//! request is cheap, and it avoids stale connections.
+//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's own client needs either a
+//! second cryptography library, aws-lc, or a process-wide rustls provider, which a library must not install in its host. This client uses
+//! hyper and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Backup parts are large, so a new
+//! connection per request is cheap, and it avoids stale connections.
 //!
 //! # Invariants
 //! - The `timeout` option limits the wait for the response headers, and then for each chunk of the body. The connection is closed when the
@@ -11,7 +11,9 @@
 //! - Plain HTTP is rejected unless the options allow it.
 //!
 //! # Caveats
-//! - Proxies, HTTP/2 and unverified certificates are not supported: options that request them are rejected. Redirects are not followed.
+//! - HTTP/2 and unverified certificates are not supported: options that request them are rejected. Redirects are not followed.
+
+mod proxy;
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -20,11 +22,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::header::HOST;
+use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderValue, Uri, uri};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpResponseBody, HttpService,
@@ -39,6 +42,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::parse_duration;
+use proxy::Proxies;
 
 /// The TLS configuration with the root certificates, which are loaded on the first `https` request.
 type Roots = Arc<OnceLock<Result<Arc<ClientConfig>, String>>>;
@@ -56,7 +60,7 @@ impl HttpConnector for StoreConnector {
         // The spellings of `true` that object_store accepts.
         let is_set = |key| option(key).is_some_and(|text| ["1", "true", "on", "yes", "y"].contains(&&*text.to_ascii_lowercase()));
         let unsupported = [
-            (option(ClientConfigKey::ProxyUrl).is_some(), "proxies are not supported"),
+            (option(ClientConfigKey::ProxyCaCertificate).is_some(), "a proxy's CA has to be among the system's CAs"),
             (is_set(ClientConfigKey::AllowInvalidCertificates), "invalid certificates are not supported"),
             (is_set(ClientConfigKey::NoSystemCertificates), "only the system's CAs are supported"),
             (is_set(ClientConfigKey::Http2Only), "HTTP/2 is not supported"),
@@ -73,6 +77,7 @@ impl HttpConnector for StoreConnector {
         };
         Ok(HttpClient::new(StoreTransport {
             roots: self.roots.clone(),
+            proxies: Proxies::new(option(ClientConfigKey::ProxyUrl), option(ClientConfigKey::ProxyExcludes)).map_err(invalid)?,
             allow_http: is_set(ClientConfigKey::AllowHttp),
             connect_timeout: duration(ClientConfigKey::ConnectTimeout, "connect_timeout", Duration::from_secs(5))?,
             response_timeout: duration(ClientConfigKey::Timeout, "timeout", Duration::from_secs(30))?,
@@ -83,6 +88,7 @@ impl HttpConnector for StoreConnector {
 #[derive(Debug)]
 struct StoreTransport {
     roots: Roots,
+    proxies: Proxies,
     allow_http: bool,
     /// Maximum time to establish a connection, including the TLS handshake.
     connect_timeout: Duration,
@@ -110,24 +116,25 @@ fn hyper_error(err: hyper::Error) -> HttpError {
 impl HttpService for StoreTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut parts, body) = request.into_parts();
-        let to = std::mem::take(&mut parts.uri).into_parts();
-        let (Some(scheme), Some(authority)) = (to.scheme, to.authority) else {
+        let to = parts.uri.clone();
+        let (Some(scheme), Some(authority)) = (to.scheme(), to.authority()) else {
             return Err(error(HttpErrorKind::Unknown, "the URL has no host"));
         };
-        let is_tls = scheme == uri::Scheme::HTTPS;
+        let is_tls = *scheme == uri::Scheme::HTTPS;
         if !is_tls && !self.allow_http {
             return Err(error(HttpErrorKind::Unknown, "the endpoint is http://, which needs the option allow_http"));
         }
-        parts.uri = to
-            .path_and_query
-            .map_or_else(|| Ok(Uri::from_static("/")), |path| path.as_str().parse())
-            .map_err(|err| error(HttpErrorKind::Unknown, err))?;
+        let proxy = self.proxies.find(&to).map_err(|why| error(HttpErrorKind::Unknown, why))?;
+        match &proxy {
+            // A proxy forwards a plain request by its absolute URL.
+            Some(proxy) if !is_tls => parts.headers.extend(proxy.basic_auth().map(|auth| (PROXY_AUTHORIZATION, auth.clone()))),
+            _ => parts.uri = to.path_and_query().map_or_else(Uri::default, |path| path.clone().into()),
+        }
         let host = authority.port().map_or_else(|| authority.host().to_owned(), |port| format!("{}:{port}", authority.host()));
         if !parts.headers.contains_key(HOST) {
             parts.headers.insert(HOST, HeaderValue::from_str(&host).map_err(|err| error(HttpErrorKind::Unknown, err))?);
         }
-        let port = authority.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let connected = tokio::time::timeout(self.connect_timeout, self.connect(authority.host(), port, is_tls)).await;
+        let connected = tokio::time::timeout(self.connect_timeout, self.connect(&to, is_tls, proxy)).await;
         let (mut sender, connection) = connected.map_err(|_| timed_out("no connection", self.connect_timeout))??;
         let limit = self.response_timeout;
         let response = tokio::time::timeout(limit, sender.send_request(http::Request::from_parts(parts, body))).await;
@@ -138,19 +145,25 @@ impl HttpService for StoreTransport {
 }
 
 impl StoreTransport {
-    async fn connect(&self, host: &str, port: u16, is_tls: bool) -> Result<HttpConnection, HttpError> {
+    async fn connect(&self, to: &Uri, is_tls: bool, proxy: Option<Intercept>) -> Result<HttpConnection, HttpError> {
         let failed = |err: std::io::Error| error(HttpErrorKind::Connect, err);
-        // An IPv6 address has brackets in a URL.
-        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-        let stream = TcpStream::connect((host, port)).await.map_err(failed)?;
+        let stream = match proxy {
+            Some(proxy) => proxy::connect(&proxy, is_tls.then_some(to)).await.map_err(|why| error(HttpErrorKind::Connect, why))?,
+            None => TcpStream::connect((host_of(to), to.port_u16().unwrap_or(if is_tls { 443 } else { 80 }))).await.map_err(failed)?,
+        };
         stream.set_nodelay(true).map_err(failed)?;
         if !is_tls {
             return start_http(stream).await;
         }
         let config = self.roots.get_or_init(roots).clone().map_err(|why| error(HttpErrorKind::Unknown, why))?;
-        let name = ServerName::try_from(host.to_owned()).map_err(|err| error(HttpErrorKind::Unknown, err))?;
+        let name = ServerName::try_from(host_of(to).to_owned()).map_err(|err| error(HttpErrorKind::Unknown, err))?;
         start_http(TlsConnector::from(config).connect(name, stream).await.map_err(failed)?).await
     }
+}
+
+/// The host of a URL, without the brackets of an IPv6 address.
+fn host_of(url: &Uri) -> &str {
+    url.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
 /// A connection for one request, and the task that drives it.

@@ -112,12 +112,45 @@ fn opens_each_kind_of_store() {
         assert_eq!(opened.client.path("x"), PathBuf::from(format!("{url}/x")));
     }
     for (url, options, want) in [
-        ("s3://bucket", &[("aws_proxy_url", "http://user:hunter2@proxy")][..], "proxies"),
+        ("s3://bucket", &[("aws_proxy_url", "socks5://user:hunter2@proxy")][..], "proxy_url"),
         ("s3://bucket", &[("aws_timeout", "soon")], "timeout"),
         ("s3://bucket", &[("hunter", "hunter2")], "no option \"hunter\""),
         ("https://example.com/a", &[], "s3://"),
     ] {
         let why = bucket(url, options).err().unwrap().to_string();
         assert!(why.contains(want) && why.contains(url) && !why.contains("hunter2"), "{why}");
+    }
+}
+
+/// A plain request names its absolute URL, and a TLS connection starts with `CONNECT`. The store's name is never resolved.
+#[test]
+fn requests_go_through_the_configured_proxy() {
+    use std::io::{BufRead, BufReader, Write};
+
+    for (endpoint, request_line, error) in [
+        ("http://store.invalid:9000", "HEAD http://store.invalid:9000/bucket/x HTTP/1.1", "407"),
+        ("https://store.invalid", "CONNECT store.invalid:443 HTTP/1.1", "proxy authentication required"),
+    ] {
+        let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = proxy.local_addr().unwrap();
+        let proxy_url = format!("http://user:hunter2@{address}");
+        let options =
+            [("aws_endpoint", endpoint), ("aws_proxy_url", &proxy_url), ("aws_allow_http", "true"), ("aws_skip_signature", "true")];
+        let bucket = bucket("s3://bucket", &options).unwrap();
+        let server = std::thread::spawn(move || {
+            let refuse = |mut stream: std::net::TcpStream| {
+                let head: Vec<String> =
+                    BufReader::new(&stream).lines().map_while(|line| line.ok().filter(|line| !line.is_empty())).collect();
+                (!head.is_empty()).then(|| stream.write_all(b"HTTP/1.1 407 Denied\r\ncontent-length: 0\r\n\r\n").map(|()| head).unwrap())
+            };
+            proxy.incoming().map_while(|stream| refuse(stream.unwrap())).collect::<Vec<_>>()
+        });
+        let why = bucket.client.exists("x").unwrap_err().to_string();
+        assert!(why.contains(error) && !why.contains("hunter2"), "{why}");
+        // An empty request stops the proxy.
+        drop(std::net::TcpStream::connect(address).unwrap());
+        let head = &server.join().unwrap()[0];
+        assert_eq!(head[0], request_line);
+        assert!(head.iter().any(|line| line.eq_ignore_ascii_case("proxy-authorization: Basic dXNlcjpodW50ZXIy")), "{head:?}");
     }
 }
