@@ -90,6 +90,7 @@ mod schedule;
 mod store;
 
 pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
+pub use crate::util::progress::Progress;
 pub use inspect::{Contents, Inspection, inspect};
 pub(crate) use restore::restore_as;
 pub use restore::{Restored, restore};
@@ -487,6 +488,7 @@ impl BackupMaker {
             }
             // If this future is dropped, the blocking thread drops the writer, which removes its file.
             writer = self.blocking(move || chunks.iter().try_for_each(|chunk| writer.write(chunk)).map(|()| writer)).await?;
+            self.config.progress.iter().for_each(|progress| progress.add(bytes));
         }
         drop(source);
         let stop = self.stop.clone();

@@ -163,6 +163,16 @@ pub enum Item {
     Record { main: i64, sub: u32, tombstone: bool, bytes: Bytes },
 }
 
+impl Item {
+    /// The size of the item's key and value, or of its record.
+    pub(crate) fn content_bytes(&self) -> usize {
+        match self {
+            Item::Meta { key, value } => key.len() + value.len(),
+            Item::Record { bytes, .. } => bytes.len(),
+        }
+    }
+}
+
 /// The properties of a complete snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
@@ -191,26 +201,25 @@ struct ItemChecker {
 impl ItemChecker {
     /// Counts an item, or returns why it is invalid at this position.
     fn take(&mut self, item: &Item) -> std::result::Result<(), String> {
-        let bytes = match item {
-            Item::Meta { key, value } => {
+        match item {
+            Item::Meta { key, .. } => {
                 if self.last_record.is_some() {
                     return Err(format!("meta \"{}\" is out of order after the first record", key.escape_ascii()));
                 }
                 if let Some(last) = self.last_meta.as_ref().filter(|last| *last >= key) {
                     return Err(format!("meta \"{}\" is out of order after \"{}\"", key.escape_ascii(), last.escape_ascii()));
                 }
-                key.len() + value.len()
             }
-            Item::Record { main, sub, bytes, .. } => {
+            Item::Record { main, sub, .. } => {
                 if *main < 1 || *main > self.revision {
                     return Err(format!("record {main}.{sub} is out of range for a snapshot at revision {}", self.revision));
                 }
                 if let Some(last) = self.last_record.filter(|last| *last >= (*main, *sub)) {
                     return Err(format!("record {main}.{sub} is out of order after {}.{}", last.0, last.1));
                 }
-                bytes.len()
             }
-        };
+        }
+        let bytes = item.content_bytes();
         if bytes > ITEM_MAX {
             return Err(format!("an item of {bytes} bytes exceeds the limit of {ITEM_MAX}"));
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod environment;
 pub(crate) mod log_limiter;
+pub(crate) mod progress;
 pub(crate) mod setters;
 pub(crate) mod sync;
 pub(crate) mod throttle;

@@ -148,7 +148,7 @@ fn convert(etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
     let (cluster_id, member_id) = (etcd.cluster_id, etcd.member_id);
     let stored = etcd.members.members.get(&member_id).map(|own| own.name.clone());
     let name = stored.filter(|name| !name.is_empty() && options.name == Config::default().name).unwrap_or_else(|| options.name.clone());
-    let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name)?;
+    let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name, options.progress.as_ref())?;
     Ok(Restored {
         cluster_id,
         member_id,
@@ -182,11 +182,13 @@ impl NewMember<'_> {
     /// Writes state, identity and log into an empty directory, durably.
     fn write(mut self, dir: &mut DataDir) -> Result<Restored> {
         let (file, revision, is_bumped) = (self.file, self.revision, self.options.bump_revision > 0);
+        let progress = self.options.progress.as_ref();
         let (this, mut cluster) = (RefCell::new(&mut self), None);
         seed::write_state(
             &dir.state(),
             file,
             seed::applied(restored::last(), revision),
+            progress,
             &mut || this.borrow_mut().next_item(),
             &mut || {
                 let backup = this.borrow_mut().source.finish()?;
@@ -308,9 +310,11 @@ mod tests {
     use super::*;
     use crate::bolt::{BoltWriter, BucketSize};
     use crate::lease::Lease;
+    use crate::proto::mvccpb::KeyValue;
     use crate::raft::transfer::etcd::StoredLease;
     use crate::snapshot;
     use crate::storage::replace::RESTORING;
+    use crate::util::progress::Progress;
 
     #[test]
     fn rejected_restore_removes_nothing() {
@@ -326,6 +330,21 @@ mod tests {
         drop(first);
         restore(&file, &RestoreOptions::new(&data_dir)).unwrap();
         assert!(!working.exists() && data_dir.join(MEMBER).exists());
+    }
+
+    #[test]
+    fn progress_counts_the_copied_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a backup");
+        let bytes = Bytes::from(
+            KeyValue { key: "k".into(), create_revision: 2, mod_revision: 2, version: 1, ..KeyValue::default() }.encode_to_vec(),
+        );
+        let header = snapshot::Header { cluster_id: 7, revision: 2, ..snapshot::Header::default() };
+        let record = Item::Record { main: 2, sub: 0, tombstone: false, bytes: bytes.clone() };
+        snapshot::write(&header, [Ok(record)], &mut fs::File::create(&file).unwrap(), &file).unwrap();
+        let progress = Progress::default();
+        restore(&file, &RestoreOptions { progress: Some(progress.clone()), ..RestoreOptions::new(dir.path().join("data")) }).unwrap();
+        assert_eq!(progress.bytes(), bytes.len() as u64);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use croner::parser::CronParser;
 
 use super::{Config, Url, without_user};
 use crate::error::{Error, Result};
+use crate::util::progress::Progress;
 use crate::util::timetable::Timetable;
 
 /// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer delay.
@@ -58,15 +59,17 @@ pub struct BackupConfig {
     /// Maximum age of a backup. Older backups, except the newest, are removed once a new backup has been verified. Default: `None` (no
     /// limit).
     pub keep_for: Option<Duration>,
+    /// Counts the bytes that backups write. Default: `None`.
+    pub progress: Option<Progress>,
 }
 
 impl fmt::Debug for BackupConfig {
     /// Redacts any credentials in the URL.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for } = self;
+        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, progress } = self;
         let mut fields = f.debug_struct("BackupConfig");
         fields.field("dir", &redacted_location(dir)).field("store_options", store_options).field("schedule", schedule);
-        fields.field("jitter", jitter).field("keep", keep).field("keep_for", keep_for).finish()
+        fields.field("jitter", jitter).field("keep", keep).field("keep_for", keep_for).field("progress", progress).finish()
     }
 }
 
@@ -74,7 +77,15 @@ impl BackupConfig {
     /// Creates a configuration that stores backups in `dir` and makes them only on demand.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let store_options = StoreOptions::default();
-        BackupConfig { dir: dir.into(), store_options, schedule: None, jitter: Duration::from_secs(5), keep: 5, keep_for: None }
+        BackupConfig {
+            dir: dir.into(),
+            store_options,
+            schedule: None,
+            jitter: Duration::from_secs(5),
+            keep: 5,
+            keep_for: None,
+            progress: None,
+        }
     }
 
     /// Checks the settings.
@@ -275,6 +286,8 @@ pub struct RestoreOptions {
     pub etcd_max_learners: usize,
     /// When restoring a node, whether the nodes of the lost cluster may set their data aside and join the restored cluster. Default: false.
     pub rejoin: bool,
+    /// Counts the bytes of data that the restore has copied. Default: `None`.
+    pub progress: Option<Progress>,
 }
 
 impl RestoreOptions {
@@ -295,6 +308,7 @@ impl RestoreOptions {
             etcd_wal_dir: None,
             etcd_max_learners: 1,
             rejoin: false,
+            progress: None,
         }
     }
 

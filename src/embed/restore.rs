@@ -76,8 +76,8 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
     restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
 }
 
-/// As [`restore()`], with the options `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir` and `etcd_max_learners`. The other
-/// options follow from the node's configuration.
+/// As [`restore()`], with the options `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir`, `etcd_max_learners` and `progress`.
+/// The other options follow from the node's configuration.
 ///
 /// # Errors
 /// As [`restore()`].

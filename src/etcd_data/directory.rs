@@ -34,6 +34,7 @@ use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::replace::{MEMBER, free_names, replace_member};
 use crate::storage::{files, log_dir};
 use crate::util::environment;
+use crate::util::progress::Progress;
 
 /// The default path of the WAL in a data directory.
 const LOG: &str = "member/wal";
@@ -141,7 +142,7 @@ impl EtcdDirectory {
     ///
     /// # Errors
     /// As [`check_member`](Self::check_member) and [`replace_member`]; `Corrupt` if a file is damaged.
-    pub fn convert(self, data_dir: &Path, wal_dir: Option<&Path>, name: &str) -> Result<Converted> {
+    pub fn convert(self, data_dir: &Path, wal_dir: Option<&Path>, name: &str, progress: Option<&Progress>) -> Result<Converted> {
         self.check_member()?;
         let is_in_place = files::resolved(data_dir) == files::resolved(&self.path);
         let wal_dir = wal_dir.filter(|wal| !is_in_place || !is_default_log(data_dir, wal));
@@ -157,7 +158,7 @@ impl EtcdDirectory {
                 let link = dir.member().join("wal");
                 std::os::unix::fs::symlink(target, &link).map_err(|err| Error::io("create the link", &link, err))?;
             }
-            self.write(dir, name)
+            self.write(dir, name, progress)
         })?;
         if let Some((wal, aside)) = &shared {
             // Move etcd's WAL files aside. Otherwise an etcd that is started by mistake would replay them and serve stale data.
@@ -166,14 +167,14 @@ impl EtcdDirectory {
         Ok(Converted { aside, ..converted })
     }
 
-    fn write(&self, dir: &mut DataDir, name: &str) -> Result<Converted> {
+    fn write(&self, dir: &mut DataDir, name: &str, progress: Option<&Progress>) -> Result<Converted> {
         let mut database = EtcdSnapshot::open(&self.path, false)?;
         let seed = Seed::new(self.applied, self.applied_members.membership()?, self.log.term(), self.member_id);
         let published = self.applied_members.published();
         let mut metas = published.metas().map(|(key, value)| Item::Meta { key: key.into(), value });
         let revision = database.revision();
         let mut next = || metas.next().map_or_else(|| database.next_item(), |meta| Ok(Some(meta)));
-        write_state(&dir.state(), &self.path, seed.applied(revision), &mut next, &mut || Ok(vec![seed.membership_meta()]))?;
+        write_state(&dir.state(), &self.path, seed.applied(revision), progress, &mut next, &mut || Ok(vec![seed.membership_meta()]))?;
 
         let (cluster_id, member_id) = (self.cluster_id, self.member_id);
         dir.set_identity(Identity { cluster_id, member_id, name: name.into(), joined: true, incarnation: environment::random().max(1) })?;

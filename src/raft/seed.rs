@@ -19,6 +19,7 @@ use crate::storage::history::{History, HistoryOptions, META_BYTES_MAX, META_NAME
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogEntry, Wal, WalOptions, WriteCallback};
 use crate::storage::{Backend, Record, Revision, files};
+use crate::util::progress::Progress;
 
 /// The target size of a batch of records or entries, in bytes. The last item in a batch may exceed it.
 pub(crate) const BATCH_BYTES: usize = 2 << 20;
@@ -67,12 +68,20 @@ pub(crate) fn write_state(
     path: &Path,
     source: &Path,
     applied: Bytes,
+    progress: Option<&Progress>,
     next: &mut dyn FnMut() -> Result<Option<Item>>,
     finish: &mut dyn FnMut() -> Result<Vec<Meta>>,
 ) -> Result<()> {
     // The state is unused until it is complete, so batches are not synced individually.
     let backend: Arc<dyn Backend> = Arc::new(Sled::open_with(path, false)?);
     let (history, _) = History::open(backend.clone(), UNCACHED, &mut |_, _| Ok(()))?;
+    let next = &mut || {
+        let item = next()?;
+        if let (Some(progress), Some(item)) = (progress, &item) {
+            progress.add(item.content_bytes());
+        }
+        Ok(item)
+    };
     // A second thread writes one batch while the next is read.
     std::thread::scope(|threads| {
         let (filled, batches) = mpsc::sync_channel(0);

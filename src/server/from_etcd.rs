@@ -67,7 +67,7 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
         tracing::info!(cluster, member, "converting etcd's data directory");
         let (path, name) = (path.clone(), config.name.clone());
         let name = etcd.members.members.get(&etcd.member_id).map(|own| own.name.clone()).filter(|name| !name.is_empty()).unwrap_or(name);
-        tokio::task::spawn_blocking(move || etcd.convert(&path, wal_dir.as_deref(), &name)).await.map_err(Error::failed)?
+        tokio::task::spawn_blocking(move || etcd.convert(&path, wal_dir.as_deref(), &name, None)).await.map_err(Error::failed)?
     };
     let converted = converted.await;
     join_all(serving.iter().map(|serving| serving.stop(DRAIN))).await;
