@@ -1,7 +1,8 @@
 //! The command line, environment variables and configuration file of the binary, compatible with etcd's.
 //!
-//! [`parse`] is a pure function from arguments, variables and a file reader to an [`Action`], which the binary executes.
-//! It does not read the clock or the process environment, and no input makes it panic.
+//! [`parse_invocation`] is a pure function from arguments, variables and a file reader to an [`Invocation`], which the binary executes.
+//! It does not read the clock or the process environment, and no input makes it panic. [`parse`] does the same for a server and
+//! the commands that work on its data.
 //!
 //! ```
 //! use quorate::cli::{Action, parse};
@@ -33,15 +34,15 @@
 mod args;
 mod backup;
 mod commands;
-mod completions;
 mod corrections;
+mod embed;
 mod feature_gates;
 mod flag;
-mod help;
 mod inspect;
 mod log;
 mod log_config;
 mod man;
+mod node;
 mod proxy;
 mod server_flags;
 mod settings;
@@ -51,16 +52,20 @@ mod tests;
 mod tracing_config;
 mod yaml;
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::io::{self, Read};
 use std::path::Path;
 
+use clap::ArgMatches;
+
 use crate::config::Config;
 use crate::error::{Error, Result};
+use args::{Matched, match_args, required, utf8};
 pub use backup::{BackupCommand, RestoreCommand};
 pub use log::PrintLog;
 pub use log_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
+pub use node::NodeCommand;
 pub use proxy::ProxyCommand;
 use settings::{ServerArgs, ServerSettings, apply, etcd_variables, flag_of_variable, from_env};
 pub use test_server::TestServerCommand;
@@ -69,6 +74,22 @@ pub(crate) use yaml::plain_entries;
 
 /// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger file.
 pub const CONFIG_FILE_BYTES_MAX: usize = 1024 * 1024;
+
+/// Any command of the binary.
+#[derive(Clone)]
+#[non_exhaustive]
+pub enum Invocation {
+    /// Print a text, run a server, or work on a server's data.
+    Action(Action),
+    /// Run a node in embedded mode.
+    Embed,
+    /// Manage the nodes of a cluster in embedded mode.
+    Node(NodeCommand),
+    /// Run a proxy.
+    Proxy(Box<ProxyCommand>),
+    /// Run a test server.
+    TestServer(Box<TestServerCommand>),
+}
 
 /// The action requested on the command line.
 #[derive(Clone, Debug)]
@@ -116,44 +137,64 @@ impl Note {
     }
 }
 
-/// Parses the arguments (without the program's name) and the variables; `read_file` reads the configuration file, if one is named.
+/// Like [`parse_invocation`], for the commands that are an [`Action`].
 ///
 /// # Errors
-/// [`Error::Config`], whose text names the flag, variable or key, its value, and what is valid. The binary exits with 2.
+/// As [`parse_invocation`], and for the commands `embed`, `node`, `grpc-proxy` and `test-server`.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Action> {
-    let mut args = args.into_iter().peekable();
-    if args.next_if(|arg| arg == "log").is_some() {
-        return Ok(log::parse(args)?.map_or_else(|| Action::Print(log::help()), Action::PrintLog));
+    match parse_invocation(args, env, read_file)? {
+        Invocation::Action(action) => Ok(action),
+        _ => Err(Error::Config("the commands embed, node, grpc-proxy and test-server are available only in the binary".into())),
     }
-    if args.next_if(|arg| arg == "backup").is_some() {
-        return Ok(backup::parse_backup(args)?.map_or_else(|| Action::Print(backup::backup_help()), Action::Backup));
-    }
-    if args.next_if(|arg| arg == "inspect").is_some() {
-        return Ok(inspect::parse(args)?.map_or_else(|| Action::Print(inspect::help()), Action::Backup));
-    }
-    if args.next_if(|arg| arg == "restore").is_some() {
-        let restore = backup::parse_restore(args)?.map(|restore| Action::Restore(Box::new(restore)));
-        return Ok(restore.unwrap_or_else(|| Action::Print(backup::restore_help())));
-    }
-    if args.next_if(|arg| arg == "import").is_some() {
-        let import = backup::parse_import(args)?.map(|import| Action::Restore(Box::new(import)));
-        return Ok(import.unwrap_or_else(|| Action::Print(backup::import_help())));
-    }
-    if let Some(command) = args.next_if(|arg| arg == "completions" || arg == "man") {
-        return match args.map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>().join(" ").as_str() {
-            "--help" | "-h" => Ok(Action::Print(help::help())),
-            shell if command == "completions" => completions::script(shell).map(Action::Print),
-            "" => Ok(Action::Print(man::page())),
-            _ => Err(Error::Config("`quorate man` takes no arguments".into())),
-        };
-    }
-    let ServerArgs { print, assignments, config_file } = ServerArgs::parse(args)?;
-    if let Some(text) = print {
-        return Ok(Action::Print(text));
+}
+
+/// The command line that prints the help for an invocation with this first argument.
+pub fn help_command(first_arg: &OsStr) -> String {
+    commands::tree().find_subcommand(first_arg).map_or_else(|| "quorate --help".into(), |command| format!("quorate {command} --help"))
+}
+
+/// Parses the arguments (without the program's name) and the variables; `read_file` reads the configuration file, if one is named.
+///
+/// # Errors
+/// [`Error::Config`], whose text names the flag, variable or key, its value, and what is valid. The binary exits with 2.
+pub fn parse_invocation(
+    args: impl IntoIterator<Item = OsString>,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+) -> Result<Invocation> {
+    let args = args.into_iter().map(|arg| utf8(arg, "argument")).collect::<Result<Vec<_>>>()?;
+    let matches = match match_args(commands::tree().args(ServerArgs::deprecated_flags(&args)), &args)? {
+        Matched::Help(text) => return Ok(Invocation::Action(Action::Print(text))),
+        Matched::Command(matches) => matches,
+    };
+    Ok(Invocation::Action(match matches.subcommand() {
+        Some(("embed", _)) => return Ok(Invocation::Embed),
+        Some(("node", matches)) => return node::parse(matches).map(Invocation::Node),
+        Some(("grpc-proxy", matches)) => return proxy::parse(matches).map(Box::new).map(Invocation::Proxy),
+        Some(("test-server", matches)) => return test_server::parse(matches),
+        Some(("backup", matches)) => Action::Backup(backup::parse_backup(matches)?),
+        Some(("inspect", matches)) => Action::Backup(inspect::parse(matches)?),
+        Some(("restore", matches)) => Action::Restore(Box::new(backup::parse_restore(matches)?)),
+        Some(("import", matches)) => Action::Restore(Box::new(backup::parse_import(matches)?)),
+        Some(("log", matches)) => Action::PrintLog(log::parse(matches)?),
+        Some(("completions", matches)) => Action::Print(commands::completions(&required::<String>(matches, "SHELL"))?),
+        Some(("man", _)) => Action::Print(man::page()),
+        _ => parse_server(&matches, env, read_file)?,
+    }))
+}
+
+fn parse_server(
+    matches: &ArgMatches,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+) -> Result<Action> {
+    let ServerArgs { wants_version, assignments, config_file } = ServerArgs::parse(matches)?;
+    if wants_version {
+        return Ok(Action::Print(commands::version()));
     }
     let (mut settings, mut notes) = (ServerSettings::default(), Vec::new());
     let mut variables = etcd_variables(env)?;

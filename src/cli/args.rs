@@ -1,81 +1,106 @@
-//! Go-style argument syntax: one dash or two, `-flag value` or `-flag=value`, and a bare boolean flag for `true`.
+//! Runs clap on arguments in Go's syntax: one dash or two, `-flag value` or `-flag=value`, and a bare boolean flag for `true`.
+//!
+//! clap finds the command, its operands and its flags. Values stay text here, because the flag tables parse them with the same code as the
+//! values of environment variables and of the configuration file.
 
 use std::ffi::OsString;
 
-use super::flag::{Flag, ValueKind};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Command};
+
+use super::flag::{Flag, boolean};
 use crate::error::{Error, Result};
 
-/// One argument.
-pub(super) enum Arg {
-    Flag {
-        /// The flag's name, without the leading dashes.
-        name: String,
-        /// The text after the equals sign, if any.
-        value: Option<String>,
-    },
-    /// Anything else, including `-` and `--`.
-    Word(String),
+/// The result of parsing a well-formed command line.
+pub(super) enum Matched {
+    Help(String),
+    Command(ArgMatches),
 }
 
-/// The remaining arguments.
-pub(super) struct Args<I>(pub I);
-
-impl<I: Iterator<Item = OsString>> Args<I> {
-    pub fn next(&mut self) -> Result<Option<Arg>> {
-        let Some(arg) = self.next_text()? else { return Ok(None) };
-        let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|body| !body.is_empty()) else {
-            return Ok(Some(Arg::Word(arg)));
-        };
-        if body.starts_with(['-', '=']) {
-            return Err(Error::Config(format!("{arg:?} is not a flag; write --flag value or --flag=value")));
-        }
-        let (name, value) = match body.split_once('=') {
-            Some((name, value)) => (name, Some(value.to_owned())),
-            None => (body, None),
-        };
-        Ok(Some(Arg::Flag { name: name.to_owned(), value }))
-    }
-
-    /// The next argument verbatim, even if it looks like a flag.
-    pub fn next_text(&mut self) -> Result<Option<String>> {
-        self.0.next().map(|arg| utf8(arg, "argument")).transpose()
-    }
-
-    /// Returns the value of a flag: the text after its equals sign if there is one, `true` for a bare boolean flag, and otherwise the next
-    /// argument.
-    pub fn value(&mut self, name: &str, kind: ValueKind, value: Option<String>) -> Result<String> {
-        match value {
-            Some(value) => Ok(value),
-            None if matches!(kind, ValueKind::Bool | ValueKind::Any) => Ok("true".into()),
-            None => self.next_text()?.ok_or_else(|| Error::Config(format!("flag --{name} needs a value"))),
-        }
+/// # Errors
+/// `Config` for an unknown command or flag, and for a missing or surplus argument.
+pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matched> {
+    let args = with_two_dashes(&command, args);
+    match command.try_get_matches_from_mut(args) {
+        Ok(matches) => Ok(Matched::Command(matches)),
+        Err(help) if help.kind() == ErrorKind::DisplayHelp => Ok(Matched::Help(help.to_string())),
+        Err(error) => Err(Error::Config(describe(error))),
     }
 }
 
-/// Parses a command's flags and at most one positional argument. Returns `None` if help is requested.
-pub(super) fn parse_command<'a, T: 'a>(
-    command: &str,
-    args: impl Iterator<Item = OsString>,
-    flags: impl IntoIterator<Item = &'a Flag<T>> + Clone,
-    settings: &mut T,
-) -> Result<Option<Option<String>>> {
-    let (mut args, mut operand) = (Args(args), None);
-    while let Some(arg) = args.next()? {
-        match arg {
-            Arg::Word(word) if operand.is_none() && !word.is_empty() => operand = Some(word),
-            Arg::Word(word) => return Err(Error::Config(format!("unexpected argument {word:?}; see `quorate {command} --help`"))),
-            Arg::Flag { name, .. } if name == "help" || name == "h" => return Ok(None),
-            Arg::Flag { name, value } => {
-                let Some(flag) = flags.clone().into_iter().find(|flag| flag.name == name) else {
-                    return Err(Error::Config(format!("unknown flag --{name}; see `quorate {command} --help`")));
-                };
-                let (source, value) = (format!("--{name}"), args.value(&name, flag.kind, value)?);
-                flag.apply(settings, &source, &value)?;
-                flag.check_supported(&source, &value)?;
+/// Rewrites `-flag` as `--flag`, which clap would read as a series of short flags. A value is left alone even if it looks like a flag.
+fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
+    let (mut args, mut rewritten) = (args.iter().cloned(), Vec::new());
+    while let Some(arg) = args.next() {
+        let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|flag| !flag.is_empty()) else {
+            command = command.find_subcommand(&arg).unwrap_or(command);
+            let ends_flags = arg == "--";
+            rewritten.push(arg);
+            if ends_flags {
+                rewritten.extend(args.by_ref());
             }
+            continue;
+        };
+        // Go takes any value for the help flag.
+        rewritten.push(if matches!(flag.split('=').next(), Some("h" | "help")) { "--help".into() } else { format!("--{flag}") });
+        if command.get_arguments().any(|known| known.get_long() == Some(flag) && known.is_allow_hyphen_values_set()) {
+            rewritten.extend(args.next());
         }
     }
-    Ok(Some(operand))
+    rewritten
+}
+
+/// Formats a clap error as one line, without the usage.
+fn describe(mut error: clap::Error) -> String {
+    if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg)) {
+        if word == "gateway" {
+            return "etcd's command gateway is not supported: use grpc-proxy, or put a TCP load balancer in front".into();
+        }
+        if boolean(word).is_ok() {
+            return format!("unexpected argument '{word}'; a boolean flag is set with --flag={word}");
+        }
+    }
+    error.remove(ContextKind::Usage);
+    // This tip explains how to pass an unknown flag as an operand, which is rarely the intention.
+    error.remove(ContextKind::Suggested);
+    let text = error.to_string();
+    let paragraphs = text.trim_start_matches("error: ").split("\n\n").filter(|paragraph| !paragraph.starts_with("For more information"));
+    let words = |paragraph: &str| paragraph.split_whitespace().filter(|word| *word != "tip:").collect::<Vec<_>>().join(" ");
+    paragraphs.map(words).collect::<Vec<_>>().join("; ").replace(char::is_control, "?")
+}
+
+/// The names and values of the flags and operands on the command line, in order.
+pub(super) fn given(matches: &ArgMatches) -> Vec<(&str, &str)> {
+    let mut given = Vec::new();
+    for name in matches.ids().map(clap::Id::as_str).filter(|name| matches.value_source(name) == Some(ValueSource::CommandLine)) {
+        let positions = matches.indices_of(name).into_iter().flatten();
+        given.extend(positions.zip(values(matches, name)).map(|(position, value)| (position, name, value)));
+    }
+    given.sort_unstable();
+    given.into_iter().map(|(_, name, value)| (name, value)).collect()
+}
+
+/// The values of a flag or operand.
+pub(super) fn values<'a>(matches: &'a ArgMatches, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+    matches.try_get_many::<String>(name).ok().flatten().into_iter().flatten().map(String::as_str)
+}
+
+/// The value of a required operand.
+pub(super) fn required<T: for<'a> From<&'a str>>(matches: &ArgMatches, name: &str) -> T {
+    values(matches, name).next().unwrap_or_default().into()
+}
+
+/// Stores the values of the given `flags` in the settings.
+pub(super) fn apply<T>(matches: &ArgMatches, flags: &[Flag<T>], settings: &mut T) -> Result<()> {
+    for (name, value) in given(matches) {
+        if let Some(flag) = flags.iter().find(|flag| flag.name == name) {
+            let source = format!("--{name}");
+            flag.apply(settings, &source, value)?;
+            flag.check_supported(&source, value)?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn utf8(text: OsString, what: &str) -> Result<String> {

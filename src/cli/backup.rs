@@ -9,11 +9,12 @@
 //! # Ok::<(), quorate::Error>(())
 //! ```
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
-use super::args::parse_command;
-use super::flag::{Flag, FlagEffect, Parsed, ValueKind, boolean, describe, path, set, text, uint, unsupported, urls};
+use clap::{ArgMatches, Command};
+
+use super::args::{apply, required};
+use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, operand, path, set, text, uint, unsupported, urls};
 use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_url};
 use crate::error::{Error, Result};
 
@@ -63,59 +64,47 @@ pub struct RestoreCommand {
     pub node: bool,
 }
 
-const SAVE_USAGE: &str = "Usage:
+const SAVE_DESCRIPTION: &str = "Back up a running member into a directory, and print the path of the backup. It is synced and verified \
+before it is listed.
 
-  quorate backup save DIR [flags]
-    Back up a running member into a directory, and print the path of the backup. It is synced and verified before it is listed.
-    DIR may be a URL: file:///mnt/backups or, if this build has the cargo feature `object-store`, s3://bucket/prefix, gs:// or az://. The
-    credentials are then read from environment variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.
-    If authentication is enabled, set ETCDCTL_USER=name:password to a user with the root role.
-";
+DIR may be a URL: file:///mnt/backups or, if this build has the cargo feature `object-store`, s3://bucket/prefix, gs:// or az://. The \
+credentials are then read from environment variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.
 
-const LIST_USAGE: &str = "
-  quorate backup list DIR [flags]
-    List the backups in a directory or at a URL, with their cluster, and the result of the last backup attempt. Each backup is read and
-    verified; the exit code is 1 if one is damaged.
-";
+If authentication is enabled, set ETCDCTL_USER=name:password to a user with the root role.";
 
-const RESTORE_USAGE: &str = "Usage:
+const LIST_DESCRIPTION: &str = "List the backups in a directory or at a URL, with their cluster, and the result of the last backup attempt. \
+Each backup is read and verified; the exit code is 1 if one is damaged.";
 
-  quorate restore FILE --data-dir DIR [flags]
-    Restore a backup as a member of a new cluster. FILE is a path or URL printed by `quorate backup save`, or a file from
-    `etcdctl snapshot save`, taken from quorate or etcd. The data directory must not be in use; an existing member is moved to
-    DIR/old-<time>. The new cluster gets a new ID. To restore several members, restore the same file on each with the same
-    --initial-cluster. To restore the same file to the same members again, set a different --initial-cluster-token.
+const RESTORE_DESCRIPTION: &str =
+    "Restore a backup as a member of a new cluster. The data directory, --data-dir DIR, must not be in use; an \
+existing member is moved to DIR/old-<time>. The new cluster gets a new ID. To restore several members, restore the same file on each with \
+the same --initial-cluster. To restore the same file to the same members again, set a different --initial-cluster-token.
 
-  quorate restore FILE --node [--data-dir DIR] [--bump-revision N] [--rejoin]
-    Restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, ADVERTISE_IP
-    and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes with empty data directories once it serves; they join it.
-";
+With --node, restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, \
+ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes with empty data directories once it serves; \
+they join it.";
 
-const IMPORT_USAGE: &str = "Usage:
+const IMPORT_DESCRIPTION: &str =
+    "Convert an etcd data directory into --data-dir DIR: keys with their history and revisions, leases, users \
+and alarms. A server does this by itself when it is started on such a directory. etcd must be stopped; no data is lost even if it crashed. \
+ETCD_DIR is not modified, unless it is also DIR: then its files are moved to DIR/old-<time>.
 
-  quorate import ETCD_DIR --data-dir DIR [flags]
-    Convert an etcd data directory: keys with their history and revisions, leases, users and alarms. A server does this by itself when it
-    is started on such a directory. etcd must be stopped; no data is lost even if it crashed. ETCD_DIR is not modified, unless it is also
-    DIR: then its files are moved to DIR/old-<time>.
-    The member keeps its cluster, so import the directory of each member. With --initial-cluster it becomes a member of a new cluster
-    instead: then run the command for each new member, with a copy of the same directory.
+The member keeps its cluster, so import the directory of each member. With --initial-cluster it becomes a member of a new cluster instead: \
+then run the command for each new member, with a copy of the same directory.";
 
-The flags are those of `quorate restore`, but --bump-revision is always 0, and --mark-compacted false.
-";
-
-pub(super) struct SaveFlags {
+struct SaveFlags {
     endpoints: Vec<Url>,
     keep: usize,
     tls: TlsFiles,
 }
 
 #[derive(Default)]
-pub(super) struct ListFlags {
+struct ListFlags {
     no_verify: bool,
     json: bool,
 }
 
-pub(super) struct RestoreFlags {
+struct RestoreFlags {
     data_dir: Option<PathBuf>,
     mark_compacted: Option<bool>,
     node: bool,
@@ -123,22 +112,22 @@ pub(super) struct RestoreFlags {
 }
 
 #[rustfmt::skip]
-pub(super) static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
-    set!("Flags of save", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first reachable member is backed up.", endpoints = endpoints),
-    set!("Flags of save", "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
-    set!("Flags of save", "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
-    set!("Flags of save", "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
-    set!("Flags of save", "keep", ValueKind::Number, "0", "Keep the newest N backups; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
+static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
+    set!("Flags", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first reachable member is backed up.", endpoints = endpoints),
+    set!("Flags", "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
+    set!("Flags", "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
+    set!("Flags", "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
+    set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
 ];
 
 #[rustfmt::skip]
-pub(super) static LIST_FLAGS: &[Flag<ListFlags>] = &[
-    set!("Flags of list", "no-verify", ValueKind::Bool, "false", "Do not read the backups.", no_verify = boolean),
-    set!("Flags of list", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
+static LIST_FLAGS: &[Flag<ListFlags>] = &[
+    set!("Flags", "no-verify", ValueKind::Bool, "false", "Do not read the backups.", no_verify = boolean),
+    set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
 ];
 
 #[rustfmt::skip]
-pub(super) static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
+static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of the new member. With --node the default is KV_DATA_DIR.", data_dir = path),
     set!("Flags", "name", ValueKind::Text, "default", "Human-readable name of the new member.", options.name = text),
     set!("Flags", "initial-cluster", ValueKind::Text, "", "Members of the new cluster, as name=url,name=url. Empty: only this member.", options.initial_cluster = text),
@@ -155,16 +144,27 @@ pub(super) static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     unsupported("initial-memory-map-size", ValueKind::Number, "0", "the storage engine has no such setting"),
 ];
 
-pub(super) fn backup_help() -> String {
-    format!("{SAVE_USAGE}{LIST_USAGE}{}{}", describe(SAVE_FLAGS), describe(LIST_FLAGS))
-}
-
-pub(super) fn import_help() -> String {
-    format!("{IMPORT_USAGE}{}", describe(RESTORE_FLAGS))
-}
-
-pub(super) fn restore_help() -> String {
-    format!("{RESTORE_USAGE}{}", describe(RESTORE_FLAGS))
+pub(super) fn commands() -> [Command; 3] {
+    let dir = || operand("DIR", "The directory or URL of the backups.");
+    let save = Command::new("save").about("Back up a running member into a directory or object store.").long_about(SAVE_DESCRIPTION);
+    let list = Command::new("list").about("List and verify the backups in a directory or object store.").long_about(LIST_DESCRIPTION);
+    let backup = Command::new("backup")
+        .about("Save and list backups.")
+        .subcommand_required(true)
+        .subcommands([save.arg(dir()).args(flag::args(SAVE_FLAGS)), list.arg(dir()).args(flag::args(LIST_FLAGS))]);
+    let restore = Command::new("restore")
+        .about("Restore a backup into the data directory of a new cluster's member.")
+        .long_about(RESTORE_DESCRIPTION)
+        .arg(operand("FILE", "A path or URL printed by `quorate backup save`, or a file from `etcdctl snapshot save` of quorate or etcd."))
+        .args(flag::args(RESTORE_FLAGS));
+    let import = Command::new("import")
+        .about("Convert an etcd data directory, without starting a member.")
+        .long_about(IMPORT_DESCRIPTION)
+        .arg(operand("ETCD_DIR", "The data directory of etcd."))
+        .args(flag::args(RESTORE_FLAGS))
+        .mut_arg("bump-revision", |arg| arg.default_value("0").help("Must be 0, because an import loses no writes."))
+        .mut_arg("mark-compacted", |arg| arg.default_value("false").help("Must be false."));
+    [backup, restore, import]
 }
 
 /// As in etcdctl, an endpoint without a scheme is an `http` URL. Endpoints are tried in the given order.
@@ -177,45 +177,39 @@ fn some_boolean(value: &str) -> Parsed<Option<bool>> {
     boolean(value).map(Some)
 }
 
-/// Parses the arguments after `backup`; `None` for help.
-pub(super) fn parse_backup(args: impl IntoIterator<Item = OsString>) -> Result<Option<BackupCommand>> {
-    let mut args = args.into_iter();
-    let needs = |what: &str| Error::Config(format!("`quorate backup` needs {what}; see `quorate backup --help`"));
-    match args.next().unwrap_or_default().to_str() {
-        Some("save") => {
-            let mut flags = SaveFlags { endpoints: vec![Url::http("localhost", 2379)], keep: 0, tls: TlsFiles::default() };
-            let Some(dir) = parse_command("backup", args, SAVE_FLAGS, &mut flags)? else { return Ok(None) };
-            let (dir, SaveFlags { endpoints, keep, tls }) = (dir.ok_or_else(|| needs("a directory"))?.into(), flags);
-            if tls.ca.is_none() && endpoints.iter().any(Url::is_tls) {
-                return Err(Error::Config("--endpoints has an https URL; set --cacert to the file with its CA".into()));
-            }
-            Ok(Some(BackupCommand::Save { dir, endpoints, keep, tls }))
-        }
-        Some("list") => {
-            let mut flags = ListFlags::default();
-            let Some(dir) = parse_command("backup", args, LIST_FLAGS, &mut flags)? else { return Ok(None) };
-            let dir = dir.ok_or_else(|| needs("a directory"))?.into();
-            Ok(Some(BackupCommand::List { dir, verify: !flags.no_verify, json: flags.json }))
-        }
-        Some("--help" | "-help" | "-h" | "--h") => Ok(None),
-        _ => Err(needs("the command save or list")),
+pub(super) fn parse_backup(matches: &ArgMatches) -> Result<BackupCommand> {
+    let (name, matches) = matches.subcommand().unwrap_or(("", matches));
+    let dir = required(matches, "DIR");
+    if name == "list" {
+        let mut flags = ListFlags::default();
+        apply(matches, LIST_FLAGS, &mut flags)?;
+        return Ok(BackupCommand::List { dir, verify: !flags.no_verify, json: flags.json });
     }
+    let mut flags = SaveFlags { endpoints: vec![Url::http("localhost", 2379)], keep: 0, tls: TlsFiles::default() };
+    apply(matches, SAVE_FLAGS, &mut flags)?;
+    let SaveFlags { endpoints, keep, tls } = flags;
+    if tls.ca.is_none() && endpoints.iter().any(Url::is_tls) {
+        return Err(Error::Config("--endpoints has an https URL; set --cacert to the file with its CA".into()));
+    }
+    Ok(BackupCommand::Save { dir, endpoints, keep, tls })
 }
 
-/// Parses the arguments after `import`; `None` for help.
-pub(super) fn parse_import(args: impl IntoIterator<Item = OsString>) -> Result<Option<RestoreCommand>> {
-    let Some(command) = parse_restore(["--bump-revision=0".into()].into_iter().chain(args))? else { return Ok(None) };
+pub(super) fn parse_import(matches: &ArgMatches) -> Result<RestoreCommand> {
+    let command = restore_command(matches, required(matches, "ETCD_DIR"), RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })?;
     if !command.file.join("member").is_dir() {
         let what = format!("{} is not the data directory of an etcd: it has no directory `member`", command.file.display());
         return Err(Error::Config(what));
     }
-    Ok(Some(command))
+    Ok(command)
 }
 
-/// Parses the arguments after `restore`; `None` for help.
-pub(super) fn parse_restore(args: impl IntoIterator<Item = OsString>) -> Result<Option<RestoreCommand>> {
-    let mut flags = RestoreFlags { data_dir: None, mark_compacted: None, node: false, options: RestoreOptions::new("") };
-    let Some(file) = parse_command("restore", args.into_iter(), RESTORE_FLAGS, &mut flags)? else { return Ok(None) };
+pub(super) fn parse_restore(matches: &ArgMatches) -> Result<RestoreCommand> {
+    restore_command(matches, required(matches, "FILE"), RestoreOptions::new(""))
+}
+
+fn restore_command(matches: &ArgMatches, file: PathBuf, defaults: RestoreOptions) -> Result<RestoreCommand> {
+    let mut flags = RestoreFlags { data_dir: None, mark_compacted: None, node: false, options: defaults };
+    apply(matches, RESTORE_FLAGS, &mut flags)?;
     let RestoreFlags { data_dir, mark_compacted, node, mut options } = flags;
     let is_bumped = options.bump_revision > 0;
     if node {
@@ -235,58 +229,66 @@ pub(super) fn parse_restore(args: impl IntoIterator<Item = OsString>) -> Result<
         options.mark_compacted = mark_compacted.unwrap_or(is_bumped);
         options.bootstrap_config()?;
     }
-    let file = file.ok_or_else(|| Error::Config("`quorate restore` needs the file of a backup".into()))?.into();
-    Ok(Some(RestoreCommand { file, options, node }))
+    Ok(RestoreCommand { file, options, node })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Action;
 
-    fn args(text: &str) -> Vec<OsString> {
-        text.split_whitespace().map(Into::into).collect()
+    fn parse(command: &str, text: &str) -> Result<Action> {
+        crate::cli::parse([command].into_iter().chain(text.split_whitespace()).map(Into::into), [], |_| unreachable!())
+    }
+
+    fn backup(text: &str) -> Result<BackupCommand> {
+        parse("backup", text).map(|action| if let Action::Backup(command) = action { command } else { panic!("{action:?}") })
+    }
+
+    fn restore(text: &str) -> Result<RestoreCommand> {
+        parse("restore", text).map(|action| if let Action::Restore(command) = action { *command } else { panic!("{action:?}") })
     }
 
     #[test]
     fn commands_are_parsed() {
-        let save = parse_backup(args("save --endpoints=http://127.0.0.1:1,http://127.0.0.1:2 /b --keep 3")).unwrap().unwrap();
+        let save = backup("save --endpoints=http://127.0.0.1:1,http://127.0.0.1:2 /b --keep 3").unwrap();
         let endpoints = super::endpoints("http://127.0.0.1:1,http://127.0.0.1:2").unwrap();
         assert_eq!(save, BackupCommand::Save { dir: "/b".into(), endpoints: endpoints.clone(), keep: 3, tls: TlsFiles::default() });
-        let save = parse_backup(args("save --endpoints=127.0.0.1:1,http://127.0.0.1:2 /b --cacert=ca --cert c --key k")).unwrap().unwrap();
+        let save = backup("save --endpoints=127.0.0.1:1,http://127.0.0.1:2 /b --cacert=ca --cert c --key k").unwrap();
         let tls = TlsFiles { ca: Some("ca".into()), cert: Some("c".into()), key: Some("k".into()) };
         assert_eq!(save, BackupCommand::Save { dir: "/b".into(), endpoints, keep: 0, tls });
-        let list = parse_backup(args("list /b --json --no-verify")).unwrap().unwrap();
+        let list = backup("list /b --json --no-verify").unwrap();
         assert_eq!(list, BackupCommand::List { dir: "/b".into(), verify: false, json: true });
         let text = "q --data-dir d --name a --initial-cluster a=http://127.0.0.1:1 --initial-advertise-peer-urls http://127.0.0.1:1 \
                     --initial-cluster-token t --bump-revision 0";
-        let restore = parse_restore(args(text)).unwrap().unwrap();
-        assert_eq!((restore.options.bump_revision, restore.options.mark_compacted), (0, false));
-        assert_eq!(restore.options.initial_cluster_token, "t");
-        let node = parse_restore(args("q --node --bump-revision=7")).unwrap().unwrap();
-        assert!(node.node && !restore.node && node.options.data_dir.as_os_str().is_empty() && node.options.mark_compacted);
-        assert_eq!(parse_restore(args("q --node --data-dir=d")).unwrap().unwrap().options.data_dir, PathBuf::from("d"));
-        assert!(parse_restore(args("--help")).unwrap().is_none() && parse_backup(args("-h")).unwrap().is_none());
+        let member = restore(text).unwrap();
+        assert_eq!((member.options.bump_revision, member.options.mark_compacted), (0, false));
+        assert_eq!(member.options.initial_cluster_token, "t");
+        let node = restore("q --node --bump-revision=7").unwrap();
+        assert!(node.node && !member.node && node.options.data_dir.as_os_str().is_empty() && node.options.mark_compacted);
+        assert_eq!(restore("q --node --data-dir=d").unwrap().options.data_dir, PathBuf::from("d"));
+        assert!(matches!((parse("restore", "--help"), parse("backup", "-h")), (Ok(Action::Print(_)), Ok(Action::Print(_)))));
     }
 
     #[test]
     fn node_accepts_rejoin_and_etcd_max_learners() {
-        assert!(parse_restore(args("q --node --rejoin")).unwrap().unwrap().options.rejoin);
-        assert_eq!(parse_restore(args("q --node --etcd-max-learners=2")).unwrap().unwrap().options.etcd_max_learners, 2);
+        assert!(restore("q --node --rejoin").unwrap().options.rejoin);
+        assert_eq!(restore("q --node --etcd-max-learners=2").unwrap().options.etcd_max_learners, 2);
     }
 
     #[test]
     fn errors_do_not_contain_passwords() {
-        let error = parse_backup(args("save /b --endpoints=http://root:hunter2@127.0.0.1:2379")).unwrap_err().to_string();
+        let error = backup("save /b --endpoints=http://root:hunter2@127.0.0.1:2379").unwrap_err().to_string();
         assert!(error.contains("--endpoints") && !error.contains("hunter2"), "{error}");
     }
 
     #[test]
     fn errors_name_the_argument() {
         for (text, culprit) in [
-            ("", "save or list"),
-            ("prune /b", "save or list"),
-            ("list", "directory"),
-            ("list /a /b", "\"/b\""),
+            ("", "save, list"),
+            ("prune /b", "'prune'"),
+            ("list", "<DIR>"),
+            ("list /a /b", "'/b'"),
             ("list /a --keep=1", "--keep"),
             ("save /a --keep=x", "--keep"),
             ("save /a --endpoints=x:y", "--endpoints"),
@@ -294,24 +296,24 @@ mod tests {
             ("save /a --endpoints=https://127.0.0.1:1", "--cacert"),
             ("list /a --json=maybe", "--json"),
         ] {
-            let error = parse_backup(args(text)).unwrap_err().to_string();
+            let error = backup(text).unwrap_err().to_string();
             assert!(error.contains(culprit), "{text}: {error}");
         }
         for (text, culprit) in [
             ("q", "--data-dir"),
-            ("--data-dir=d", "the file"),
-            ("q r --data-dir=d", "\"r\""),
-            ("q --data-dir", "needs a value"),
+            ("--data-dir=d", "<FILE>"),
+            ("q r --data-dir=d", "'r'"),
+            ("q --data-dir", "a value is required for '--data-dir"),
             ("q --data-dir=d --bump-revision=-1", "--bump-revision"),
             ("q --data-dir=d --bump-revision=1 --mark-compacted=false", "mark-compacted is required"),
             ("q --data-dir=d --bump-revision=0 --mark-compacted", "mark-compacted is not allowed"),
             ("q --data-dir=d --initial-cluster=b=http://127.0.0.1:1", "\"default\""),
             ("q --data-dir=d --nope", "--nope"),
-            ("--node", "the file"),
+            ("--node", "<FILE>"),
             ("q --node --name=a", "--name and the flags"),
             ("q --node --bump-revision=0 --mark-compacted", "--mark-compacted"),
         ] {
-            let error = parse_restore(args(text)).unwrap_err().to_string();
+            let error = restore(text).unwrap_err().to_string();
             assert!(error.contains(culprit), "{text}: {error}");
         }
     }

@@ -1,56 +1,73 @@
-//! All commands and their flags, for shell completions and the manual page.
+//! The tree of all commands, from which clap derives the parser, the help, the shell completions and the manual page.
 
-use super::flag::{Flag, ValueKind};
-use super::{backup, inspect, log, proxy, server_flags, test_server};
+use clap::Command;
+use clap_complete::Shell;
 
-/// A command. The server itself is represented as a command with an empty name.
-pub(super) struct Command {
-    /// The words after the program's name.
-    pub name: &'static str,
-    /// The command's arguments, as shown in the synopsis.
-    pub arguments: &'static str,
-    pub summary: &'static str,
-    pub flags: Vec<FlagInfo>,
+use super::flag::{self, FlagEffect, operand};
+use super::server_flags::{FLAGS, UNUSED_FLAGS};
+use super::{backup, embed, inspect, log, node, proxy, test_server};
+use crate::config::ETCD_VERSION;
+use crate::error::{Error, Result};
+
+const DESCRIPTION: &str = "Without a command, start a member of an etcd-compatible cluster.
+
+A flag is written --flag value, --flag=value or -flag=value; a boolean flag also as --flag alone. Each flag of a member can be set by an \
+environment variable, too: --data-dir by ETCD_DATA_DIR. A flag takes precedence over its variable.";
+
+/// The help has a fixed width, so that parsing does not depend on the terminal.
+const HELP_WIDTH: usize = 120;
+
+pub(super) fn tree() -> Command {
+    let unsupported = |flag: &&flag::Flag<_>| matches!(flag.effect, FlagEffect::Unsupported(_));
+    let unused = format!(
+        "Accepted for compatibility with etcd:\n{}\n\nNot supported: only etcd's default value is accepted:\n{}",
+        flag::names(UNUSED_FLAGS.iter().filter(|flag| !unsupported(flag))),
+        flag::names(UNUSED_FLAGS.iter().filter(unsupported)),
+    );
+    let shell = operand("SHELL", "The shell.").value_parser(["bash", "zsh", "fish"]);
+    Command::new("quorate")
+        .bin_name("quorate")
+        .no_binary_name(true)
+        .about("an etcd-v3-compatible key-value store")
+        .long_about(DESCRIPTION)
+        .term_width(HELP_WIDTH)
+        .disable_help_subcommand(true)
+        .args_conflicts_with_subcommands(true)
+        .args(flag::args(FLAGS))
+        .args(flag::args(UNUSED_FLAGS))
+        .after_help(unused)
+        .subcommands(backup::commands())
+        .subcommands([inspect::command(), log::command(), embed::command(), node::command(), proxy::command(), test_server::command()])
+        .subcommand(Command::new("completions").about("Print the completions for a shell.").arg(shell))
+        .subcommand(Command::new("man").about("Print the manual page, for `man -l -`."))
 }
 
-/// A [`Flag`] without its effect.
-pub(super) struct FlagInfo {
-    pub name: &'static str,
-    pub takes_value: bool,
-    pub default: &'static str,
-    pub help: &'static str,
-    pub group: &'static str,
-}
-
-fn command<T>(name: &'static str, arguments: &'static str, flags: &[Flag<T>], summary: &'static str) -> Command {
-    let info =
-        |&Flag { name, kind, default, help, group, .. }| FlagInfo { name, takes_value: kind != ValueKind::Bool, default, help, group };
-    Command { name, arguments, summary, flags: flags.iter().filter(|flag| !flag.help.is_empty()).map(info).collect() }
-}
-
-#[rustfmt::skip]
-pub(super) fn all() -> Vec<Command> {
-    let none: &[Flag<()>] = &[];
-    vec![
-        command("", "[flags]", server_flags::FLAGS, "Start a member of an etcd-compatible cluster."),
-        command("backup save", "DIR", backup::SAVE_FLAGS, "Back up a running member into a directory or object store."),
-        command("backup list", "DIR", backup::LIST_FLAGS, "List and verify the backups in a directory or object store."),
-        command("restore", "FILE --data-dir DIR", backup::RESTORE_FLAGS, "Restore a backup into the data directory of a new cluster's member."),
-        command("import", "ETCD_DIR --data-dir DIR", backup::RESTORE_FLAGS, "Convert an etcd data directory, without starting a member."),
-        command("inspect", "--data-dir DIR", inspect::FLAGS, "Verify a stopped member's data directory, and report what is recoverable."),
-        command("log", "--data-dir DIR", log::FLAGS, "Print the requests in a member's write-ahead log."),
-        command("embed", "", none, "Run a node of a cluster in embedded mode. It is configured by environment variables."),
-        command("node", "list|drain|grow|replace|remove|credentials|rotate-ca|resume ...", none, "Manage the nodes of a cluster in embedded mode."),
-        command("grpc-proxy start", "[flags]", proxy::FLAGS, "Serve the etcd API in front of a cluster, optionally from a local copy of some keys."),
-        command("test-server", "[flags]", test_server::FLAGS, "Run a disposable cluster for tests, with an API that controls time and faults."),
-        command("completions", "bash|zsh|fish", none, "Print the completions for a shell."),
-        command("man", "", none, "Print the manual page, for `man -l -`."),
-    ]
-}
-
-impl Command {
-    /// Returns the synopsis, such as `quorate backup save DIR`.
-    pub fn synopsis(&self) -> String {
-        ["quorate", self.name, self.arguments].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+/// The completion script for a shell.
+pub(super) fn completions(shell: &str) -> Result<String> {
+    // clap_complete also offers hidden flags, which have no effect or are rejected.
+    fn without_hidden_flags(command: &Command) -> Command {
+        Command::new(command.get_name().to_owned())
+            .about(command.get_about().cloned().unwrap_or_default())
+            .disable_help_subcommand(true)
+            .args(command.get_arguments().filter(|arg| !arg.is_hide_set()))
+            .subcommands(command.get_subcommands().map(without_hidden_flags))
     }
+    let (shell, mut script) = (shell.parse::<Shell>().map_err(Error::Config)?, Vec::new());
+    clap_complete::generate(shell, &mut without_hidden_flags(&tree()), "quorate", &mut script);
+    Ok(String::from_utf8_lossy(&script).into_owned())
+}
+
+/// The `--version` output. It starts with the same four lines as etcd's, because scripts parse them.
+pub(super) fn version() -> String {
+    let arch = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "powerpc64" => "ppc64le",
+        arch => arch,
+    };
+    let own_version = env!("CARGO_PKG_VERSION");
+    let os = std::env::consts::OS;
+    format!(
+        "etcd Version: {ETCD_VERSION}\nGit SHA: Not provided\nGo Version: none\nGo OS/Arch: {os}/{arch}\nquorate Version: {own_version}\n"
+    )
 }

@@ -1,7 +1,9 @@
 //! Flag definitions and value parsers. The flag tables are in `server_flags`, `backup`, `inspect`, `log`, `proxy` and `test_server`.
 
-use std::fmt::Write as _;
 use std::path::PathBuf;
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Arg, ArgAction};
 
 use crate::config::{Url, parse_duration, parse_url, without_user};
 use crate::error::{Error, Result};
@@ -30,7 +32,7 @@ pub(super) enum ValueKind {
 
 /// The effect of a flag on the settings; `T` is the settings type.
 pub(super) enum FlagEffect<T> {
-    /// The flag is an instruction rather than a setting: help, version or config-file.
+    /// The flag is an instruction rather than a setting: version or config-file.
     Command,
     /// Parses the value and stores it in the settings.
     Set(fn(&mut T, &str) -> Parsed),
@@ -115,24 +117,40 @@ pub(super) fn invalid(source: &str, value: &str, why: &str) -> Error {
     Error::Config(format!("invalid value {:?} for {source}: {why}", without_user(value)))
 }
 
-/// Formats the flags' descriptions for `--help`.
-pub(super) fn describe<T>(flags: &[Flag<T>]) -> String {
-    let (mut text, mut group) = (String::new(), "");
-    // Writing to a String cannot fail.
-    for flag in flags.iter().filter(|flag| !flag.help.is_empty()) {
-        if flag.group != group {
-            group = flag.group;
-            let _ = write!(text, "\n{group}:\n");
-        }
-        let _ = match flag.effect {
-            FlagEffect::Command => writeln!(text, "  --{}\n    {}", flag.name, flag.help),
-            _ => writeln!(text, "  --{} '{}'\n    {}", flag.name, flag.default, flag.help),
-        };
-    }
-    text
+/// The flags as clap's arguments. Those without a help text are hidden.
+pub(super) fn args<T>(flags: &[Flag<T>]) -> impl Iterator<Item = Arg> {
+    flags.iter().map(|flag| {
+        let arg = flag.kind.arg(flag.name).default_value(Some(flag.default).filter(|default| !default.is_empty()));
+        if flag.help.is_empty() { arg.hide(true) } else { arg.help(flag.help).help_heading(flag.group) }
+    })
+}
+
+/// A required positional argument.
+pub(super) fn operand(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).help(help).required(true).value_parser(NonEmptyStringValueParser::new())
+}
+
+/// Lists flags by name, for the help.
+pub(super) fn names<'a, T: 'a>(flags: impl IntoIterator<Item = &'a Flag<T>>) -> String {
+    flags.into_iter().fold(" ".into(), |list, flag| format!("{list} --{}", flag.name))
 }
 
 impl ValueKind {
+    /// A clap argument for a flag of this kind. It may be repeated.
+    pub fn arg(self, name: impl Into<clap::builder::Str>) -> Arg {
+        let (value_name, is_optional) = match self {
+            ValueKind::Bool => ("BOOL", true),
+            ValueKind::Any => ("VALUE", true),
+            ValueKind::Number => ("NUMBER", false),
+            ValueKind::Duration => ("DURATION", false),
+            ValueKind::List => ("LIST", false),
+            ValueKind::Text | ValueKind::Amount => ("VALUE", false),
+        };
+        let name = name.into();
+        let arg = Arg::new(&name).long(name).value_name(value_name).action(ArgAction::Append);
+        if is_optional { arg.num_args(0..=1).require_equals(true).default_missing_value("true") } else { arg.allow_hyphen_values(true) }
+    }
+
     /// Checks that the value is well-formed, for a flag that ignores its value.
     pub fn check(self, value: &str) -> Parsed {
         match self {

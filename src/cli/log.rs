@@ -9,11 +9,12 @@
 //! # Ok::<(), quorate::Error>(())
 //! ```
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
-use super::args::parse_command;
-use super::flag::{Flag, FlagEffect, ValueKind, boolean, describe, path, set, uint};
+use clap::{ArgMatches, Command};
+
+use super::args::apply;
+use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, path, set, uint};
 use crate::error::{Error, Result};
 
 /// A log to print.
@@ -28,18 +29,15 @@ pub struct PrintLog {
     pub json: bool,
 }
 
-const USAGE: &str = "Usage:
+const DESCRIPTION: &str = "Print the requests in a member's write-ahead log, in the order in which they are applied. The member may be \
+running; nothing is modified.
 
-  quorate log --data-dir DIR [flags]
-    Print the requests in a member's write-ahead log, in the order in which they are applied. The member may be running; nothing is modified.
-
-A line has the index and term of the entry, and one request. All requests of an entry were written to the log together. They are applied one
-after the other, and may be rejected then; the log does not show that. A line separates the committed entries from those that may still be
-replaced.
-";
+A line has the index and term of the entry, and one request. All requests of an entry were written to the log together. They are applied one \
+after the other, and may be rejected then; the log does not show that. A line separates the committed entries from those that may still be \
+replaced.";
 
 #[derive(Default)]
-pub(super) struct LogFlags {
+struct LogFlags {
     data_dir: Option<PathBuf>,
     wal_dir: Option<PathBuf>,
     from: u64,
@@ -47,27 +45,22 @@ pub(super) struct LogFlags {
 }
 
 #[rustfmt::skip]
-pub(super) static FLAGS: &[Flag<LogFlags>] = &[
+static FLAGS: &[Flag<LogFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the member's data directory.", data_dir = path),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if it has moved since the member's last start.", wal_dir = path),
     set!("Flags", "from", ValueKind::Number, "0", "Index of the first entry to print.", from = uint),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object for each entry. Bytes that are not printable ASCII are written as \\xNN, and a backslash as \\\\.", json = boolean),
 ];
 
-pub(super) fn help() -> String {
-    format!("{USAGE}{}", describe(FLAGS))
+pub(super) fn command() -> Command {
+    Command::new("log").about("Print the requests in a member's write-ahead log.").long_about(DESCRIPTION).args(flag::args(FLAGS))
 }
 
-/// Parses the arguments after `log`; `None` for help.
-pub(super) fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<PrintLog>> {
+pub(super) fn parse(matches: &ArgMatches) -> Result<PrintLog> {
     let mut flags = LogFlags::default();
-    match parse_command("log", args, FLAGS, &mut flags)? {
-        None => return Ok(None),
-        Some(None) => {}
-        Some(Some(word)) => return Err(Error::Config(format!("unexpected argument {word:?}; `quorate log` takes only flags"))),
-    }
+    apply(matches, FLAGS, &mut flags)?;
     let LogFlags { data_dir, wal_dir, from, json } = flags;
     let wal_dir = wal_dir.or_else(|| Some(data_dir?.join("member").join("wal")));
     let wal_dir = wal_dir.ok_or_else(|| Error::Config("`quorate log` needs --data-dir".into()))?;
-    Ok(Some(PrintLog { wal_dir, from, json }))
+    Ok(PrintLog { wal_dir, from, json })
 }

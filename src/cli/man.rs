@@ -1,40 +1,49 @@
-//! `quorate man`: the manual page in roff, generated from the same tables as `--help`.
+//! `quorate man`: one manual page for all commands, assembled from the sections that clap_mangen renders for each.
 
-use super::commands::{self, Command, FlagInfo};
-use super::help::SYNTAX;
+use std::io;
+
+use clap::Command;
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
+
+use super::commands;
 
 const EXIT_STATUS: &str = "0 after success, a shutdown by SIGTERM or SIGINT, or the member's removal from its cluster; 1 after a failure; \
                            2 if the configuration is invalid.";
 
 pub(super) fn page() -> String {
-    let commands = commands::all();
-    let synopsis: Vec<String> = commands.iter().map(|command| text(&command.synopsis())).collect();
-    let mut page = format!(".TH QUORATE 1 \"\" \"quorate {}\" \"User Commands\"\n.nh\n.ad l\n", env!("CARGO_PKG_VERSION"));
-    page += ".SH NAME\nquorate \\- an etcd-v3-compatible key-value store\n";
-    page += &format!(".SH SYNOPSIS\n{}.SH DESCRIPTION\n{}", synopsis.join(".br\n"), text(SYNTAX));
-    page.extend(commands.iter().map(section));
-    page + &format!(".SH EXIT STATUS\n{}.SH SEE ALSO\n.BR etcdctl (1)\n", text(EXIT_STATUS))
-}
-
-fn section(command: &Command) -> String {
-    let is_server = command.name.is_empty();
-    let title = if is_server { "OPTIONS".into() } else { format!("QUORATE {}", command.name.to_uppercase()) };
-    let mut section = format!(".SH {title}\n{}", text(command.summary));
-    for group in command.flags.chunk_by(|a, b| a.group == b.group) {
-        section.extend(group.first().filter(|_| is_server).map(|flag| format!(".SS {}\n", flag.group)));
-        section.extend(group.iter().map(flag));
+    let mut root = commands::tree();
+    root.build();
+    let man = Man::new(root.clone()).title("QUORATE").source(concat!("quorate ", env!("CARGO_PKG_VERSION"))).manual("User Commands");
+    let mut page = render(|out| man.render_title(out)) + ".nh\n.ad l\n" + &render(|out| man.render_name_section(out));
+    let commands = runnable(&root);
+    let synopses = commands.iter().map(|command| synopsis(command)).collect::<Vec<_>>().join(".br\n");
+    page += &format!(".SH SYNOPSIS\n{}.br\n{synopses}", Roff::new().text([roman("quorate [OPTIONS]")]).render());
+    page += &render(|out| man.render_description_section(out).and_then(|()| man.render_options_section(out)));
+    for command in commands {
+        let man = Man::new(command.clone());
+        let sections = render(|out| man.render_description_section(out).and_then(|()| man.render_options_section(out)));
+        let title = command.get_bin_name().unwrap_or_default().to_uppercase();
+        page += &format!(".SH {title}\n{}{}", synopsis(command), sections.replace("\n.SH ", "\n.SS "));
     }
-    section
+    page += &Roff::new().control("SH", ["EXIT STATUS"]).text([roman(EXIT_STATUS)]).render();
+    // Lets a long default value break after a comma.
+    page.replace(",\"", ",\\:\"") + ".SH SEE ALSO\n.BR etcdctl (1)\n"
 }
 
-fn flag(flag: &FlagInfo) -> String {
-    let value = if flag.takes_value { r" \fIvalue\fR" } else { "" };
-    let default = if flag.default.is_empty() { String::new() } else { format!(" Default: {}", flag.default) };
-    format!(".TP\n\\fB\\-\\-{}\\fR{value}\n{}", flag.name.replace('-', r"\-"), text(&format!("{}{default}", flag.help)))
+/// The descendants of a command that have no subcommands.
+fn runnable(parent: &Command) -> Vec<&Command> {
+    parent.get_subcommands().flat_map(|command| if command.has_subcommands() { runnable(command) } else { vec![command] }).collect()
 }
 
-/// Escapes text as one literal roff line. A long word may break after a comma.
-fn text(text: &str) -> String {
-    let escaped = text.trim().replace('\\', r"\e").replace('-', r"\-").replace('\'', r"\(aq").replace('`', r"\(ga").replace(',', r",\:");
-    format!("\\&{}\n", escaped.split_whitespace().collect::<Vec<_>>().join(" "))
+fn synopsis(command: &Command) -> String {
+    let usage = command.clone().render_usage().to_string();
+    Roff::new().text([roman(usage.trim_start_matches("Usage: "))]).render()
+}
+
+fn render(section: impl FnOnce(&mut dyn io::Write) -> io::Result<()>) -> String {
+    let mut text = Vec::new();
+    // Writing to a Vec cannot fail.
+    let _ = section(&mut text);
+    String::from_utf8_lossy(&text).into_owned()
 }

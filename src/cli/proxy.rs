@@ -1,14 +1,14 @@
 //! The command `quorate grpc-proxy start`, which takes the same flags as etcd's command.
 
-use std::ffi::OsString;
+use clap::{ArgMatches, Command};
 
-use super::args::parse_command;
+use super::args::apply;
 use super::flag::ValueKind::{Bool, Duration as Time, List, Number, Text};
-use super::flag::{Flag, FlagEffect, Parsed, boolean, describe, int, list, one_of, path, set, text, uint, undescribed};
+use super::flag::{self, Flag, FlagEffect, Parsed, boolean, int, list, one_of, operand, path, set, text, uint, undescribed};
 use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS};
 use super::{LogConfig, LogLevel, Note};
 use crate::config::{ProxyConfig, Url, mirror_prefixes, parse_duration, parse_url};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// A proxy to run.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ pub struct ProxyCommand {
 
 /// The parsed flags. Those whose meaning depends on other flags are kept outside `config` until all flags are parsed.
 #[derive(Default)]
-pub(super) struct ProxySettings {
+struct ProxySettings {
     config: ProxyConfig,
     endpoints: Option<Vec<String>>,
     listen_addr: Option<String>,
@@ -32,12 +32,8 @@ pub(super) struct ProxySettings {
     debug: bool,
 }
 
-const USAGE: &str = "Usage:
-
-  quorate grpc-proxy start [flags]
-    Serve the etcd API in front of a quorate or etcd cluster. With --mirror, serializable reads and watches of those keys are answered from a
-    local copy, also while the cluster is down.
-";
+const DESCRIPTION: &str = "Serve the etcd API in front of a quorate or etcd cluster. With --mirror, serializable reads and watches of those \
+keys are answered from a local copy, also while the cluster is down.";
 
 fn some<T>(parse: impl Fn(&str) -> Parsed<T>) -> impl Fn(&str) -> Parsed<Option<T>> {
     move |value| parse(value).map(Some)
@@ -66,7 +62,7 @@ const LISTEN: &str = "Listening";
 const KEYS: &str = "Keys";
 
 #[rustfmt::skip]
-pub(super) static FLAGS: &[Flag<ProxySettings>] = &[
+static FLAGS: &[Flag<ProxySettings>] = &[
     set!(STORE, "endpoints", List, "127.0.0.1:2379", "Comma-separated client addresses of the cluster.", endpoints = some(list)),
     set!(STORE, "endpoints-auto-sync-interval", Time, "0s", "Interval at which further endpoints are taken from the member list. 0: never.", config.auto_sync_interval = parse_duration),
     set!(STORE, "discovery-srv", Text, "", "Domain whose SRV records name the endpoints.", config.discovery_srv = text),
@@ -111,39 +107,33 @@ static UNUSED_FLAGS: &[Flag<ProxySettings>] = undescribed! {
     FlagEffect::Accepted("the size of responses is not limited"), Number, "2147483647": "max-recv-bytes";
 };
 
-impl ProxyCommand {
-    /// The text of `quorate grpc-proxy --help`.
-    pub fn help() -> String {
-        let unused: Vec<String> = UNUSED_FLAGS.iter().map(|flag| format!("  --{}\n", flag.name)).collect();
-        format!("{USAGE}{}\nAccepted for compatibility with etcd:\n{}", describe(FLAGS), unused.concat())
-    }
+pub(super) fn command() -> Command {
+    Command::new("grpc-proxy")
+        .about("Serve the etcd API in front of a cluster, optionally from a local copy of some keys.")
+        .long_about(DESCRIPTION)
+        // Not a subcommand, because etcd also accepts flags before it.
+        .arg(operand("COMMAND", "The only command is `grpc-proxy start`.").value_parser(["start"]))
+        .args(flag::args(FLAGS))
+        .args(flag::args(UNUSED_FLAGS))
+        .after_help(format!("Accepted for compatibility with etcd:\n{}", flag::names(UNUSED_FLAGS)))
+}
 
-    /// Parses the arguments after `grpc-proxy`; `None` for help. Environment variables do not apply.
-    ///
-    /// # Errors
-    /// `Config`.
-    pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<ProxyCommand>> {
-        let mut settings = ProxySettings::default();
-        match parse_command("grpc-proxy", args.into_iter(), FLAGS.iter().chain(UNUSED_FLAGS), &mut settings)? {
-            Some(Some(word)) if word == "start" => {}
-            None | Some(None) => return Ok(None),
-            Some(Some(word)) => {
-                return Err(Error::Config(format!("unexpected argument {word:?}; the command is `quorate grpc-proxy start`")));
-            }
-        }
-        let ProxySettings { mut config, endpoints, listen_addr, leasing_prefix, debug } = settings;
-        let parse = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| super::flag::invalid(flag, text, &why));
-        let dials_tls = !config.tls.is_empty() || config.insecure_skip_tls_verify;
-        let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1:2379".into()]);
-        config.endpoints = endpoints.iter().map(|text| parse("--endpoints", text, dials_tls)).collect::<Result<_>>()?;
-        let security = &config.server.client_transport_security;
-        let serves_tls =
-            security.cert_file.is_some() || security.key_file.is_some() || security.trusted_ca_file.is_some() || security.auto_tls;
-        config.server.listen_client_urls = vec![parse("--listen-addr", listen_addr.as_deref().unwrap_or("127.0.0.1:23790"), serves_tls)?];
-        config.validate()?;
-        let ignored = "ignored --experimental-leasing-prefix: linearizable reads are forwarded; --mirror keeps keys readable";
-        let notes = (!leasing_prefix.is_empty()).then(|| Note::warning(ignored.into())).into_iter().collect();
-        let log = LogConfig { level: if debug { LogLevel::Debug } else { LogLevel::Info }, ..LogConfig::default() };
-        Ok(Some(ProxyCommand { config, log, notes }))
-    }
+/// Environment variables do not apply.
+pub(super) fn parse(matches: &ArgMatches) -> Result<ProxyCommand> {
+    let mut settings = ProxySettings::default();
+    apply(matches, FLAGS, &mut settings)?;
+    apply(matches, UNUSED_FLAGS, &mut settings)?;
+    let ProxySettings { mut config, endpoints, listen_addr, leasing_prefix, debug } = settings;
+    let parse = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| flag::invalid(flag, text, &why));
+    let dials_tls = !config.tls.is_empty() || config.insecure_skip_tls_verify;
+    let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1:2379".into()]);
+    config.endpoints = endpoints.iter().map(|text| parse("--endpoints", text, dials_tls)).collect::<Result<_>>()?;
+    let security = &config.server.client_transport_security;
+    let serves_tls = security.cert_file.is_some() || security.key_file.is_some() || security.trusted_ca_file.is_some() || security.auto_tls;
+    config.server.listen_client_urls = vec![parse("--listen-addr", listen_addr.as_deref().unwrap_or("127.0.0.1:23790"), serves_tls)?];
+    config.validate()?;
+    let ignored = "ignored --experimental-leasing-prefix: linearizable reads are forwarded; --mirror keeps keys readable";
+    let notes = (!leasing_prefix.is_empty()).then(|| Note::warning(ignored.into())).into_iter().collect();
+    let log = LogConfig { level: if debug { LogLevel::Debug } else { LogLevel::Info }, ..LogConfig::default() };
+    Ok(ProxyCommand { config, log, notes })
 }

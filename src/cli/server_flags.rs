@@ -25,7 +25,7 @@ const REJECTED: &str = "it only tunes an unsupported feature";
 const OBSOLETE: &str = "etcd ignores it, too";
 
 const fn command(name: &'static str, kind: ValueKind, help: &'static str) -> Flag<ServerSettings> {
-    Flag { name, kind, default: "", help, group: "Command", effect: FlagEffect::Command }
+    Flag { name, kind, default: "", help, group: "General", effect: FlagEffect::Command }
 }
 
 const MEMBER: &str = "Member";
@@ -58,7 +58,6 @@ const LOG_LEVELS: &[(&str, LogLevel)] = &[
 pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     command("config-file", Text, "Path of a YAML or JSON configuration file. If set, all other flags and ETCD_ variables are ignored."),
     command("version", Bool, "Print the versions and exit."),
-    command("help", Bool, "Print this help and exit."),
 
     set!(MEMBER, "name", Text, "default", "Human-readable name of this member.", config.name = text),
     set!(MEMBER, "data-dir", Text, "", "Path of the data directory. Empty: <name>.etcd.", config.data_dir = path),
@@ -221,26 +220,7 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
         return None;
     }
     let distance_max = 1 + name.len() / 4;
-    all().map(|flag| (edit_distance(name, flag.name), flag.name)).filter(|(d, _)| *d <= distance_max).min().map(|(_, name)| name)
-}
-
-/// The Levenshtein distance: how many characters have to be inserted, deleted or replaced.
-fn edit_distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, left) in a.chars().enumerate() {
-        let mut diagonal = i;
-        let mut before = i + 1;
-        for (cell, right) in row.iter_mut().skip(1).zip(&b) {
-            let here = (diagonal + usize::from(left != *right)).min(*cell + 1).min(before + 1);
-            diagonal = std::mem::replace(cell, here);
-            before = here;
-        }
-        if let Some(first) = row.first_mut() {
-            *first = i + 1;
-        }
-    }
-    row.last().copied().unwrap_or(0)
+    all().map(|flag| (strsim::levenshtein(name, flag.name), flag.name)).filter(|(d, _)| *d <= distance_max).min().map(|(_, name)| name)
 }
 
 /// Parses a number; zero selects the default, as in etcd.
@@ -333,7 +313,6 @@ mod tests {
         assert_eq!(nearest("foo"), None);
         assert_eq!(nearest("nam"), Some("name"));
         assert_eq!(nearest("something-else-entirely"), None);
-        assert_eq!(edit_distance("kitten", "sitting"), 3);
     }
 
     #[test]

@@ -3,15 +3,17 @@
 //! Each source yields [`Assignment`]s: the flag, the value as text, and how the user wrote it. [`apply`] stores them, so that a value is
 //! parsed by the same code wherever it comes from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 
-use super::args::{Arg, Args, utf8};
+use clap::{Arg, ArgMatches};
+
+use super::args::{given, utf8};
 use super::flag::{Flag, FlagEffect, invalid};
 use super::log_config::{LogConfig, ROTATION_JSON};
-use super::{Note, help, server_flags};
+use super::{Note, server_flags};
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// The settings that flags control.
 #[derive(Clone, Debug, PartialEq)]
@@ -59,53 +61,37 @@ pub(super) struct Assignment {
 /// The command line of a server.
 #[derive(Default)]
 pub(super) struct ServerArgs {
-    /// The text to print instead of starting a server.
-    pub print: Option<String>,
+    pub wants_version: bool,
     pub assignments: Vec<Assignment>,
     pub config_file: Option<String>,
 }
 
 impl ServerArgs {
-    pub fn parse(args: impl Iterator<Item = OsString>) -> Result<ServerArgs> {
+    /// Declares the deprecated flag names that occur in `args`. Any flag may have the prefix `experimental-`, so declaring all such names
+    /// would double the number of flags.
+    pub fn deprecated_flags(args: &[String]) -> impl Iterator<Item = Arg> {
+        let names: BTreeSet<&str> = args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next()).collect();
+        names.into_iter().filter_map(|name| {
+            let (flag, is_deprecated) = server_flags::find(name)?;
+            is_deprecated.then(|| flag.kind.arg(name.to_owned()).hide(true))
+        })
+    }
+
+    pub fn parse(matches: &ArgMatches) -> Result<ServerArgs> {
         let mut parsed = ServerArgs::default();
-        let mut wants_version = false;
         // Values are also parsed here, so that an invalid flag is reported even if a configuration file overrides it.
         let mut discarded = ServerSettings::default();
-        let mut args = Args(args);
-        while let Some(arg) = args.next()? {
-            let (name, value) = match arg {
-                Arg::Flag { name, value } => (name, value),
-                Arg::Word(word) if word == "--" => match args.next_text()? {
-                    Some(next) => return Err(unexpected(&next)),
-                    None => break,
-                },
-                Arg::Word(word) => return Err(unexpected(&word)),
-            };
-            if matches!(name.as_str(), "help" | "h") {
-                return Ok(ServerArgs { print: Some(help::help()), ..ServerArgs::default() });
-            }
-            let Some((flag, is_deprecated)) = server_flags::find(&name) else {
-                let suggestion = server_flags::nearest(&name).map(|name| format!("; did you mean --{name}?")).unwrap_or_default();
-                return Err(Error::Config(format!("unknown flag --{name}{suggestion}")));
-            };
-            let (source, value) = (format!("--{name}"), args.value(&name, flag.kind, value)?);
+        for (name, value) in given(matches) {
+            let Some((flag, is_deprecated)) = server_flags::find(name) else { continue };
+            let (source, value) = (format!("--{name}"), value.to_owned());
             flag.apply(&mut discarded, &source, &value)?;
             match (&flag.effect, flag.name) {
                 (FlagEffect::Command, "config-file") => parsed.config_file = Some(value).filter(|path| !path.is_empty()),
-                (FlagEffect::Command, _) => wants_version = flag.kind.same(&value, "true"),
+                (FlagEffect::Command, _) => parsed.wants_version = flag.kind.same(&value, "true"),
                 _ => parsed.assignments.push(Assignment { flag, source, value, is_deprecated }),
             }
         }
-        parsed.print = wants_version.then(help::version);
         Ok(parsed)
-    }
-}
-
-/// Returns the error for an argument that is neither a flag nor a command.
-fn unexpected(arg: &str) -> Error {
-    match arg {
-        "gateway" => Error::Config(format!("etcd's command {arg} is not supported: use grpc-proxy, or put a TCP load balancer in front")),
-        _ => Error::Config(format!("unexpected argument {arg:?}; a flag starts with a dash, and a boolean flag is set with --flag=false")),
     }
 }
 

@@ -1,12 +1,12 @@
 //! The command `quorate test-server`.
 
-use std::ffi::OsString;
+use clap::{Arg, ArgMatches, Command};
 
-use super::args::parse_command;
-use super::flag::{Flag, FlagEffect, ValueKind, boolean, describe, set, text, uint};
-use super::{Action, LogConfig};
+use super::args::{apply, values};
+use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, set, text, uint};
+use super::{Action, Invocation, LogConfig};
 use crate::config::{BCRYPT_COSTS, Config};
-use crate::error::{Error, Result};
+use crate::error::Result;
 
 /// A test server to run.
 #[derive(Clone, Default)]
@@ -26,43 +26,35 @@ pub struct TestServerCommand {
     pub log: LogConfig,
 }
 
-const USAGE: &str = "Usage:
-
-  quorate test-server [flags] [-- flags of a member]
-    Run a cluster for tests: in memory, on free loopback ports, with an HTTP API that controls time and faults. When it is ready, one line
-    of JSON is printed, with the \"endpoints\" and the \"control\" URL. It exits when its standard input, if that is a pipe, is closed, or when
-    its parent exits.
-
-The flags after -- set limits, timeouts and logging, as in `-- --max-txn-ops 1000 --log-level info`.
-";
+const DESCRIPTION: &str = "Run a cluster for tests: in memory, on free loopback ports, with an HTTP API that controls time and faults. When \
+it is ready, one line of JSON is printed, with the \"endpoints\" and the \"control\" URL. It exits when its standard input, if that is a pipe, \
+is closed, or when its parent exits.";
 
 #[rustfmt::skip]
-pub(super) static FLAGS: &[Flag<TestServerCommand>] = &[
+static FLAGS: &[Flag<TestServerCommand>] = &[
     set!("Flags", "members", ValueKind::Number, "1", "Number of members.", members = uint),
     set!("Flags", "tls", ValueKind::Bool, "false", "Serve clients over TLS, with a generated CA. The JSON names its file in \"ca_file\".", tls = boolean),
     set!("Flags", "mutual-tls", ValueKind::Bool, "false", "Like tls, and require the client certificate in \"cert_file\" and \"key_file\".", mutual_tls = boolean),
     set!("Flags", "root-password", ValueKind::Text, "", "Enable authentication, with this password for the user root.", root_password = text),
 ];
 
-impl TestServerCommand {
-    /// The text of `quorate test-server --help`.
-    pub fn help() -> String {
-        format!("{USAGE}{}", describe(FLAGS))
-    }
+pub(super) fn command() -> Command {
+    let help = "Flags that set limits, timeouts and logging, as in `-- --max-txn-ops 1000 --log-level info`.";
+    Command::new("test-server")
+        .about("Run a disposable cluster for tests, with an API that controls time and faults.")
+        .long_about(DESCRIPTION)
+        .args(flag::args(FLAGS))
+        .arg(Arg::new("MEMBER_FLAGS").help(help).num_args(0..).last(true))
+}
 
-    /// Parses the arguments after `test-server`; `None` for help. Environment variables do not apply.
-    ///
-    /// # Errors
-    /// `Config`.
-    pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Option<TestServerCommand>> {
-        let (mut args, mut command) = (args.into_iter(), TestServerCommand { members: 1, ..TestServerCommand::default() });
-        match parse_command("test-server", args.by_ref().take_while(|arg| arg != "--"), FLAGS, &mut command)? {
-            None => return Ok(None),
-            Some(None) => {}
-            Some(Some(word)) => return Err(Error::Config(format!("unexpected argument {word:?}; `quorate test-server` takes only flags"))),
-        }
-        let defaults = ["--threads=1".into(), "--log-level=error".into(), format!("--bcrypt-cost={}", BCRYPT_COSTS.start()).into()];
-        let Action::Run(run) = super::parse(defaults.into_iter().chain(args), [], super::read_config_file)? else { return Ok(None) };
-        Ok(Some(TestServerCommand { config: run.config, log: run.log, ..command }))
-    }
+/// Environment variables do not apply. The member's flags may ask for the help or the version instead of a server.
+pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
+    let mut command = TestServerCommand { members: 1, ..TestServerCommand::default() };
+    apply(matches, FLAGS, &mut command)?;
+    let cost = format!("--bcrypt-cost={}", BCRYPT_COSTS.start());
+    let args = ["--threads=1", "--log-level=error", &cost].into_iter().chain(values(matches, "MEMBER_FLAGS")).map(Into::into);
+    Ok(match super::parse(args, [], super::read_config_file)? {
+        Action::Run(run) => Invocation::TestServer(Box::new(TestServerCommand { config: run.config, log: run.log, ..command })),
+        action => Invocation::Action(action),
+    })
 }

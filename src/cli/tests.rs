@@ -123,6 +123,46 @@ fn every_etcd_flag_is_known() {
     assert_eq!(unknown, Vec::<&str>::new());
 }
 
+/// clap checks a command's definition only when the command is used.
+#[test]
+fn all_commands_are_well_defined() {
+    commands::tree().debug_assert();
+}
+
+fn invocation(line: &str) -> Result<Invocation> {
+    parse_invocation(words(line).into_iter().map(Into::into), [], |_| unreachable!())
+}
+
+#[test]
+fn node_flags_may_come_anywhere_but_only_with_their_command() {
+    let replace = |even_alive| NodeCommand::Replace { server: "a".into(), by: "b:1".into(), even_alive };
+    for (line, expected) in [
+        ("node replace a b:1", replace(false)),
+        ("node --even-alive replace a b:1", replace(true)),
+        ("node replace a --even-alive b:1", replace(true)),
+        ("node list --json", NodeCommand::List { json: true }),
+        ("node grow a b", NodeCommand::Grow(vec!["a".into(), "b".into()])),
+    ] {
+        assert!(matches!(invocation(line), Ok(Invocation::Node(command)) if command == expected), "{line}");
+    }
+    for (line, culprit) in [("node grow", "<NODE>"), ("node remove a --json", "--json"), ("node", "rotate-ca"), ("embed now", "'now'")] {
+        let error = invocation(line).err().unwrap().to_string();
+        assert!(error.contains(culprit), "{line}: {error}");
+    }
+}
+
+#[test]
+fn test_server_passes_flags_to_its_members() {
+    let Ok(Invocation::TestServer(command)) = invocation("test-server -members 3 -- -max-txn-ops 7") else { panic!("not a test server") };
+    assert_eq!((command.members, command.config.max_txn_ops), (3, 7));
+}
+
+#[test]
+fn completions_offer_only_flags_that_have_an_effect() {
+    let script = commands::completions("bash").unwrap();
+    assert!(script.contains("--listen-client-urls") && script.contains("--even-alive") && !script.contains("--enable-v2"));
+}
+
 #[test]
 fn non_utf8_text_is_rejected() {
     use std::os::unix::ffi::OsStringExt;

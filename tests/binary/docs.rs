@@ -391,16 +391,20 @@ fn settings_are_documented() {
         let in_row = |row: &&Vec<&str>| row.iter().any(|cell| cell.contains(&name));
         rows.iter().filter(in_row).any(|row| default.is_none_or(|default| row.get(1) == Some(&default)))
     };
-    for line in help(&["--help"]).lines() {
-        if let Some((name, default)) = line.strip_prefix("  --").and_then(|line| line.split_once(" '")) {
-            let default = default.trim_end_matches('\'');
-            let default = if default.is_empty() { String::new() } else { format!("`{default}`") };
-            assert!(has(name, Some(&default)), "--{name} with its default {default:?}");
-        } else {
-            for name in line.split_whitespace().filter_map(|word| word.strip_prefix("--")).filter(|_| line.starts_with("  --")) {
-                assert!(["config-file", "version", "help"].contains(&name) || has(name, None), "--{name}");
-            }
-        }
+    let text = help(&["--help"]);
+    let (described, listed) = text.split_once("Accepted for compatibility").unwrap();
+    // The lines of a flag's description are indented further than the flag.
+    let flags: Vec<&str> = described.split("\n      --").skip(1).collect();
+    assert!(flags.len() > 50, "{described}");
+    for flag in flags {
+        let name = flag.split([' ', '[']).next().unwrap();
+        let default =
+            flag.split_once("[default:").map(|(_, rest)| rest.split_once("]\n").unwrap().0.trim().trim_matches('"').replace('\\', ""));
+        let default = default.map_or(String::new(), |default| format!("`{default}`"));
+        assert!(["config-file", "version"].contains(&name) || has(name, Some(&default)), "--{name} with its default {default:?}");
+    }
+    for name in listed.split_whitespace().filter_map(|word| word.strip_prefix("--")) {
+        assert!(has(name, None), "--{name}");
     }
     let is_name = |word: &&str| word.len() > 3 && word.contains('_') && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
     for name in help(&["embed", "--help"]).split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(is_name) {

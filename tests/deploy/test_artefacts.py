@@ -126,7 +126,7 @@ class Help(Case):
         page = attempt("man", "--warnings", "--no-hyphenation", "--manpath", self.share / "man", "quorate", env=env)
         self.assertEqual((page.returncode, page.stderr), (0, ""))
         self.assertIn("quorate - ", run("lexgrog", self.share / "man/man1/quorate.1.gz"))
-        flags = re.findall(r"^  (--[\w-]+) '", run(BINARY, "--help"), re.MULTILINE)
+        flags = re.findall(r"^      (--[\w-]+)", run(BINARY, "--help"), re.MULTILINE)
         self.assertIn("--data-dir", flags)
         self.assertEqual([flag for flag in flags if flag not in page.stdout], [])
 

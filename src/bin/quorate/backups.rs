@@ -15,6 +15,8 @@ use quorate::client::{RemoteOptions, Secret};
 use quorate::embed::EmbedConfig;
 use quorate::{Client, Error};
 
+use super::progress::with_progress;
+
 /// The text to print, and whether the command succeeded.
 type CommandOutcome = Result<(String, bool), Error>;
 
@@ -26,7 +28,11 @@ pub fn backup(command: BackupCommand) -> ExitCode {
             (options.username, options.password) = credentials();
             let mut config = BackupConfig::new(dir);
             config.keep = keep;
-            save(config, endpoints, options).map(|made| (format!("{}\n", made.path.display()), true))
+            let saved = with_progress("saving", |progress| {
+                config.progress = progress;
+                save(config, endpoints, options)
+            });
+            saved.map(|made| (format!("{}\n", made.path.display()), true))
         }
         BackupCommand::List { dir, verify, json } => {
             let listing = if verify { backup::list_verified(dir) } else { backup::list(dir) };
@@ -39,7 +45,7 @@ pub fn backup(command: BackupCommand) -> ExitCode {
             let saved = options.save.as_deref().filter(|_| found.recoverable.is_some());
             (if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved) }, found.damage.is_empty())
         }),
-        _ => Err(Error::Config("this command is not supported".into())),
+        _ => Err(super::unsupported()),
     })
 }
 
@@ -64,8 +70,11 @@ fn save(config: BackupConfig, endpoints: Vec<quorate::Url>, options: RemoteOptio
     })
 }
 
-pub fn restore(command: &RestoreCommand) -> ExitCode {
-    let restored = if command.node { restore_node(command) } else { restore_member(command) };
+pub fn restore(mut command: RestoreCommand) -> ExitCode {
+    let restored = with_progress(if command.file.is_dir() { "importing" } else { "restoring" }, |progress| {
+        command.options.progress = progress;
+        if command.node { restore_node(&command) } else { restore_member(&command) }
+    });
     finish(restored.map(|(mut text, restored)| {
         // Writing to a String cannot fail.
         if let Some(aside) = &restored.aside {

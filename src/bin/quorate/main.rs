@@ -12,6 +12,7 @@ mod backups;
 mod embedding;
 mod logging;
 mod nodes;
+mod progress;
 mod proxy;
 mod systemd;
 mod test_server;
@@ -20,7 +21,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use quorate::cli::{self, Action, PrintLog, Run};
+use quorate::cli::{self, Action, Invocation, PrintLog, Run};
 use quorate::embed::EmbedConfig;
 use quorate::{Error, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -52,40 +53,35 @@ fn raise_open_files() {
 
 fn main() -> ExitCode {
     raise_open_files();
-    let mut args = std::env::args_os().skip(1);
-    let first = args.next();
-    if first.as_ref().is_some_and(|first| first == "node") {
-        return nodes::run(&args.map(|arg| arg.to_string_lossy().into_owned()).collect::<Vec<_>>());
-    }
-    if first.as_ref().is_some_and(|first| first == "test-server") {
-        return test_server::run(args);
-    }
-    if first.as_ref().is_some_and(|first| first == "grpc-proxy") {
-        return proxy::run(args);
-    }
-    if first.is_some_and(|first| first == "embed") {
-        return match args.next() {
-            None => embed(),
-            Some(arg) if arg == "--help" || arg == "-h" => {
-                let _ = std::io::stdout().write_all(embedding::HELP.as_bytes());
-                ExitCode::SUCCESS
-            }
-            Some(arg) => usage(
-                &Error::Config(format!("unexpected argument {arg:?}; `quorate embed` is configured by environment variables")),
-                "quorate embed --help",
-            ),
-        };
-    }
-    match cli::parse(std::env::args_os().skip(1), std::env::vars_os(), cli::read_config_file) {
-        Ok(Action::Print(text)) => {
+    match cli::parse_invocation(std::env::args_os().skip(1), std::env::vars_os(), cli::read_config_file) {
+        Ok(Invocation::Action(Action::Print(text))) => {
             let _ = std::io::stdout().write_all(text.as_bytes());
             ExitCode::SUCCESS
         }
-        Ok(Action::Run(run)) => serve(*run),
-        Ok(Action::PrintLog(print)) => print_log(&print),
-        Ok(Action::Backup(command)) => backups::backup(command),
-        Ok(Action::Restore(command)) => backups::restore(&command),
-        Err(error) => usage(&error, "quorate --help"),
+        Ok(Invocation::Action(Action::Run(run))) => serve(*run),
+        Ok(Invocation::Action(Action::PrintLog(print))) => print_log(&print),
+        Ok(Invocation::Action(Action::Backup(command))) => backups::backup(command),
+        Ok(Invocation::Action(Action::Restore(command))) => backups::restore(*command),
+        Ok(Invocation::Embed) => embed(),
+        Ok(Invocation::Node(command)) => nodes::run(command),
+        Ok(Invocation::Proxy(command)) => report(proxy::run(*command)),
+        Ok(Invocation::TestServer(command)) => report(test_server::run(*command)),
+        Ok(_) => failure(&unsupported()),
+        Err(error) => usage(&error),
+    }
+}
+
+/// The error for a variant of one of the library's non-exhaustive commands that the binary does not handle.
+fn unsupported() -> Error {
+    Error::Config("this command is not supported".into())
+}
+
+/// Reports the error of a command, if any.
+fn report(outcome: Result<(), Error>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error @ Error::Config(_)) => usage(&error),
+        Err(error) => failure(&error),
     }
 }
 
@@ -106,7 +102,8 @@ fn failure(error: &Error) -> ExitCode {
 }
 
 /// Reports an invalid configuration.
-fn usage(error: &Error, help: &str) -> ExitCode {
+fn usage(error: &Error) -> ExitCode {
+    let help = cli::help_command(&std::env::args_os().nth(1).unwrap_or_default());
     let _ = writeln!(std::io::stderr(), "quorate: {error}\nSee `{help}`.");
     ExitCode::from(EXIT_USAGE)
 }
@@ -116,7 +113,7 @@ fn embed() -> ExitCode {
     let log = || embedding::log_config(|text| logging::parse_filter(text).map(drop));
     let (config, log) = match EmbedConfig::from_env().and_then(|config| Ok((config, log()?))) {
         Ok(both) => both,
-        Err(error) => return usage(&error, "quorate embed --help"),
+        Err(error) => return usage(&error),
     };
     if let Err(error) = logging::install(&log, SystemTime::now) {
         return failure(&error);

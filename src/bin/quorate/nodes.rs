@@ -1,72 +1,23 @@
 //! `quorate node`: lists and changes the nodes of a cluster in embedded mode.
 
 use std::io::Write as _;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use quorate::Error;
+use quorate::cli::NodeCommand;
 use quorate::embed::admin::{Admin, NodeSummary};
 use quorate::embed::membership::MembershipChange;
 use quorate::embed::{EmbedConfig, Role};
 
-use super::{failure, new_runtime, usage};
-
-const HELP: &str = "Usage:\n\n  quorate node list [--json]\n    Show every node: role, zone, address, version, last contact.\n\
-  \n  quorate node drain NAME\n    Move a server's vote to the best client. The node is not promoted again until it restarts.\n\
-  \n  quorate node grow NODE...\n    Promote clients to servers, so that there are three or five.\n\
-  \n  quorate node replace SERVER NODE [--even-alive]\n    Promote a client in the place of a dead server, or of any server with --even-alive.\n\
-  \n  quorate node remove NAME\n    Remove a node for good, or revoke credentials by their id. Drain or replace a server first.\n\
-  \n  quorate node credentials DIR\n    Write ca.crt, client.crt and client.key for etcdctl, in a cluster with TLS from KV_TOKEN.\n\
-  \n  quorate node rotate-ca\n    Replace the CA of such a cluster.\n\
-  \n  quorate node resume\n    Accept writes again in a cluster that became read-only when it met an older one.\n\n\
-  NODE is a node's peer address, host[:port]. NAME and SERVER are a node's peer address, name or id.\n\
-  A promoted node becomes a server when it restarts; a supervised node, such as `quorate embed`, restarts automatically.\n\
-  The command reaches the cluster through JOIN, with the KV_TOKEN*, KV_PLAINTEXT and KV_TLS_* variables of `quorate embed`.\n";
+use super::{failure, new_runtime, unsupported, usage};
 
 /// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
-enum Command {
-    Change(MembershipChange),
-    List { as_json: bool },
-    Drain(String),
-    Credentials(PathBuf),
-    RotateCa,
-    Resume,
-}
-
-fn parse(args: &[String]) -> Result<Command, Error> {
-    let (flags, args): (Vec<&str>, Vec<&str>) = args.iter().map(String::as_str).partition(|arg| arg.starts_with('-'));
-    if let Some(flag) = flags.iter().find(|flag| !["--even-alive", "--json"].contains(flag)) {
-        return Err(Error::Config(format!("`quorate node` has no flag {flag}")));
-    }
-    Ok(match (&args[..], &flags[..]) {
-        (["grow"], []) => return Err(Error::Config("`quorate node grow` needs the nodes to promote: their addresses, host[:port]".into())),
-        (["grow", nodes @ ..], []) => Command::Change(MembershipChange::Grow { nodes: nodes.iter().map(|node| (*node).into()).collect() }),
-        (&["replace", server, by], [] | ["--even-alive"]) => {
-            Command::Change(MembershipChange::Replace { server: server.into(), by: by.into(), even_alive: !flags.is_empty() })
-        }
-        (&["remove", name], []) => Command::Change(MembershipChange::Remove { server: name.into() }),
-        (["list"], [] | ["--json"]) => Command::List { as_json: !flags.is_empty() },
-        (&["drain", name], []) => Command::Drain(name.into()),
-        (&["credentials", dir], []) => Command::Credentials(dir.into()),
-        (["rotate-ca"], []) => Command::RotateCa,
-        (["resume"], []) => Command::Resume,
-        _ => {
-            let others = "`list`, `drain NAME`, `credentials DIR`, `rotate-ca` or `resume`";
-            return Err(Error::Config(format!("`quorate node` takes `grow NODE...`, `replace SERVER NODE`, `remove NAME`, {others}")));
-        }
-    })
-}
-
-pub fn run(args: &[String]) -> ExitCode {
-    if args.iter().any(|arg| arg == "--help" || arg == "-h") {
-        let _ = std::io::stdout().write_all(HELP.as_bytes());
-        return ExitCode::SUCCESS;
-    }
-    let (command, config) = match parse(args).and_then(|command| Ok((command, EmbedConfig::from_env()?))) {
-        Ok(both) => both,
-        Err(error) => return usage(&error, "quorate node --help"),
+pub fn run(command: NodeCommand) -> ExitCode {
+    let config = match EmbedConfig::from_env() {
+        Ok(config) => config,
+        Err(error) => return usage(&error),
     };
     match new_runtime("the main thread").and_then(|runtime| runtime.block_on(execute(command, &config))) {
         Ok(text) => {
@@ -78,29 +29,34 @@ pub fn run(args: &[String]) -> ExitCode {
 }
 
 /// Returns the command's output.
-async fn execute(command: Command, config: &EmbedConfig) -> Result<String, Error> {
+async fn execute(command: NodeCommand, config: &EmbedConfig) -> Result<String, Error> {
     let admin = Admin::new(config)?;
     match command {
-        Command::Change(change) => {
-            let done = match &change {
-                MembershipChange::Grow { nodes } => format!("{} will be servers {RESTART}", nodes.join(" and ")),
-                MembershipChange::Replace { by, .. } => format!("{by} will be a server {RESTART}"),
-                MembershipChange::Remove { server } if is_learner(&admin, server).await => format!("{server} is no longer being promoted"),
-                MembershipChange::Remove { server } => format!("{server} was removed"),
-            };
-            admin.change(&change).await.map(|()| done)
+        NodeCommand::Grow(nodes) => {
+            let done = format!("{} will be servers {RESTART}", nodes.join(" and "));
+            admin.change(&MembershipChange::Grow { nodes }).await.map(|()| done)
         }
-        Command::List { as_json: true } => Ok(admin.nodes().await?.iter().map(to_json).collect::<serde_json::Value>().to_string()),
-        Command::List { as_json: false } => Ok(table(&admin.nodes().await?)),
-        Command::Drain(name) => admin.drain(&name).await.map(|()| format!("{name} is a client, and is not promoted until it restarts")),
-        Command::Credentials(dir) => admin
+        NodeCommand::Replace { server, by, even_alive } => {
+            let done = format!("{by} will be a server {RESTART}");
+            admin.change(&MembershipChange::Replace { server, by, even_alive }).await.map(|()| done)
+        }
+        NodeCommand::Remove(server) => {
+            let done =
+                format!("{server} {}", if is_learner(&admin, &server).await { "is no longer being promoted" } else { "was removed" });
+            admin.change(&MembershipChange::Remove { server }).await.map(|()| done)
+        }
+        NodeCommand::List { json: true } => Ok(admin.nodes().await?.iter().map(to_json).collect::<serde_json::Value>().to_string()),
+        NodeCommand::List { json: false } => Ok(table(&admin.nodes().await?)),
+        NodeCommand::Drain(name) => admin.drain(&name).await.map(|()| format!("{name} is a client, and is not promoted until it restarts")),
+        NodeCommand::Credentials(dir) => admin
             .write_credentials(&dir)
             .await
             .map(|id| format!("wrote ca.crt, client.crt and client.key to {}\n`quorate node remove {id}` revokes them", dir.display())),
-        Command::RotateCa => {
+        NodeCommand::RotateCa => {
             admin.rotate_ca().await.map(|()| "the nodes move to a new CA within a minute; then write new credentials".into())
         }
-        Command::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
+        NodeCommand::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
+        _ => Err(unsupported()),
     }
 }
 

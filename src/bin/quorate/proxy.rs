@@ -1,7 +1,5 @@
 //! `quorate grpc-proxy start`: runs a proxy until a signal arrives.
 
-use std::io::Write;
-use std::process::ExitCode;
 use std::time::SystemTime;
 
 use quorate::Error;
@@ -10,21 +8,10 @@ use quorate::proxy::{GrpcProxy, ProxyConfig};
 
 use super::systemd;
 
-pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
-    let served = ProxyCommand::parse(args).and_then(|command| {
-        let Some(command) = command else {
-            let _ = std::io::stdout().write_all(ProxyCommand::help().as_bytes());
-            return Ok(());
-        };
-        let _installed = super::logging::install(&command.log, SystemTime::now)?;
-        command.notes.iter().for_each(|note| tracing::warn!("{}", note.text));
-        super::new_runtime("the main thread")?.block_on(serve(command.config))
-    });
-    match served {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error @ Error::Config(_)) => super::usage(&error, "quorate grpc-proxy --help"),
-        Err(error) => super::failure(&error),
-    }
+pub fn run(command: ProxyCommand) -> Result<(), Error> {
+    let _installed = super::logging::install(&command.log, SystemTime::now)?;
+    command.notes.iter().for_each(|note| tracing::warn!("{}", note.text));
+    super::new_runtime("the main thread")?.block_on(serve(command.config))
 }
 
 async fn serve(config: ProxyConfig) -> Result<(), Error> {

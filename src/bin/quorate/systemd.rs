@@ -4,6 +4,8 @@
 //! NOTIFY_SOCKET=/run/systemd/notify     READY=1 once there is a leader, STOPPING=1 when the shutdown begins
 //! WATCHDOG_USEC=30000000                WATCHDOG=1 every 10 s while the server's thread responds, with or without a quorum
 //! ```
+//!
+//! The crate `sd-notify` is not used, because it cannot send to an abstract socket (`NOTIFY_SOCKET=@name`).
 
 use std::convert::Infallible;
 use std::ffi::OsStr;

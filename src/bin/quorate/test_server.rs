@@ -2,7 +2,6 @@
 
 use std::io::Write;
 use std::os::fd::AsFd;
-use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use quorate::Error;
@@ -17,18 +16,10 @@ use serde_json::json;
 /// spawning thread exits, which may be much earlier.
 const PARENT_POLL: Duration = Duration::from_millis(100);
 
-pub fn run(args: impl Iterator<Item = std::ffi::OsString>) -> ExitCode {
+pub fn run(command: TestServerCommand) -> Result<(), Error> {
     let parent = getppid();
-    let served = TestServerCommand::parse(args).and_then(|command| {
-        let Some(command) = command else { return print(&TestServerCommand::help()) };
-        let _installed = super::logging::install(&command.log, SystemTime::now)?;
-        super::new_runtime("the main thread")?.block_on(serve(command, parent))
-    });
-    match served {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error @ Error::Config(_)) => super::usage(&error, "quorate test-server --help"),
-        Err(error) => super::failure(&error),
-    }
+    let _installed = super::logging::install(&command.log, SystemTime::now)?;
+    super::new_runtime("the main thread")?.block_on(serve(command, parent))
 }
 
 async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Error> {

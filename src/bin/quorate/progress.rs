@@ -1,0 +1,33 @@
+//! A progress line for long commands. It is drawn on standard error, and only if that is a terminal.
+
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use quorate::backup::Progress;
+
+/// The total size is unknown, because backups and etcd's databases are read as streams.
+const TEMPLATE: &str = "{msg}: {binary_bytes} in {elapsed}, {binary_bytes_per_sec}";
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs `work`, and meanwhile shows the bytes that it counts in its argument. The line is cleared afterwards.
+pub fn with_progress<T>(activity: &'static str, work: impl FnOnce(Option<Progress>) -> T) -> T {
+    let line = ProgressBar::no_length().with_message(activity);
+    let Some(style) = ProgressStyle::with_template(TEMPLATE).ok().filter(|_| !line.is_hidden()) else { return work(None) };
+    line.set_style(style);
+    let (progress, (working, done)) = (Progress::default(), mpsc::channel::<()>());
+    let counted = progress.clone();
+    std::thread::scope(|threads| {
+        // If the thread cannot be started, the work is done without a progress line.
+        let _ = std::thread::Builder::new().name("progress".into()).spawn_scoped(threads, move || {
+            while done.recv_timeout(REDRAW_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                line.set_position(counted.bytes());
+            }
+            line.finish_and_clear();
+        });
+        let outcome = work(Some(progress));
+        drop(working);
+        outcome
+    })
+}

@@ -1,0 +1,89 @@
+//! The command `quorate node`.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Command};
+
+use super::args::{required, values};
+use super::flag::operand;
+use crate::error::{Error, Result};
+
+/// An operation on the nodes of a cluster in embedded mode. Nodes are identified as described by `quorate node --help`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NodeCommand {
+    /// List the nodes.
+    List {
+        /// Whether to print JSON instead of a table.
+        json: bool,
+    },
+    /// Move this server's vote to the best client.
+    Drain(String),
+    /// Promote these clients.
+    Grow(Vec<String>),
+    /// Promote a client in the place of a server.
+    Replace {
+        /// The server to replace.
+        server: String,
+        /// The client to promote.
+        by: String,
+        /// Whether to replace the server even if it responds.
+        even_alive: bool,
+    },
+    /// Remove this node, or revoke these credentials.
+    Remove(String),
+    /// Write client credentials into this directory.
+    Credentials(PathBuf),
+    /// Replace the cluster's CA.
+    RotateCa,
+    /// Accept writes again.
+    Resume,
+}
+
+const NOTES: &str = "A promoted node becomes a server when it restarts; a supervised node, such as `quorate embed`, restarts automatically.
+The command reaches the cluster through JOIN, with the KV_TOKEN*, KV_PLAINTEXT and KV_TLS_* variables of `quorate embed`.";
+
+pub(super) fn command() -> Command {
+    let named = |name| operand(name, "A node's peer address, name or id.");
+    let client = || operand("NODE", "A client's peer address, host[:port].");
+    // Global, so that they may also come before the subcommand.
+    let switch = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help).action(ArgAction::SetTrue).global(true);
+    let command = |name: &'static str, about: &'static str| Command::new(name).about(about);
+    command("node", "Manage the nodes of a cluster in embedded mode.")
+        .after_help(NOTES)
+        .subcommand_required(true)
+        .arg(switch("json", "With list: print JSON."))
+        .arg(switch("even-alive", "With replace: replace the server even if it responds."))
+        .subcommands([
+            command("list", "Show every node: role, zone, address, version, last contact."),
+            command("drain", "Move a server's vote to the best client. The node is not promoted again until it restarts.")
+                .arg(named("NAME")),
+            command("grow", "Promote clients to servers, so that there are three or five.").arg(client().num_args(1..)),
+            command("replace", "Promote a client in the place of a dead server.").args([named("SERVER"), client()]),
+            command("remove", "Remove a node for good, or revoke credentials by their id. Drain or replace a server first.")
+                .arg(named("NAME")),
+            command("credentials", "Write ca.crt, client.crt and client.key for etcdctl, in a cluster with TLS from KV_TOKEN.")
+                .arg(operand("DIR", "The directory for the files.")),
+            command("rotate-ca", "Replace the CA of a cluster with TLS from KV_TOKEN."),
+            command("resume", "Accept writes again in a cluster that became read-only when it met an older one."),
+        ])
+}
+
+pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
+    let (name, args) = matches.subcommand().unwrap_or(("", matches));
+    Ok(match (name, args.get_flag("json"), args.get_flag("even-alive")) {
+        ("list", json, false) => NodeCommand::List { json },
+        ("drain", false, false) => NodeCommand::Drain(required(args, "NAME")),
+        ("grow", false, false) => NodeCommand::Grow(values(args, "NODE").map(Into::into).collect()),
+        ("replace", false, even_alive) => NodeCommand::Replace { server: required(args, "SERVER"), by: required(args, "NODE"), even_alive },
+        ("remove", false, false) => NodeCommand::Remove(required(args, "NAME")),
+        ("credentials", false, false) => NodeCommand::Credentials(required(args, "DIR")),
+        ("rotate-ca", false, false) => NodeCommand::RotateCa,
+        ("resume", false, false) => NodeCommand::Resume,
+        _ => {
+            return Err(Error::Config(
+                "--json applies only to `quorate node list`, and --even-alive only to `quorate node replace`".into(),
+            ));
+        }
+    })
+}
