@@ -1,7 +1,6 @@
 //! Certificates for tests: a CA and the certificates that it signs, as PEM files in a directory.
 
 use std::path::{Path, PathBuf};
-
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rcgen::{
@@ -18,12 +17,17 @@ pub struct Ca {
 pub struct Signed {
     pub cert: String,
     pub key: String,
-    #[allow(dead_code, reason = "only some tests revoke certificates")]
     pub serial: u64,
 }
 
 /// The serial number of the next certificate.
 static SERIAL: AtomicU64 = AtomicU64::new(0xabc0);
+
+fn params(common_name: &str, hosts: &[&str]) -> CertificateParams {
+    let mut params = CertificateParams::new(hosts.iter().map(|host| host.to_string()).collect::<Vec<_>>()).unwrap();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params
+}
 
 impl Ca {
     pub fn new(name: &str) -> Ca {
@@ -32,8 +36,7 @@ impl Ca {
 
     /// Creates an issuer whose certificate has the given CA constraint.
     pub fn new_with(name: &str, is_ca: IsCa) -> Ca {
-        let mut params = CertificateParams::new(Vec::new()).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
+        let mut params = params(name, &[]);
         params.is_ca = is_ca;
         let key = KeyPair::generate().unwrap();
         let pem = params.self_signed(&key).unwrap().pem();
@@ -41,11 +44,8 @@ impl Ca {
     }
 
     /// A self-signed certificate with the CA flag set, as `openssl req -x509` creates it, limited to one purpose.
-    #[allow(dead_code, reason = "only some tests use it")]
     pub fn self_signed(name: &str, hosts: &[&str], purpose: ExtendedKeyUsagePurpose) -> Signed {
-        let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
-        let mut params = CertificateParams::new(hosts).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
+        let mut params = params(name, hosts);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.extended_key_usages = vec![purpose];
         let key = KeyPair::generate().unwrap();
@@ -63,9 +63,7 @@ impl Ca {
     }
 
     fn sign_with(&self, name: &str, hosts: &[&str], expired: bool) -> Signed {
-        let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
-        let mut params = CertificateParams::new(hosts).unwrap();
-        params.distinguished_name.push(DnType::CommonName, name);
+        let mut params = params(name, hosts);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         if expired {
             (params.not_before, params.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2002, 1, 1));
@@ -77,7 +75,6 @@ impl Ca {
     }
 
     /// A revocation list with these certificates, in PEM and in DER.
-    #[allow(dead_code, reason = "only some tests revoke certificates")]
     pub fn revoke(&self, revoked: &[&Signed]) -> (String, Vec<u8>) {
         let time = date_time_ymd(2024, 1, 1);
         let entry = |revoked: &&Signed| RevokedCertParams {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
-use crate::pb::RangeRequest;
 use crate::pb::cluster_client::ClusterClient;
 use crate::pb::kv_client::KvClient;
 use crate::pb::lease_client::LeaseClient;
 use crate::pb::maintenance_client::MaintenanceClient;
 use crate::pb::watch_client::WatchClient;
+use crate::pb::{LeaseKeepAliveRequest, RangeRequest};
 
 /// Timeout for a single call. Only a stuck member reaches it.
 pub const CALL_LIMIT: Duration = Duration::from_secs(30);
@@ -38,6 +38,12 @@ impl Clients {
             channel,
             url: url.to_owned(),
         }
+    }
+
+    /// Renews a lease on a stream of its own. Returns the TTL, or `None` if the stream ends without a response.
+    pub async fn renew(&mut self, id: i64) -> Option<i64> {
+        let renewals = self.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await.expect("a stream");
+        renewals.into_inner().message().await.expect("a keep-alive response").map(|renewal| renewal.ttl)
     }
 }
 

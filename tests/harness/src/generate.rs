@@ -6,6 +6,7 @@
 //! enum (3.5 accepts them, 3.7 does not); and leases that expire during the test (the two members' clocks are not synchronised).
 
 use bytes::Bytes;
+pub use quorate::client::prefix_end;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
@@ -367,18 +368,6 @@ impl Generator {
             watch_id: if self.chance(25) { self.pick(&[1, 2, 3, 5, 77, -1, i64::MIN]) } else { 0 },
         }
     }
-}
-
-/// The end of the range of all keys that begin with `key`; open if there is no such end.
-pub fn prefix_end(key: &[u8]) -> Bytes {
-    let mut end = key.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end.into();
-        }
-    }
-    Bytes::from_static(b"\0")
 }
 
 /// Calls `f` for every operation of the Txn, of both branches, at every depth.

@@ -48,7 +48,7 @@ pub fn put(r: &pb::PutResponse) -> String {
 }
 
 /// etcd's sort is stable only up to this many elements.
-const STABLE_SORT: usize = 12;
+pub const STABLE_SORT: usize = 12;
 
 pub fn range(r: &pb::RangeResponse, asked: &pb::RangeRequest) -> String {
     let mut out = format!("RANGE {}; count={} more={}", header(&r.header), r.count, r.more);

@@ -5,20 +5,15 @@ use std::path::{Path, PathBuf};
 use quorate::Config;
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::config::TransportSecurity;
+use quorate::proto::authpb::Permission;
 use quorate::proto::authpb::permission::Type;
-use quorate::proto::authpb::{Permission, UserAddOptions};
-use quorate::proto::etcdserverpb::auth_client::AuthClient;
-use quorate::proto::etcdserverpb::{
-    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
-    AuthUserChangePasswordRequest, AuthUserGrantRoleRequest, AuthenticateRequest,
-};
 use tempfile::TempDir;
-use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::Standalone;
 use crate::certificates::{Ca, replace};
-use crate::users::ROOT_PASSWORD;
+use crate::pb::{AuthDisableRequest, AuthEnableRequest, AuthRoleGrantPermissionRequest};
+use crate::users::{ROOT_PASSWORD, User};
 
 /// A CA, and the certificate files of a server and a client.
 pub struct Pki {
@@ -59,10 +54,8 @@ impl Pki {
 
     /// A single member that requires client certificates.
     pub fn server(&self, dir: &Path) -> Config {
-        let mut config = Config::default();
-        config.data_dir = Some(dir.join("data"));
+        let mut config = Config::default().with_data_dir(dir.join("data")).without_listeners();
         config.listen_client_urls = vec!["https://127.0.0.1:0".parse().unwrap()];
-        config.listen_peer_urls.clear();
         self.fill(&mut config.client_transport_security);
         config
     }
@@ -73,91 +66,76 @@ impl Pki {
     }
 
     pub fn options(&self) -> RemoteOptions {
-        let mut options = RemoteOptions::default();
-        options.tls = self.client_files();
-        options
+        RemoteOptions::default().with_tls(self.client_files())
     }
 }
 
 /// Manages the users of an etcd server.
 pub struct Users {
-    auth: AuthClient<Channel>,
-    token: Option<String>,
+    channel: Channel,
+    /// Anonymous until authentication is first enabled, and `root` from then on.
+    caller: User,
 }
 
 impl Users {
     pub async fn of(process: &Standalone) -> Users {
         let channel = Endpoint::from_shared(process.url()).unwrap().connect().await.unwrap();
-        Users { auth: AuthClient::new(channel), token: None }
+        Users { caller: User::nobody(&channel), channel }
     }
 
-    fn request<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert("token", token.parse().unwrap());
+    fn is_logged_in(&self) -> bool {
+        !self.caller.token.text().is_empty()
+    }
+
+    async fn log_in(&mut self) {
+        self.caller = User::log_in(&self.channel, "root", ROOT_PASSWORD).await.unwrap();
+    }
+
+    /// Logs in again, because a change of a user or a role may invalidate the token.
+    async fn renew_token(&mut self) {
+        if self.is_logged_in() {
+            self.log_in().await;
         }
-        request
     }
 
     /// Enables authentication; root is the first user.
     pub async fn enable(&mut self) {
-        if self.token.is_none() {
+        if !self.is_logged_in() {
             self.add("root", ROOT_PASSWORD).await;
-            self.auth.role_add(AuthRoleAddRequest { name: "root".into() }).await.unwrap();
+            self.caller.add_role("root").await.unwrap();
             self.grant("root", "root").await;
         }
-        self.auth.auth_enable(AuthEnableRequest {}).await.unwrap();
+        User::nobody(&self.channel).auth().auth_enable(AuthEnableRequest {}).await.unwrap();
         self.log_in().await;
-    }
-
-    async fn log_in(&mut self) {
-        let request = AuthenticateRequest { name: "root".into(), password: ROOT_PASSWORD.into() };
-        self.token = Some(self.auth.authenticate(request).await.unwrap().into_inner().token);
     }
 
     /// Disables authentication, which invalidates all tokens.
     pub async fn disable(&mut self) {
         self.log_in().await;
-        let request = self.request(AuthDisableRequest {});
-        self.auth.auth_disable(request).await.unwrap();
+        self.caller.auth().auth_disable(AuthDisableRequest {}).await.unwrap();
     }
 
     pub async fn add(&mut self, name: &str, password: &str) {
-        let (name, password) = (name.to_owned(), password.to_owned());
-        let options = Some(UserAddOptions { no_password: false });
-        let request = self.request(AuthUserAddRequest { name, password, options, hashed_password: String::new() });
-        self.auth.user_add(request).await.unwrap();
-        if self.token.is_some() {
-            self.log_in().await;
-        }
+        self.caller.add_user(name, password).await.unwrap();
+        self.renew_token().await;
     }
 
     pub async fn change_password(&mut self, name: &str, password: &str) {
-        let (name, password) = (name.to_owned(), password.to_owned());
-        let request = self.request(AuthUserChangePasswordRequest { name, password, hashed_password: String::new() });
-        self.auth.user_change_password(request).await.unwrap();
-        // A changed password invalidates the token.
-        self.log_in().await;
+        self.caller.change_password(name, password).await.unwrap();
+        self.renew_token().await;
     }
 
     /// Adds a role that may read and write the keys with this prefix.
     pub async fn add_role(&mut self, name: &str, prefix: &str) {
-        let request = self.request(AuthRoleAddRequest { name: name.to_owned() });
-        self.auth.role_add(request).await.unwrap();
-        // A changed role invalidates the token.
-        self.log_in().await;
-        let (key, range_end) = (prefix.to_owned().into(), quorate::client::prefix_end(prefix.as_bytes()));
-        let perm = Some(Permission { perm_type: Type::Readwrite as i32, key, range_end });
-        let request = self.request(AuthRoleGrantPermissionRequest { name: name.to_owned(), perm });
-        self.auth.role_grant_permission(request).await.unwrap();
-        self.log_in().await;
+        self.caller.add_role(name).await.unwrap();
+        self.renew_token().await;
+        let perm = Some(Permission::prefix(prefix).with_access(Type::Readwrite));
+        self.caller.auth().role_grant_permission(AuthRoleGrantPermissionRequest { name: name.into(), perm }).await.unwrap();
+        self.renew_token().await;
     }
 
     pub async fn grant(&mut self, user: &str, role: &str) {
-        let request = self.request(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() });
-        self.auth.user_grant_role(request).await.unwrap();
-        if self.token.is_some() {
-            self.log_in().await;
-        }
+        self.caller.give(user, role).await.unwrap();
+        self.renew_token().await;
     }
 }

@@ -6,11 +6,10 @@
 //! ```
 
 use std::cell::Cell;
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use quorate::ApplyError;
-use std::fmt;
-
 use quorate::proto::authpb::permission::Type;
 use quorate::proto::authpb::{Permission, UserAddOptions};
 use quorate::proto::etcdserverpb::auth_client::AuthClient;
@@ -28,7 +27,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::TIMEOUT;
+use crate::{TIMEOUT, build, pb};
 
 pub const ROOT_PASSWORD: &str = "the root of all";
 
@@ -135,22 +134,24 @@ impl User {
     // ---- Common setup steps
 
     pub async fn put(&self, key: &str, value: &str) -> Result<PutResponse, Status> {
-        let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-        self.kv().put(put).await.map(tonic::Response::into_inner)
+        self.kv().put(build::put(key, value)).await.map(tonic::Response::into_inner)
     }
 
     /// The value of a key, if it exists.
     pub async fn get(&self, key: &str) -> Result<Option<String>, Status> {
-        let range = RangeRequest { key: key.to_owned().into(), ..Default::default() };
-        let found = self.kv().range(range).await?.into_inner().kvs;
-        let value = |kv: &quorate::proto::EncodedKv| String::from_utf8_lossy(&kv.decode().expect("a key-value pair").value).into_owned();
-        Ok(found.first().map(value))
+        let found = self.kv().range(build::range(key, "")).await?.into_inner().kvs;
+        Ok(found.first().map(|pair| String::from_utf8_lossy(&pb::kv(pair).value).into_owned()))
     }
 
     pub async fn add_user(&self, name: &str, password: &str) -> Result<(), Status> {
         let options = Some(UserAddOptions { no_password: password.is_empty() });
         let add = AuthUserAddRequest { name: name.into(), password: password.into(), options, ..Default::default() };
         self.auth().user_add(add).await.map(drop)
+    }
+
+    pub async fn change_password(&self, name: &str, password: &str) -> Result<(), Status> {
+        let change = AuthUserChangePasswordRequest { name: name.into(), password: password.into(), ..Default::default() };
+        self.auth().user_change_password(change).await.map(drop)
     }
 
     pub async fn add_role(&self, name: &str) -> Result<(), Status> {

@@ -30,11 +30,10 @@ impl WatchStream {
         let (requests, to_send) = mpsc::channel(256);
         let (deliver, answers) = mpsc::unbounded_channel();
         tokio::spawn(async move {
-            let stream = match client.watch(tokio_stream::wrappers::ReceiverStream::new(to_send)).await {
+            let mut stream = match client.watch(tokio_stream::wrappers::ReceiverStream::new(to_send)).await {
                 Ok(answer) => answer.into_inner(),
                 Err(status) => return drop(deliver.send(Err(status))),
             };
-            let mut stream = stream;
             loop {
                 match stream.message().await {
                     Ok(Some(answer)) => drop(deliver.send(Ok(answer))),
