@@ -25,30 +25,15 @@ mod watches;
 mod windows;
 
 use std::path::Path;
-use std::process::Command;
 
-use bytes::Bytes;
+use harness::Standalone;
 use harness::users::{ROOT_PASSWORD, User};
-use harness::{Kind, Standalone};
 use tonic::transport::Channel;
+
+use crate::{is_old, kinds};
 
 /// Makes password hashing fast.
 const CHEAP: &str = "--bcrypt-cost=4";
-
-/// The server's etcd release (major, minor). For quorate, this is the release that it is compatible with.
-fn release(kind: &Kind) -> [u32; 2] {
-    let Kind::Etcd(path) = kind else { return [3, 7] };
-    let printed = Command::new(path).arg("--version").output().expect("etcd runs").stdout;
-    let printed = String::from_utf8_lossy(&printed);
-    let version = printed.lines().next().and_then(|line| line.rsplit(' ').next()).unwrap_or_default();
-    let mut numbers = version.split('.').map_while(|number| number.parse().ok());
-    [numbers.next().expect("a version"), numbers.next().expect("a minor version")]
-}
-
-/// The key range under `{prefix}/`.
-fn keys(prefix: &str) -> (Bytes, Bytes) {
-    (format!("{prefix}/").into(), format!("{prefix}0").into())
-}
 
 /// Writes a key pair, and returns the flag that signs tokens with it.
 fn signing_keys(dir: &Path) -> String {
@@ -63,25 +48,21 @@ fn signing_keys(dir: &Path) -> String {
 struct Member {
     process: Standalone,
     channel: Channel,
-    release: [u32; 2],
+    is_old: bool,
 }
 
 impl Member {
-    /// Starts one member of the reference etcd, if it is configured, and one of the program under test.
-    async fn start_each(flags: &[&str]) -> Vec<Member> {
-        let reference = harness::optional_reference();
-        let mut members = Vec::new();
-        for kind in reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([Kind::subject()]) {
-            let release = release(&kind);
-            let process = Standalone::start(kind, flags).await;
-            let channel = process.clients().await.channel;
-            members.push(Member { process, channel, release });
-        }
-        members
+    async fn of(process: Standalone) -> Member {
+        Member { channel: process.clients().await.channel, is_old: is_old(&process.kind), process }
     }
 
-    fn is_old(&self) -> bool {
-        self.release < [3, 7]
+    /// Starts one member of the reference etcd, if it is configured, and one of the program under test.
+    async fn start_each(flags: &[&str]) -> Vec<Member> {
+        let mut members = Vec::new();
+        for kind in kinds() {
+            members.push(Member::of(Standalone::start(kind, flags).await).await);
+        }
+        members
     }
 
     async fn enable(&self) -> User {

@@ -3,55 +3,27 @@
 //!
 //! Each test is a script that records what it observes; the output must be the same for both members.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use harness::build::*;
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::watch::WatchStream;
-use harness::{Clients, Kind, Standalone, raw, render};
+use harness::{Clients, Kind, Standalone, raw, render, until};
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Runs a script on both members and compares the output.
-async fn compare(script: impl AsyncFn(&mut Standalone, &mut String)) {
-    let reference = harness::reference();
-    let subject = Kind::subject();
-    let mut written = Vec::new();
-    for kind in [Kind::Etcd(reference.etcd.clone()), subject] {
-        let mut process = Standalone::start(kind, &[]).await;
-        let mut out = String::new();
-        script(&mut process, &mut out).await;
-        written.push(out);
-    }
-    assert!(written[0] == written[1], "the members differ\nETCD:\n{}\nFOUND:\n{}", written[0], written[1]);
-    if std::env::var_os("QUORATE_PRINT").is_some() {
-        println!("{}", written[0]);
-    }
-}
+use crate::{compare, is_old, note, quorate};
 
 /// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference if it is 3.7 or later. The output
 /// must equal `expected`, which was recorded from etcd 3.7.4.
 async fn expect(expected: &str, script: impl AsyncFn(&mut Standalone, &mut String)) {
-    let reference = harness::optional_reference();
-    let is_new = |reference: &harness::Reference| {
-        let version = std::process::Command::new(&reference.etcd).arg("--version").output().expect("the reference runs");
-        let version = String::from_utf8_lossy(&version.stdout).into_owned();
-        !version.contains("etcd Version: 3.5.") && !version.contains("etcd Version: 3.6.")
-    };
-    let etcd = reference.as_ref().filter(|reference| is_new(reference)).map(|reference| Kind::Etcd(reference.etcd.clone()));
-    let quorate = Some(Kind::subject()).filter(|kind| !kind.is_etcd());
-    for kind in etcd.into_iter().chain(quorate) {
+    let etcd = harness::optional_reference().map(|reference| Kind::Etcd(reference.etcd)).filter(|etcd| !is_old(etcd));
+    for kind in etcd.into_iter().chain(quorate()) {
         let mut process = Standalone::start(kind, &[]).await;
         let mut out = String::new();
         script(&mut process, &mut out).await;
         assert_eq!(out.trim(), expected.trim(), "{:?}", process.kind);
     }
-}
-
-/// Writes a line; writing to a string cannot fail.
-macro_rules! note {
-    ($out:expr, $($arg:tt)*) => { writeln!($out, $($arg)*).unwrap_or_default() };
 }
 
 async fn put_note(c: &mut Clients, out: &mut String, request: PutRequest) {
@@ -76,9 +48,7 @@ async fn leases_expire() {
         // The second lease is kept alive until the first has expired with its two keys.
         let events = |n| move |seen: &[WatchResponse]| seen.iter().map(|r| r.events.len()).sum::<usize>() == n;
         while !stream.until(Duration::from_millis(500), events(10)).await {
-            let mut renewals =
-                c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 2 }])).await.expect("a stream").into_inner();
-            assert_eq!(renewals.message().await.expect("a keep-alive response").expect("a keep-alive response").ttl, 25);
+            assert_eq!(c.renew(2).await, Some(25));
         }
         note!(out, "{}", contents(&mut c).await);
         assert!(stream.until(Duration::from_secs(60), events(12)).await, "the second lease did not expire");
@@ -90,9 +60,7 @@ async fn leases_expire() {
             let request = LeaseTimeToLiveRequest { id, keys: true };
             note!(out, "{}", render::outcome(c.lease.lease_time_to_live(request).await, render::ttl));
         }
-        let mut renewals =
-            c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 1 }])).await.expect("a stream").into_inner();
-        note!(out, "{:?}", renewals.message().await.expect("a keep-alive response").map(|b| b.ttl));
+        note!(out, "{:?}", c.renew(1).await);
     })
     .await;
 }
@@ -354,11 +322,8 @@ async fn maintenance() {
         note!(out, "errors {:?}", status.errors);
         note!(out, "the header's term is the member's: {}", status.header.is_some_and(|h| h.raft_term == status.raft_term));
 
-        note!(
-            out,
-            "{:?}",
-            c.maintenance.defragment(DefragmentRequest {}).await.map(|r| r.into_inner().header).map_err(|s| render::error(&s))
-        );
+        let answer = c.maintenance.defragment(DefragmentRequest {}).await;
+        note!(out, "{:?}", answer.map(|r| r.into_inner().header).map_err(|s| render::error(&s)));
         for target_id in [0, 5, own] {
             let answer = c.maintenance.move_leader(MoveLeaderRequest { target_id }).await;
             note!(out, "{:?}", answer.map(|r| r.into_inner().header).map_err(|s| render::error(&s)));
@@ -457,22 +422,16 @@ async fn alarms() {
             note!(out, "{name}: {}", render::outcome(c.kv.txn(untaken).await, print_txn));
             note!(out, "{name}: {}", render::outcome(c.kv.txn(txn([delete("none", "").op()])).await, print_txn));
             for (id, ttl) in [(2, 1000), (1, 1000), (2, i64::MAX)] {
-                note!(
-                    out,
-                    "{name}: {}",
-                    render::outcome(c.lease.lease_grant(LeaseGrantRequest { id, ttl }).await, |r| render::grant(r, true))
-                );
+                let granted = c.lease.lease_grant(LeaseGrantRequest { id, ttl }).await;
+                note!(out, "{name}: {}", render::outcome(granted, |r| render::grant(r, true)));
             }
             note!(out, "{name}: {}", render::outcome(c.lease.lease_revoke(LeaseRevokeRequest { id: 99 }).await, render::revoke));
             note!(out, "{name}: {}", render::outcome(c.lease.lease_leases(LeaseLeasesRequest {}).await, render::leases));
             let request = LeaseTimeToLiveRequest { id: 1, keys: true };
             note!(out, "{name}: {}", render::outcome(c.lease.lease_time_to_live(request).await, render::ttl));
             note!(out, "{name}: {}", render::outcome(c.kv.delete_range(delete("b", "")).await, render::delete));
-            note!(
-                out,
-                "{name}: {}",
-                render::outcome(c.kv.compact(CompactionRequest { revision: 2 + i64::from(alarm), physical: true }).await, render::compact)
-            );
+            let request = CompactionRequest { revision: 2 + i64::from(alarm), physical: true };
+            note!(out, "{name}: {}", render::outcome(c.kv.compact(request).await, render::compact));
             note!(out, "{name}: {}", render::outcome(c.maintenance.hash_kv(HashKvRequest { revision: 0 }).await, render::hash_kv));
             let status = c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner();
             note!(out, "{name}: {:?}", status.errors.iter().map(|e| e.replace(&own.to_string(), "own")).collect::<Vec<_>>());
@@ -614,10 +573,9 @@ false ""
 "#;
     expect(expected, async |process, out| {
         let mut c = process.clients().await;
+        let status = async |c: &mut Clients| c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner();
         // A new etcd determines its storage version during its first seconds.
-        while c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().storage_version != "3.7.0" {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        until("the storage version", async || status(&mut c).await.storage_version == "3.7.0").await;
         let steps = [
             (0, "3.6"),
             (0, "3.6.9"),
@@ -634,8 +592,7 @@ false ""
         ];
         for (action, version) in steps {
             if action == -1 {
-                let info =
-                    c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().downgrade_info.expect("downgrade info");
+                let info = status(&mut c).await.downgrade_info.expect("downgrade info");
                 note!(out, "{} {:?}", info.enabled, info.target_version);
                 continue;
             }

@@ -17,20 +17,21 @@
 //!   to the same revision, which both members answer when the first compaction has finished.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 
-use harness::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS, has_open_delete, has_put};
+use harness::build::{everything, put};
+use harness::generate::{Generator, KEYS, Known, LEASES, Op, STREAMS};
 use harness::moving::{compare, content, moved};
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
+use harness::users::User;
 use harness::watch::{WatchStream, is_progress};
 use harness::{Clients, Kind, Reference, Standalone, render, setting};
 
+use crate::note;
+use crate::seeds::{self, FILLER, Report, Tally, run_seeds, track};
+
 /// The ID of a watch that every stream always has, because progress requests are answered only on streams that have a watch.
 const SENTINEL: i64 = 1_000_000;
-
-/// The key that is written to advance the revision.
-const FILLER: &[u8] = b"filler";
 
 /// One of the two members, with the test's open streams and watches on it.
 struct Side {
@@ -51,11 +52,14 @@ impl Side {
         let process = Standalone::start(kind, &[]).await;
         let clients = process.clients().await;
         let mut side = Side { process, clients, streams: Vec::new(), newest: Default::default(), fresh: BTreeSet::new() };
-        for _ in 0..STREAMS {
-            let stream = side.open().await;
-            side.streams.push(stream);
-        }
+        side.open_streams().await;
         side
+    }
+
+    async fn open_streams(&mut self) {
+        for _ in 0..STREAMS {
+            self.streams.push(self.open().await);
+        }
     }
 
     async fn open(&self) -> WatchStream {
@@ -68,53 +72,7 @@ impl Side {
 
     /// Sends a request and returns its printed outcome.
     async fn run(&mut self, op: &Op) -> String {
-        let Clients { kv, lease, maintenance, cluster, .. } = &mut self.clients;
-        use render::outcome;
         match op.clone() {
-            Op::Put(r) => outcome(kv.put(r).await, render::put),
-            Op::Range(r) => outcome(kv.range(r.clone()).await, |a| render::range(a, &r)),
-            Op::Delete(r) => outcome(kv.delete_range(r).await, render::delete),
-            Op::Txn(r) => outcome(kv.txn(r.clone()).await, |a| render::txn(a, &r)),
-            Op::Compact(r) => {
-                let first = outcome(kv.compact(r).await, render::compact);
-                if first.starts_with("ERROR") {
-                    return first;
-                }
-                let wait = CompactionRequest { revision: r.revision, physical: true };
-                format!("{first}; then {}", outcome(kv.compact(wait).await, render::compact))
-            }
-            Op::Grant(r) => outcome(lease.lease_grant(r).await, |a| render::grant(a, true)),
-            Op::GrantAndRevoke(r) => match lease.lease_grant(r).await {
-                Ok(granted) => {
-                    let id = granted.get_ref().id;
-                    let revoked = outcome(lease.lease_revoke(LeaseRevokeRequest { id }).await, render::revoke);
-                    format!("{}; then {revoked}", render::grant(granted.get_ref(), r.id != 0))
-                }
-                Err(status) => render::error(&status),
-            },
-            Op::Revoke(r) => outcome(lease.lease_revoke(r).await, render::revoke),
-            Op::TimeToLive(r) => outcome(lease.lease_time_to_live(r).await, render::ttl),
-            Op::Leases => outcome(lease.lease_leases(LeaseLeasesRequest {}).await, render::leases),
-            Op::KeepAlive(r) => match lease.lease_keep_alive(tokio_stream::iter([r])).await {
-                Ok(answers) => {
-                    let mut answers = answers.into_inner();
-                    let mut out = String::new();
-                    loop {
-                        match answers.message().await {
-                            Ok(Some(answer)) => writeln!(out, "{}", render::keep_alive(&answer)).unwrap_or_default(),
-                            Ok(None) => return out + "end",
-                            Err(status) => return out + &render::error(&status),
-                        }
-                    }
-                }
-                Err(status) => render::error(&status),
-            },
-            Op::HashKv(r) => outcome(maintenance.hash_kv(r).await, render::hash_kv),
-            Op::Members => {
-                let name = self.process.name.clone();
-                outcome(cluster.member_list(MemberListRequest { linearizable: true }).await, |a| render::members(a, &name))
-            }
-            Op::Alarms(r) => outcome(maintenance.alarm(r).await, render::alarm),
             Op::Watch(stream, r) => {
                 let wants_prev = r.prev_kv;
                 let created = self.streams[stream].create(r).await;
@@ -134,7 +92,7 @@ impl Side {
                 self.fresh.retain(|watch| watch.0 != stream);
                 "REOPENED".into()
             }
-            Op::Barrier | Op::FullState => unreachable!("composed of other steps"),
+            other => seeds::send(&User::nobody(&self.clients.channel), &self.process.name, other).await,
         }
     }
 
@@ -171,8 +129,7 @@ impl Side {
             for answer in stream.seen.drain(..).filter(|a| !is_progress(a) && !a.created) {
                 let lines = by_watch.entry(answer.watch_id).or_default();
                 if answer.canceled {
-                    let _ =
-                        writeln!(lines, "    rev={} {}", answer.header.as_ref().map_or(-1, |h| h.revision), render::watch_control(&answer));
+                    note!(lines, "    rev={} {}", answer.header.as_ref().map_or(-1, |h| h.revision), render::watch_control(&answer));
                 }
                 if !answer.events.is_empty() {
                     self.fresh.remove(&(i, answer.watch_id));
@@ -182,11 +139,11 @@ impl Side {
                         *left -= 1;
                         event.prev_kv = None;
                     }
-                    let _ = writeln!(lines, "    {}", render::event(&event));
+                    note!(lines, "    {}", render::event(&event));
                 }
             }
             for (id, lines) in by_watch {
-                let _ = write!(out, "  stream {i} watch {id}\n{lines}");
+                out += &format!("  stream {i} watch {id}\n{lines}");
             }
         }
         out
@@ -248,52 +205,21 @@ struct Pair {
     reference: Side,
     subject: Side,
     known: Known,
-    seed: u64,
-    /// The number of operations so far, for messages.
-    count: usize,
-    ops: usize,
-    /// The number of differences found, and the number at which the test stops.
-    differences: u64,
-    max_differences: u64,
-    /// How often each kind of step and each error occurred.
-    tally: BTreeMap<String, usize>,
+    report: Report,
 }
 
 impl Pair {
     async fn start(reference: Kind, subject: Kind, seed: u64, ops: usize) -> Pair {
         let (reference, subject) = tokio::join!(Side::start(reference), Side::start(subject));
         let known = Known { revision: 1, compacted: -1, ..Default::default() };
-        let max_differences = setting("QUORATE_DIFF_STOP_AT").unwrap_or(1);
-        Pair { reference, subject, known, seed, count: 0, ops, differences: 0, max_differences, tally: BTreeMap::new() }
-    }
-
-    /// Prints a difference, and fails the test when the limit is reached.
-    fn differ(&mut self, what: &dyn std::fmt::Debug, expected: &str, found: &str) {
-        let first = expected.lines().zip(found.lines()).position(|(a, b)| a != b);
-        let first = first.unwrap_or_else(|| expected.lines().count().min(found.lines().count()));
-        let Pair { seed, count, ops, known, .. } = self;
-        let message = format!(
-            "seed {seed}, operation {count} ({known:?}): the members differ\nREQUEST: {what:?}\nETCD: {expected}\nFOUND: {found}\n\
-             first in line {first}:\n  etcd:  {:?}\n  found: {:?}\nREPRODUCE WITH: QUORATE_DIFF_SEED={seed} QUORATE_DIFF_OPS={ops} \
-             cargo test --test api differential::random_requests -- --include-ignored --nocapture",
-            expected.lines().nth(first),
-            found.lines().nth(first),
-        );
-        self.differences += 1;
-        assert!(self.differences < self.max_differences, "{message}");
-        println!("{message}\n");
+        Pair { reference, subject, known, report: Report::new("differential::random_requests", seed, ops) }
     }
 
     /// Sends one request to both members; reports any difference, and returns the reference's outcome.
     async fn send(&mut self, op: &Op) -> String {
         let (expected, found) = tokio::join!(self.reference.run(op), self.subject.run(op));
-        if expected != found {
-            self.differ(op, &expected, &found);
-        }
-        let name = format!("{op:?}");
-        let name = name.split(['(', ' ']).next().unwrap_or_default();
-        let error = expected.lines().next().filter(|l| l.starts_with("ERROR")).unwrap_or("ok");
-        *self.tally.entry(format!("{name}: {error}")).or_default() += 1;
+        self.report.compare(&self.known, op, &expected, &found);
+        self.report.count_step(&format!("{op:?}"), &expected);
         // Every successful response to these requests carries the current revision.
         if let Some(revision) = expected.split("rev=").nth(1).and_then(|r| r.split([' ', ';']).next()?.parse::<i64>().ok()) {
             self.known.revision = self.known.revision.max(revision);
@@ -302,7 +228,7 @@ impl Pair {
     }
 
     async fn step(&mut self, op: Op) {
-        self.count += 1;
+        self.report.count += 1;
         match &op {
             Op::Barrier => return self.barrier().await,
             Op::FullState => return self.full_state().await,
@@ -316,19 +242,7 @@ impl Pair {
             return; // The barrier above found that a compaction had already canceled the watch.
         }
         let answer = self.send(&op).await;
-        match op {
-            Op::Compact(r) if !answer.starts_with("ERROR") => self.known.compacted = r.revision,
-            Op::Txn(r) if has_open_delete(&r) && has_put(&r) && answer.starts_with("TXN") => {
-                self.known.poisoned.push(self.known.revision);
-            }
-            Op::Watch(stream, r) if !answer.contains("canceled=true") => {
-                let id = answer.split("id=").nth(1).and_then(|id| id.split(' ').next()?.parse().ok()).expect("a created watch has an id");
-                self.known.watches[stream].push((id, r.start_revision));
-            }
-            Op::CancelWatch(stream, id) => self.known.watches[stream].retain(|w| w.0 != id),
-            Op::Reopen(stream) => self.known.watches[stream].clear(),
-            _ => {}
-        }
+        track(&mut self.known, op, &answer);
     }
 
     /// Compares all events so far.
@@ -338,18 +252,16 @@ impl Pair {
         // Write at least one revision, so that a progress notification with that revision is newer than every watch.
         let waited_for = waited_for.max(self.known.revision + 1);
         while self.known.revision < waited_for {
-            self.send(&Op::Put(PutRequest { key: FILLER.into(), ..Default::default() })).await;
+            self.send(&Op::Put(put(FILLER, ""))).await;
         }
         let revision = self.known.revision;
         tokio::join!(self.reference.delivered(revision), self.subject.delivered(revision));
         let missing_prev = self.reference.missing_prev();
-        *self.tally.entry("first responses without previous values".into()).or_default() += missing_prev.len();
+        self.report.add("first responses without previous values", missing_prev.len());
         let (expected, found) = (self.reference.events(&missing_prev), self.subject.events(&missing_prev));
-        if expected != found {
-            self.differ(&format!("all events up to revision {revision}"), &expected, &found);
-        }
-        *self.tally.entry("events".into()).or_default() += expected.lines().filter(|l| l.contains("prev: ")).count();
-        *self.tally.entry("watches canceled by compaction".into()).or_default() += expected.matches("rev=0 ").count();
+        self.report.compare(&self.known, format!("all events up to revision {revision}"), &expected, &found);
+        self.report.add("events", expected.lines().filter(|l| l.contains("prev: ")).count());
+        self.report.add("watches canceled by compaction", expected.matches("rev=0 ").count());
         // Watches below the compacted revision have been canceled by now.
         let compacted = self.known.compacted;
         for watches in &mut self.known.watches {
@@ -364,12 +276,11 @@ impl Pair {
         let oldest = compacted.max(1);
         let revisions = [0, oldest, (oldest + revision) / 2, (oldest + 3 * revision) / 4, revision - 1, revision];
         for at in revisions.into_iter().filter(|at| *at == 0 || *at >= oldest) {
-            let all = RangeRequest { key: b"\0".as_slice().into(), range_end: b"\0".as_slice().into(), revision: at, ..Default::default() };
-            self.send(&Op::Range(all)).await;
+            self.send(&Op::Range(everything().with_revision(at))).await;
             self.send(&Op::HashKv(HashKvRequest { revision: at })).await;
         }
         for key in KEYS {
-            self.send(&Op::Range(RangeRequest { key: key.into(), ..Default::default() })).await;
+            self.send(&Op::Range(RangeRequest::key(key))).await;
         }
         for id in LEASES {
             self.send(&Op::TimeToLive(LeaseTimeToLiveRequest { id, keys: true })).await;
@@ -385,10 +296,7 @@ impl Pair {
             side.fresh.clear();
             side.process.stop_and_restart().await;
             side.clients = side.process.clients().await;
-            for _ in 0..STREAMS {
-                let stream = side.open().await;
-                side.streams.push(stream);
-            }
+            side.open_streams().await;
         }
         self.known.watches = Default::default();
         self.full_state().await;
@@ -397,13 +305,13 @@ impl Pair {
 
 /// Runs one seed on two empty members, then restarts them and compares their state and their snapshots. Returns how often each kind of
 /// step occurred.
-async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -> BTreeMap<String, usize> {
+async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -> Tally {
     let mut pair = Pair::start(Kind::Etcd(reference.etcd.clone()), subject, seed, ops).await;
     let mut generator = Generator::new(seed);
-    while pair.count < ops {
+    while pair.report.count < ops {
         let op = generator.next(&pair.known);
         pair.step(op).await;
-        if pair.count % 400 == 0 {
+        if pair.report.count % 400 == 0 {
             pair.full_state().await;
         }
     }
@@ -412,56 +320,23 @@ async fn run_seed(reference: &Reference, subject: Kind, seed: u64, ops: usize) -
     // Restore both snapshots into etcd.
     let restored = async |side: &Side| content(&moved(reference, &side.process, Kind::Etcd(reference.etcd.clone())).await).await;
     compare(seed, "the snapshots", &restored(&pair.reference).await, &restored(&pair.subject).await);
-    assert_eq!(pair.differences, 0, "differences were printed above");
-    println!(
-        "seed {seed}: {} operations, no differences; revision {}, compacted {}",
-        pair.count, pair.known.revision, pair.known.compacted
-    );
-    pair.tally
+    assert_eq!(pair.report.differences, 0, "differences were printed above");
+    let Known { revision, compacted, .. } = pair.known;
+    println!("seed {seed}: {} operations, no differences; revision {revision}, compacted {compacted}", pair.report.count);
+    pair.report.tally
 }
-
-/// The number of seeds that run concurrently. Concurrency helps because a run mostly waits for events.
-const JOBS: usize = 4;
 
 #[test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 fn random_requests() {
     let reference = harness::reference();
-    let subject = Kind::subject();
-    let ops = setting("QUORATE_DIFF_OPS").unwrap_or(3000) as usize;
-    let seeds: Vec<u64> = match setting("QUORATE_DIFF_SEED").unwrap_or(0) {
-        0 => (1..=setting("QUORATE_DIFF_SEEDS").unwrap_or(2)).collect(),
-        one => vec![one],
-    };
-    let mut tally: BTreeMap<String, usize> = BTreeMap::new();
-    for some in seeds.chunks(JOBS) {
-        let run = &|seed| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            runtime.block_on(run_seed(&reference, subject.clone(), seed, ops))
-        };
-        let tallies: Vec<_> = std::thread::scope(|threads| {
-            let running: Vec<_> = some.iter().map(|seed| threads.spawn(move || run(*seed))).collect();
-            // The failed thread has already printed its error.
-            running.into_iter().map(|thread| thread.join().expect("the members should not differ")).collect()
-        });
-        for (what, count) in tallies.into_iter().flatten() {
-            *tally.entry(what).or_default() += count;
-        }
-    }
-    for (what, count) in tally {
-        println!("{count:>8} {what}");
-    }
+    run_seeds(3000, async |seed, ops| run_seed(&reference, Kind::subject(), seed, ops).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn random_requests_to_the_test_server() {
     let subject = Kind::TestServer(Kind::subject().program().into());
-    run_seed(
-        &harness::reference(),
-        subject,
-        setting("QUORATE_DIFF_SEED").unwrap_or(101),
-        setting("QUORATE_DIFF_OPS").unwrap_or(3000) as usize,
-    )
-    .await;
+    let (seed, ops) = (setting("QUORATE_DIFF_SEED").unwrap_or(101), setting("QUORATE_DIFF_OPS").unwrap_or(3000));
+    run_seed(&harness::reference(), subject, seed, ops as usize).await;
 }

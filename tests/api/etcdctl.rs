@@ -24,13 +24,12 @@
 //! Before the comparison, names, ids, addresses, sizes, times, terms and Raft indexes are replaced by placeholders; see [`Side::mask`].
 
 use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use harness::pb::{AlarmRequest, MemberListRequest, StatusRequest};
-use harness::{Kind, Standalone};
+use harness::{Kind, Process, Standalone};
 
 /// Timeout for a command. The slowest command needs a minute.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
@@ -43,7 +42,8 @@ const ETCDCTL_VERSION: &str = "3.5.30";
 
 /// One member and the commands that run on it.
 struct Side {
-    etcdctl: PathBuf,
+    /// Declared before the members, so that the commands are killed first.
+    running: Vec<Running>,
     process: Standalone,
     /// A second member, used as the destination of commands that copy data.
     dest: Option<Standalone>,
@@ -51,19 +51,24 @@ struct Side {
     lease: String,
     /// Texts to replace in the output, with their placeholders.
     names: Vec<(String, &'static str)>,
-    running: Vec<Running>,
 }
 
 /// A command that runs in the background.
 struct Running {
     name: String,
-    child: Child,
-    stdin: Option<ChildStdin>,
+    process: Process,
+    stdin: ChildStdin,
     printed: Arc<Mutex<Vec<u8>>>,
 }
 
+impl Running {
+    fn printed(&self) -> String {
+        String::from_utf8_lossy(&self.printed.lock().expect("the mutex is not poisoned")).into_owned()
+    }
+}
+
 impl Side {
-    async fn start(etcdctl: &Path, kind: Kind, section: &Section) -> Side {
+    async fn start(kind: Kind, section: &Section) -> Side {
         // Use fast password hashes, because every command with a user logs in.
         let mut flags = vec!["--bcrypt-cost=4"];
         if section.lines.iter().any(|l| l.contains("lease grant 0")) {
@@ -99,11 +104,12 @@ impl Side {
             names.push((version, "VERSION"));
         }
         names.push((ETCDCTL_VERSION.to_owned(), "VERSION"));
-        Side { etcdctl: etcdctl.to_owned(), process, dest, lease: String::new(), names, running: Vec::new() }
+        Side { process, dest, lease: String::new(), names, running: Vec::new() }
     }
 
-    fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(&self.etcdctl);
+    /// Starts etcdctl, and returns it with its input.
+    fn start_command(&self, line: &str) -> (Process, ChildStdin) {
+        let mut command = Command::new(harness::reference().etcdctl);
         command.env_clear().env("ETCDCTL_API", "3").env("PATH", std::env::var_os("PATH").unwrap_or_default());
         if !line.contains("--endpoints") {
             command.arg("--endpoints").arg(self.process.url());
@@ -116,30 +122,21 @@ impl Side {
             let member = self.names.iter().filter(|n| n.1 == "MEMBER-ID").nth(1).map_or("", |n| &n.0);
             command.arg(word.replace("{member}", member).replace("{tmp}", &self.process.scratch().display().to_string()));
         }
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        command
+        let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()));
+        let stdin = process.child().stdin.take().expect("stdin is piped");
+        (process, stdin)
     }
 
     /// Runs a command to completion and returns its output with placeholders.
-    fn run(&mut self, line: &str, input: &str, with_stderr: bool) -> String {
-        let mut child = self.command(line).spawn().expect("etcdctl starts");
-        let mut stdin = child.stdin.take().expect("stdin is piped");
+    async fn run(&mut self, line: &str, input: &str, with_stderr: bool) -> String {
+        let (mut process, mut stdin) = self.start_command(line);
         // A command that reads no input may have exited already.
         let _ = stdin.write_all(input.as_bytes());
         drop(stdin);
-        let (out, err) = (collect(child.stdout.take()), collect(child.stderr.take()));
-        let deadline = Instant::now() + COMMAND_TIMEOUT;
-        let status = loop {
-            if let Some(status) = child.try_wait().expect("waiting for a child works") {
-                break status.to_string();
-            }
-            if Instant::now() > deadline {
-                let _ = child.kill();
-                let _ = child.wait();
-                break format!("timed out after {COMMAND_TIMEOUT:?}");
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        };
+        let (out, err) = (collect(process.child().stdout.take()), collect(process.child().stderr.take()));
+        let status = process.exit_within(COMMAND_TIMEOUT).await;
+        let status = status.map_or_else(|| format!("timed out after {COMMAND_TIMEOUT:?}"), |status| status.to_string());
+        drop(process);
         let (out, err) = (out.join().expect("collecting works"), err.join().expect("collecting works"));
         if let Some(id) = out.strip_prefix("lease ").and_then(|o| o.split_once(" granted")) {
             self.lease = id.0.to_owned();
@@ -153,17 +150,16 @@ impl Side {
     }
 
     fn spawn(&mut self, name: &str, line: &str) {
-        let mut child = self.command(line).spawn().expect("etcdctl starts");
+        let (mut process, stdin) = self.start_command(line);
         let printed = Arc::new(Mutex::new(Vec::new()));
-        let (to, mut stdout) = (printed.clone(), child.stdout.take().expect("stdout is piped"));
+        let (to, mut stdout) = (printed.clone(), process.child().stdout.take().expect("stdout is piped"));
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(n @ 1..) = stdout.read(&mut buffer) {
                 to.lock().expect("the mutex is not poisoned").extend_from_slice(&buffer[..n]);
             }
         });
-        let stdin = child.stdin.take();
-        self.running.push(Running { name: name.to_owned(), child, stdin, printed });
+        self.running.push(Running { name: name.to_owned(), process, stdin, printed });
     }
 
     fn running(&mut self, name: &str) -> &mut Running {
@@ -175,19 +171,15 @@ impl Side {
         let deadline = Instant::now() + OUTPUT_TIMEOUT;
         let process = self.process.name.clone();
         let running = self.running(name);
-        loop {
-            let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
-            if printed.lines().count() >= lines {
-                break;
-            }
+        while running.printed().lines().count() < lines {
+            let printed = running.printed();
             assert!(Instant::now() < deadline, "{process}: {name} has not printed {lines} lines within {OUTPUT_TIMEOUT:?}:\n{printed}");
             std::thread::sleep(Duration::from_millis(5));
         }
-        let pid = rustix::process::Pid::from_child(&running.child);
         // Send SIGTERM, because a shell's background processes and their children ignore SIGINT.
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-        let _ = running.child.wait();
-        let printed = String::from_utf8_lossy(&running.printed.lock().expect("the mutex is not poisoned")).into_owned();
+        running.process.terminate();
+        running.process.wait();
+        let printed = running.printed();
         self.mask(&printed)
     }
 
@@ -288,15 +280,6 @@ fn plain_table(line: &str) -> String {
     cells.join(separator)
 }
 
-impl Drop for Side {
-    fn drop(&mut self) {
-        for running in &mut self.running {
-            let _ = running.child.kill();
-            let _ = running.child.wait();
-        }
-    }
-}
-
 /// Reads a pipe to its end on its own thread, so that the writer never blocks.
 fn collect(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<String> {
     std::thread::spawn(move || {
@@ -352,22 +335,20 @@ fn sections(file: &str) -> Vec<Section> {
 async fn step(side: &mut Side, line: &str, input: &str) -> String {
     let (kind, rest) = line.split_once(' ').unwrap_or((line, ""));
     match kind {
-        "$" => side.run(rest, input, true),
-        "$?" => side.run(rest, input, false),
-        "$%" => without_verdict(&side.run(rest, input, true)),
+        "$" => side.run(rest, input, true).await,
+        "$?" => side.run(rest, input, false).await,
+        "$%" => without_verdict(&side.run(rest, input, true).await),
         "&" => {
             let (name, words) = rest.split_once(' ').expect("& name words");
             side.spawn(name, words);
             for line in input.lines() {
-                let stdin = side.running(name).stdin.as_mut().expect("stdin is open");
-                writeln!(stdin, "{line}").expect("the command reads its input");
+                writeln!(side.running(name).stdin, "{line}").expect("the command reads its input");
             }
             String::new()
         }
         "@" => {
             let (name, text) = rest.split_once(' ').expect("@ name text");
-            let stdin = side.running(name).stdin.as_mut().expect("stdin is open");
-            writeln!(stdin, "{text}").expect("the command reads its input");
+            writeln!(side.running(name).stdin, "{text}").expect("the command reads its input");
             String::new()
         }
         "!" => {
@@ -377,7 +358,7 @@ async fn step(side: &mut Side, line: &str, input: &str) -> String {
         "?" => {
             let deadline = Instant::now() + OUTPUT_TIMEOUT;
             while Instant::now() < deadline {
-                let printed = side.run(rest, input, false);
+                let printed = side.run(rest, input, false).await;
                 if printed.lines().count() > 1 {
                     return String::new();
                 }
@@ -403,8 +384,8 @@ async fn run_file(name: &str, file: &str, slow: bool) {
     let verbose = std::env::var_os("QUORATE_ETCDCTL_PRINT").is_some();
     let mut commands = 0;
     for section in sections(file).into_iter().filter(|section| section.slow == slow) {
-        let mut expected = Side::start(&reference.etcdctl, Kind::Etcd(reference.etcd.clone()), &section).await;
-        let mut found = Side::start(&reference.etcdctl, subject.clone(), &section).await;
+        let mut expected = Side::start(Kind::Etcd(reference.etcd.clone()), &section).await;
+        let mut found = Side::start(subject.clone(), &section).await;
         let mut lines = section.lines.iter().peekable();
         while let Some(line) = lines.next() {
             let mut input = String::new();

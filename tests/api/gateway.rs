@@ -10,7 +10,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use harness::{CALL_LIMIT, Kind, Standalone};
+use harness::{CALL_LIMIT, Kind, Standalone, setting};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Message, WebSocket};
@@ -46,6 +46,15 @@ struct Answer {
     body: String,
 }
 
+/// Connects and writes a request. `rest` follows the `Host` header.
+fn open(member: &Standalone, method: &str, path: &str, rest: &str) -> TcpStream {
+    let address = format!("127.0.0.1:{}", member.client_port);
+    let mut stream = TcpStream::connect(&address).expect("the member listens");
+    stream.set_read_timeout(Some(CALL_LIMIT)).expect("a timeout can be set");
+    stream.write_all(format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\n{rest}").as_bytes()).expect("the member reads");
+    stream
+}
+
 /// Sends a request. For an open-ended stream, reads `lines` lines.
 fn send(member: &Standalone, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> Answer {
     let (code, kind, body) = exchange(member, method, path, headers, body, lines);
@@ -54,13 +63,9 @@ fn send(member: &Standalone, method: &str, path: &str, headers: &str, body: &str
 
 /// Like [`send`], but returns the status, the content types and the raw body.
 fn exchange(member: &Standalone, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> (String, String, String) {
-    let address = format!("127.0.0.1:{}", member.client_port);
-    let mut stream = TcpStream::connect(&address).expect("the member listens");
-    stream.set_read_timeout(Some(CALL_LIMIT)).expect("a timeout can be set");
     let length = body.len();
-    let request =
-        format!("{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
-    stream.write_all(request.as_bytes()).expect("the member reads");
+    let rest = format!("Connection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
+    let mut stream = open(member, method, path, &rest);
     let mut received = Vec::new();
     let mut part = vec![0; 64 << 10];
     loop {
@@ -315,8 +320,7 @@ fn log_in(member: &Standalone, user: &str) -> String {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn random_users() {
-    let setting = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
-    for seed in 1..=setting("QUORATE_DIFF_SEEDS", 2) {
+    for seed in 1..=setting("QUORATE_DIFF_SEEDS").unwrap_or(2) {
         let members = both().await;
         let (mut rng, mut differences) = (StdRng::seed_from_u64(seed), Vec::new());
         let mut call = |path, body: String| compare(&members, ("POST", path, &body), "", 0, &mut differences);
@@ -334,17 +338,13 @@ async fn random_users() {
             _ => members.each_ref().map(|member| log_in(member, user)),
         });
         let (mut granted, mut refused) = (0, 0);
-        for number in 0..setting("QUORATE_DIFF_OPS", 600) {
+        for number in 0..setting("QUORATE_DIFF_OPS").unwrap_or(600) {
             let who = if rng.random_bool(0.3) { 0 } else { rng.random_range(0..CALLERS.len()) };
             let (path, body) = random_request(&mut rng);
-            let mut answers = (0..2).map(|at| send(&members[at], "POST", path, &tokens[who][at], &body, 0));
-            let (expected, found) = (answers.next().expect("of etcd"), answers.next().expect("of quorate"));
-            drop(answers);
+            let [expected, found] = [0, 1].map(|at| send(&members[at], "POST", path, &tokens[who][at], &body, 0));
             if expected != found {
-                differences.push(format!(
-                    "seed {seed}, {number}, {:?}: {path} {body}\n  etcd:    {expected:?}\n  quorate: {found:?}",
-                    CALLERS[who]
-                ));
+                let request = format!("seed {seed}, {number}, {:?}: {path} {body}", CALLERS[who]);
+                differences.push(format!("{request}\n  etcd:    {expected:?}\n  quorate: {found:?}"));
             }
             *(if expected.code == "200" { &mut granted } else { &mut refused }) += 1;
             // Changing a user invalidates its tokens.
@@ -390,14 +390,8 @@ async fn watches_and_snapshots() {
 
 /// Sends messages over WebSocket. Returns the response head and the first `answers` messages received.
 fn over_websocket(member: &Standalone, path: &str, headers: &str, messages: &[&str], answers: usize) -> (String, Vec<String>) {
-    let address = format!("127.0.0.1:{}", member.client_port);
-    let mut stream = TcpStream::connect(&address).expect("the member listens");
-    stream.set_read_timeout(Some(CALL_LIMIT)).expect("a timeout can be set");
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{headers}\r\n"
-    );
-    stream.write_all(request.as_bytes()).expect("the member reads");
+    let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
+    let mut stream = open(member, "GET", path, &format!("{upgrade}\r\n{headers}\r\n"));
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];

@@ -11,7 +11,7 @@ use harness::build::*;
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::watch::WatchStream;
-use harness::{Clients, Kind, Standalone, raw, render};
+use harness::{Clients, Kind, Standalone, raw, render, until};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
@@ -279,14 +279,12 @@ attacks! {
 
     /// etcd uses the value as a label of a metric, and labels must be text.
     client_version_that_is_not_text: dies(&["RANGE", INVALID]), async |mut c: Clients| {
-        let mut request = Request::new(range("a", ""));
-        *request.metadata_mut() = client_version(b"\xff\xfe");
+        let request = with_client_version(range("a", ""), b"\xff\xfe");
         render::outcome(c.kv.range(request).await, |r| format!("RANGE {}", r.count))
     };
 
     client_version_of_a_stream_that_is_not_text: dies(&["STREAM", INVALID]), async |mut c: Clients| {
-        let mut request = Request::new(tokio_stream::empty());
-        *request.metadata_mut() = client_version(b"\xff\xfe");
+        let request = with_client_version(tokio_stream::empty(), b"\xff\xfe");
         match c.lease.lease_keep_alive(request).await {
             Err(status) => render::error(&status),
             Ok(answers) => match answers.into_inner().message().await {
@@ -454,13 +452,10 @@ attacks! {
         }
         c.lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 9_000_000_000 }).await.expect("a grant");
         c.kv.put(PutRequest { lease: 7, ..put("leased", "") }).await.expect("a put");
-        let mut renewals = c.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id: 7 }])).await.expect("a stream").into_inner();
-        assert_eq!(renewals.message().await.expect("a keep-alive response").expect("a keep-alive response").ttl, 9_000_000_000);
+        assert_eq!(c.renew(7).await, Some(9_000_000_000));
         c.lease.lease_revoke(LeaseRevokeRequest { id: 7 }).await.expect("a revoke");
         // The other leases expire.
-        while c.lease.lease_leases(LeaseLeasesRequest {}).await.expect("a list").get_ref().leases.iter().len() > 0 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        until("no leases", async || c.lease.lease_leases(LeaseLeasesRequest {}).await.expect("a list").get_ref().leases.is_empty()).await;
         "done".into()
     };
 
@@ -508,8 +503,7 @@ attacks! {
     /// In etcd each value creates a new metric, which is never removed.
     many_client_versions: not_tried(&["done"]), async |mut c: Clients| {
         for i in 0..3000 {
-            let mut request = Request::new(range("a", ""));
-            *request.metadata_mut() = client_version(format!("version-{i:0>200}").as_bytes());
+            let request = with_client_version(range("a", ""), format!("version-{i:0>200}").as_bytes());
             c.kv.range(request).await.expect("a range");
         }
         let metrics = raw::http_get(&c.url, "/metrics").expect("the metrics");
@@ -557,11 +551,11 @@ const UNARY: [&str; 15] = [
     "/nothing/Nothing",
 ];
 
-/// Builds the header in which a client library sends its version. The value need not be valid text.
-fn client_version(value: &[u8]) -> MetadataMap {
+/// A request with the header in which a client library sends its version. The value need not be valid text.
+fn with_client_version<T>(message: T, value: &[u8]) -> Request<T> {
     let mut headers = http::HeaderMap::new();
     headers.insert("client-api-version", http::HeaderValue::from_bytes(value).expect("a header value"));
-    MetadataMap::from_headers(headers)
+    Request::from_parts(MetadataMap::from_headers(headers), Default::default(), message)
 }
 
 /// The bytes of `depth` nested Txns, each in the `success` of the next, around a Range of one key.

@@ -3,12 +3,11 @@
 //!
 //! Each script runs on both members, so their revisions match. Intentional differences from etcd have their own tests.
 
-use std::fmt::Write;
 use std::time::{Duration, Instant};
 
 use harness::build::*;
 use harness::pb::*;
-use harness::{Clients, Kind, Standalone, render};
+use harness::{Clients, Standalone, render};
 use quorate::proto::v3electionpb::election_client::ElectionClient;
 use quorate::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest};
 use quorate::proto::v3lockpb::lock_client::LockClient;
@@ -17,27 +16,10 @@ use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use crate::{compare, note, quorate};
+
 /// Timeout of every wait; a test that exceeds it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The member under test, if it is not an etcd.
-fn quorate() -> Option<Kind> {
-    Some(Kind::subject()).filter(|kind| !kind.is_etcd())
-}
-
-/// Runs a script on both members and compares the output.
-async fn compare(script: impl AsyncFn(Services, &mut String)) {
-    let reference = harness::reference();
-    let subject = Kind::subject();
-    let mut written = Vec::new();
-    for kind in [Kind::Etcd(reference.etcd.clone()), subject] {
-        let process = Standalone::start(kind, &[]).await;
-        let mut out = String::new();
-        script(Services::of(&process).await, &mut out).await;
-        written.push(out);
-    }
-    assert!(written[0] == written[1], "the members differ\nETCD:\n{}\nFOUND:\n{}", written[0], written[1]);
-}
 
 #[derive(Clone)]
 struct Services {
@@ -56,8 +38,10 @@ impl Services {
         Services { etcd, locks, elections }
     }
 
-    async fn grant(&mut self, id: i64) {
-        self.etcd.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+    async fn grant(&mut self, ids: &[i64]) {
+        for &id in ids {
+            self.etcd.lease.lease_grant(LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+        }
     }
 
     async fn revoke(&mut self, id: i64) {
@@ -84,9 +68,8 @@ impl Services {
 
     async fn campaign(&mut self, name: &str, lease: i64, value: &str) -> String {
         let request = CampaignRequest { name: name.to_owned().into(), lease, value: value.to_owned().into() };
-        render::outcome(self.elections.campaign(request).await, |elected| {
-            format!("{:?} {}", elected.leader, render::header(&elected.header))
-        })
+        let elected = self.elections.campaign(request).await;
+        render::outcome(elected, |elected| format!("{:?} {}", elected.leader, render::header(&elected.header)))
     }
 
     async fn proclaim(&mut self, leader: Option<LeaderKey>, value: &str) -> String {
@@ -125,17 +108,12 @@ fn key_of(name: &str, lease: i64, rev: i64) -> Option<LeaderKey> {
     Some(LeaderKey { name: name.to_owned().into(), key: format!("{name}/{lease:x}").into(), rev, lease })
 }
 
-macro_rules! note {
-    ($out:expr, $($arg:tt)*) => { writeln!($out, $($arg)*).unwrap_or_default() };
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn locks_match_etcd() {
-    compare(async |mut s, out| {
-        for lease in [7, -7, 0xab] {
-            s.grant(lease).await;
-        }
+    compare(async |process, out| {
+        let mut s = Services::of(process).await;
+        s.grant(&[7, -7, 0xab]).await;
         note!(out, "without a lease that exists: {}", s.lock("l", 99).await);
         note!(out, "free: {}", s.lock("l", 7).await);
         s.etcd.kv.put(put("other", "")).await.unwrap();
@@ -159,7 +137,7 @@ async fn locks_match_etcd() {
         note!(out, "{:?}", s.queue("l").await);
 
         // A client cancels while it waits.
-        s.grant(7).await;
+        s.grant(&[7]).await;
         note!(out, "free: {}", s.lock("l", 7).await);
         s.wait_for_lock("l", 0xab, 2).await.abort();
         s.until_queued("l", 1).await;
@@ -171,7 +149,8 @@ async fn locks_match_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn lock_without_a_lease_gets_one() {
-    compare(async |mut s, out| {
+    compare(async |process, out| {
+        let mut s = Services::of(process).await;
         let locked = s.locks.lock(LockRequest { name: "l".into(), lease: 0 }).await.unwrap().into_inner();
         let held = s.queue("l").await;
         assert!(held.len() == 1 && held[0].key == locked.key && held[0].key == format!("l/{:x}", held[0].lease), "{held:?}");
@@ -184,10 +163,9 @@ async fn lock_without_a_lease_gets_one() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn elections_match_etcd() {
-    compare(async |mut s, out| {
-        for lease in [7, 0xab] {
-            s.grant(lease).await;
-        }
+    compare(async |process, out| {
+        let mut s = Services::of(process).await;
+        s.grant(&[7, 0xab]).await;
         note!(out, "no leader: {}", s.leader("e").await);
         note!(out, "without a lease that exists: {}", s.campaign("e", 99, "v").await);
         note!(out, "{} {}", s.proclaim(None, "v").await, s.resign(None).await);
@@ -247,8 +225,7 @@ async fn candidate_with_revoked_lease_is_not_elected() {
     let Some(kind) = quorate() else { return };
     let process = Standalone::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
-    s.grant(7).await;
-    s.grant(9).await;
+    s.grant(&[7, 9]).await;
     s.campaign("e", 7, "a").await;
     let rev = s.queue("e").await[0].create_revision;
     let mut late = s.clone();
@@ -267,9 +244,7 @@ async fn canceled_calls_leave_no_key() {
     let Some(kind) = quorate() else { return };
     let process = Standalone::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
-    for lease in [7, 9, 11] {
-        s.grant(lease).await;
-    }
+    s.grant(&[7, 9, 11]).await;
     s.lock("l", 7).await;
     let held = s.queue("l").await;
     for round in 0..100_u64 {
@@ -293,9 +268,7 @@ async fn waiting_calls_fail_on_shutdown() {
     let Some(kind) = quorate() else { return };
     let mut process = Standalone::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
-    for lease in [7, 9] {
-        s.grant(lease).await;
-    }
+    s.grant(&[7, 9]).await;
     s.lock("l", 7).await;
     let waiting = s.wait_for_lock("l", 9, 2).await;
     let mut observed = s.elections.observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();

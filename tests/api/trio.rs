@@ -3,14 +3,17 @@
 
 use std::time::{Duration, Instant};
 
+use harness::etcd_tools::etcdctl;
 use harness::pb::watch_request::RequestUnion;
-use harness::pb::{PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use harness::pb::*;
 use harness::ports::free_port;
 use harness::trio::{Trio, url};
-use harness::{Clients, Kind, TIMEOUT};
+use harness::{Clients, Kind, TIMEOUT, until_some};
 use tokio_stream::StreamExt;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
+
+use crate::{kinds, quorate};
 
 /// etcd's timeout for a request that it cannot complete: five seconds plus twice the election timeout.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5 + 2);
@@ -32,12 +35,6 @@ const TIMEOUTS: [&str; 3] = [
 /// Runs this module's tests one at a time, because their clusters have short timeouts.
 static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
-/// The program under test, and the reference if it is available.
-fn kinds() -> Vec<Kind> {
-    let reference = harness::optional_reference();
-    reference.map(|reference| Kind::Etcd(reference.etcd)).into_iter().chain([Kind::subject()]).collect()
-}
-
 fn status_text(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
@@ -58,7 +55,7 @@ fn get(serializable: bool) -> RangeRequest {
 }
 
 /// A stream with one confirmed watch, and the sender that keeps it open.
-type Watching = (tonic::Streaming<harness::pb::WatchResponse>, tokio::sync::mpsc::Sender<WatchRequest>);
+type Watching = (tonic::Streaming<WatchResponse>, tokio::sync::mpsc::Sender<WatchRequest>);
 
 async fn watch(trio: &Trio, at: usize, wants_leader: bool) -> Watching {
     let (requests, receiver) = tokio::sync::mpsc::channel(1);
@@ -74,9 +71,15 @@ async fn watch(trio: &Trio, at: usize, wants_leader: bool) -> Watching {
 /// The lease that is granted before the quorum is lost.
 const LEASE: i64 = 77;
 
+/// The id of a member's cluster, and the number of its members.
+async fn cluster_of(trio: &Trio, at: usize) -> (u64, usize) {
+    let list = trio.clients(at).await.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
+    (list.header.unwrap().cluster_id, list.members.len())
+}
+
 /// Reads a snapshot to its end.
 async fn snapshot(clients: &mut Clients) -> Result<(), Status> {
-    let mut parts = clients.maintenance.snapshot(harness::pb::SnapshotRequest {}).await?.into_inner();
+    let mut parts = clients.maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
     while parts.message().await?.is_some() {}
     Ok(())
 }
@@ -109,20 +112,14 @@ async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut(
 /// texts.
 async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     let mut trio = Trio::start(kind).await;
-    let mut leader = None;
-    while leader.is_none() {
-        for at in 0..3 {
-            let (id, lead) = trio.leader(at).await;
-            leader = if id == lead { Some(at) } else { leader };
-        }
-    }
-    let at = leader.map(|leader| if leads { leader } else { (leader + 1) % 3 }).unwrap();
+    let leader = trio.leader_among(&[0, 1, 2]).await;
+    let at = if leads { leader } else { (leader + 1) % 3 };
     let mut clients = trio.clients(at).await;
     clients.kv.put(put()).await.unwrap();
-    clients.lease.lease_grant(harness::pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
+    clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
     let (mut cut, _cut) = watch(&trio, at, true).await;
     let (mut kept, _kept) = watch(&trio, at, false).await;
-    let renewals = |lease| tokio_stream::iter([harness::pb::LeaseKeepAliveRequest { id: lease }]).chain(tokio_stream::pending());
+    let renewals = |lease| tokio_stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(tokio_stream::pending());
     let mut renewed = clients.lease.lease_keep_alive(with_leader(renewals(LEASE))).await.unwrap().into_inner();
     assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 600);
     for other in (0..3).filter(|other| *other != at) {
@@ -144,17 +141,17 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     answers.push(in_time("a serializable read", at_once, read).await);
     // The member serves local state without the others.
     let leases = async || {
-        clients.lease.lease_leases(harness::pb::LeaseLeasesRequest {}).await.map(|leases| {
+        clients.lease.lease_leases(LeaseLeasesRequest {}).await.map(|leases| {
             assert_eq!(leases.get_ref().leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [LEASE]);
         })
     };
     answers.push(in_time("the leases", at_once, leases).await);
-    let members = async || clients.cluster.member_list(harness::pb::MemberListRequest { linearizable: false }).await.map(drop);
+    let members = async || clients.cluster.member_list(MemberListRequest { linearizable: false }).await.map(drop);
     answers.push(in_time("the members", at_once, members).await);
-    let hash = async || clients.maintenance.hash_kv(harness::pb::HashKvRequest { revision: 0 }).await.map(drop);
+    let hash = async || clients.maintenance.hash_kv(HashKvRequest { revision: 0 }).await.map(drop);
     answers.push(in_time("a hash", at_once, hash).await);
     let errors = async || {
-        clients.maintenance.status(harness::pb::StatusRequest {}).await.map(|status| {
+        clients.maintenance.status(StatusRequest {}).await.map(|status| {
             assert_eq!(status.get_ref().errors, ["etcdserver: no leader"]);
         })
     };
@@ -164,31 +161,29 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
     let (own, _) = trio.leader(at).await;
     for is_learner in [false, true] {
         let add = async || {
-            let add = harness::pb::MemberAddRequest { peer_urls: vec![url(free_port())], is_learner };
+            let add = MemberAddRequest { peer_urls: vec![url(free_port())], is_learner };
             clients.cluster.member_add(add).await.map(drop)
         };
         answers.push(in_time("another member", at_once, add).await);
     }
-    let remove = async || clients.cluster.member_remove(harness::pb::MemberRemoveRequest { id: own }).await.map(drop);
+    let remove = async || clients.cluster.member_remove(MemberRemoveRequest { id: own }).await.map(drop);
     answers.push(in_time("its own removal", at_once, remove).await);
-    let transfer = async || clients.maintenance.move_leader(harness::pb::MoveLeaderRequest { target_id: own }).await.map(drop);
+    let transfer = async || clients.maintenance.move_leader(MoveLeaderRequest { target_id: own }).await.map(drop);
     answers.push(in_time("a leadership transfer", at_once, transfer).await);
     // Send these requests concurrently, because they all wait for the same timeout.
     let (mut writer, mut txns, mut leases, mut reader) = (clients.clone(), clients.clone(), clients.clone(), clients.clone());
     let (mut renewer, mut ttl_reader) = (clients.clone(), clients.clone());
     let slow = tokio::join!(
         in_time("a put", REQUEST_LIMIT, async || writer.kv.put(put()).await.map(drop)),
-        in_time("a txn", REQUEST_LIMIT, async || txns.kv.txn(harness::pb::TxnRequest::default()).await.map(drop)),
-        in_time("a grant", REQUEST_LIMIT, async || {
-            leases.lease.lease_grant(harness::pb::LeaseGrantRequest { id: 7, ttl: 60 }).await.map(drop)
-        }),
+        in_time("a txn", REQUEST_LIMIT, async || txns.kv.txn(TxnRequest::default()).await.map(drop)),
+        in_time("a grant", REQUEST_LIMIT, async || leases.lease.lease_grant(LeaseGrantRequest { id: 7, ttl: 60 }).await.map(drop)),
         in_time("a linearizable read", REQUEST_LIMIT, async || reader.kv.range(get(false)).await.map(drop)),
         // etcd sends no headers before the first response.
         in_time("a renewal", REQUEST_LIMIT, async || {
             renewer.lease.lease_keep_alive(renewals(LEASE)).await?.into_inner().message().await.map(drop)
         }),
         in_time("a lease", REQUEST_LIMIT, async || {
-            ttl_reader.lease.lease_time_to_live(harness::pb::LeaseTimeToLiveRequest { id: LEASE, keys: false }).await.map(drop)
+            ttl_reader.lease.lease_time_to_live(LeaseTimeToLiveRequest { id: LEASE, keys: false }).await.map(drop)
         }),
     );
     answers.extend(<[String; 6]>::from(slow));
@@ -218,22 +213,9 @@ async fn responses_without_a_quorum_match_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_members_are_refused() {
     let _one = ONE_AT_A_TIME.lock().await;
-    let subject = Kind::subject();
-    if subject.is_etcd() {
-        return;
-    }
+    let Some(subject) = quorate() else { return };
     let mut trio = Trio::start(subject).await;
-    let cluster = trio
-        .clients(0)
-        .await
-        .cluster
-        .member_list(harness::pb::MemberListRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .header
-        .unwrap()
-        .cluster_id;
+    let (cluster, _) = cluster_of(&trio, 0).await;
     trio.kill("c");
     let elsewhere = |trio: &Trio, name: &str| format!("--data-dir={}", trio.data_dir(name).display());
     let dir = elsewhere(&trio, "another-token");
@@ -274,16 +256,12 @@ async fn foreign_members_are_refused() {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_sees_and_changes_three_processes() {
     let _one = ONE_AT_A_TIME.lock().await;
-    let reference = harness::reference();
     let subject = Kind::subject();
     let is_etcd = subject.is_etcd();
     let mut trio = Trio::start(subject).await;
     // Returns whether the command succeeded, its stdout and its stderr.
     let run = |url: &str, words: &str| {
-        let mut command = std::process::Command::new(&reference.etcdctl);
-        // The default timeouts are too short for a busy machine.
-        command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
-        let out = command.arg(format!("--endpoints={url}")).args(words.split(' ')).output().unwrap();
+        let out = etcdctl(url).args(words.split(' ')).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (out.status.success(), text(&out.stdout), text(&out.stderr))
     };
@@ -343,13 +321,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
 
     // Add a fourth voter.
     let (client, peer) = (free_port(), free_port());
-    let mut added = None;
-    trio.until("an added voter", async |_| {
-        added = add(&urls[1], "d", &url(peer));
-        added.is_some()
-    })
-    .await;
-    let added = added.unwrap();
+    let added = until_some("an added voter", async || add(&urls[1], "d", &url(peer))).await;
     let id = added.split_whitespace().nth(1).unwrap().to_owned();
     let cluster = added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap().trim_matches('"').to_owned();
     assert!(added.starts_with("Member ") && added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
@@ -363,13 +335,9 @@ async fn etcdctl_sees_and_changes_three_processes() {
     trio.until("it is not found", async |_| refused(&urls[0], &format!("member remove {id}"), "etcdserver: member not found")).await;
 
     // Add a learner that is never started.
-    let (mut added, peer) = (None, free_port());
-    trio.until("an added learner", async |_| {
-        added = add(&urls[0], "e --learner", &url(peer));
-        added.is_some()
-    })
-    .await;
-    let id = added.unwrap().split_whitespace().nth(1).unwrap().to_owned();
+    let peer = free_port();
+    let added = until_some("an added learner", async || add(&urls[0], "e --learner", &url(peer))).await;
+    let id = added.split_whitespace().nth(1).unwrap().to_owned();
     let another = format!("member add f --learner --peer-urls={}", url(free_port()));
     let promote = format!("member promote {id}");
     for url in &urls {
@@ -402,30 +370,18 @@ async fn etcdctl_sees_and_changes_three_processes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn survivor_continues_with_force_new_cluster() {
     let _one = ONE_AT_A_TIME.lock().await;
-    let subject = Kind::subject();
-    if subject.is_etcd() {
-        return;
-    }
+    let Some(subject) = quorate() else { return };
     let mut trio = Trio::start(subject).await;
-    let cluster = async |trio: &Trio, at: usize| {
-        let list = trio.clients(at).await.cluster.member_list(harness::pb::MemberListRequest::default()).await.unwrap().into_inner();
-        (list.header.unwrap().cluster_id, list.members.len())
-    };
-    let (before, _) = cluster(&trio, 0).await;
+    let (before, _) = cluster_of(&trio, 0).await;
     for at in 0..3 {
         let mut clients = trio.clients(at).await;
         trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
     }
     let version = async |trio: &Trio, at: usize, serializable: bool| {
         let found = trio.clients(at).await.kv.range(get(serializable)).await.ok()?.into_inner();
-        found.kvs.first().map(|found| harness::pb::kv(found).version)
+        found.kvs.first().map(|found| kv(found).version)
     };
-    let mut written = None;
-    trio.until("the last member has all writes", async |trio| {
-        written = version(trio, 2, false).await;
-        written.is_some()
-    })
-    .await;
+    let written = until_some("the last member has all writes", async || version(&trio, 2, false).await).await;
     // `--force-new-cluster` is refused while a majority is running, because it would split the cluster.
     trio.kill("c");
     trio.spawn(2, &["--force-new-cluster"]);
@@ -439,17 +395,17 @@ async fn survivor_continues_with_force_new_cluster() {
         trio.kill("c");
         trio.spawn(2, &["--force-new-cluster"]);
         trio.until("an answer", async |trio| trio.answers(2).await).await;
-        let (now, members) = cluster(&trio, 2).await;
+        let (now, members) = cluster_of(&trio, 2).await;
         assert!(now != before && members == 1 && (forced == 0 || forced == now), "{now:x}, {members} members");
         forced = now;
     }
-    assert_eq!(version(&trio, 2, false).await, written);
+    assert_eq!(version(&trio, 2, false).await, Some(written));
     trio.clients(2).await.kv.put(put()).await.unwrap();
     // The two lost members are a majority of the old cluster, and stay in it.
     for at in [0, 1] {
         trio.spawn(at, &[]);
     }
     trio.until("an answer", async |trio| trio.answers(0).await).await;
-    assert_eq!((cluster(&trio, 0).await, cluster(&trio, 2).await), ((before, 3), (forced, 1)));
-    assert_eq!(version(&trio, 0, true).await, written);
+    assert_eq!((cluster_of(&trio, 0).await, cluster_of(&trio, 2).await), ((before, 3), (forced, 1)));
+    assert_eq!(version(&trio, 0, true).await, Some(written));
 }

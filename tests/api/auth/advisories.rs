@@ -2,17 +2,15 @@
 
 use harness::pb::*;
 use harness::secure::Pki;
-use harness::users::ROOT_PASSWORD;
-use harness::users::{Token, User};
+use harness::users::{ROOT_PASSWORD, Token, User};
 use harness::{Standalone, raw};
 use quorate::proto::authpb::permission::Type;
-use quorate::proto::etcdserverpb::compare::TargetUnion;
-use quorate::proto::etcdserverpb::request_op::Request as Union;
 use tonic::{Code, Response, Status};
 
 use crate::auth::tls::TlsClient;
 use crate::auth::watches::UserStream;
-use crate::auth::{CHEAP, Member, release};
+use crate::auth::{CHEAP, Member};
+use crate::kinds;
 
 const DENIED: &str = "etcdserver: permission denied";
 const NO_USER: &str = "etcdserver: user name is empty";
@@ -28,25 +26,13 @@ fn denied<T: std::fmt::Debug>(answer: Result<T, Status>) {
     refused(answer, Code::PermissionDenied, DENIED);
 }
 
-fn op(request: Union) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-fn get(key: &'static str) -> Union {
-    Union::RequestRange(RangeRequest { key: key.into(), ..Default::default() })
-}
-
 fn put(key: &'static str) -> PutRequest {
-    PutRequest { key: key.into(), value: "new".into(), ..Default::default() }
-}
-
-fn delete(key: &'static str) -> DeleteRangeRequest {
-    DeleteRangeRequest { key: key.into(), ..Default::default() }
+    PutRequest::new(key, "new")
 }
 
 /// A Txn whose only operation is `request`, in the success branch.
-fn does(request: Union) -> TxnRequest {
-    TxnRequest { success: vec![op(request)], ..Default::default() }
+fn does(request: impl Into<RequestOp>) -> TxnRequest {
+    TxnRequest::new().then(request)
 }
 
 /// Grants a lease as `root`, and attaches the key `secret` to it.
@@ -56,8 +42,7 @@ async fn secret_lease(root: &User, id: i64) {
 }
 
 async fn watch(user: &User, key: &'static str, end: &'static str) -> WatchResponse {
-    let request = WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() };
-    UserStream::open(user).create(request).await.expect("a response")
+    UserStream::open(user).create(WatchCreateRequest::range(key, end)).await.expect("a response")
 }
 
 /// CVE-2026-73499, GHSA-xg4h-6gfc-h4m8: a user who could read one key could watch all keys after it.
@@ -74,7 +59,7 @@ async fn watch_needs_permission_for_whole_range() {
         };
         assert!(allowed("a", "").await && allowed("p/", "p0").await && allowed("p/1", "p/2").await && allowed("p/1", "").await);
         assert!(!allowed("a", "b").await && !allowed("p/", "p1").await && !allowed("w", "").await && !allowed("\0", "\0").await);
-        assert!(member.is_old() || !allowed("a", "\0").await && !allowed("p/1", "\0").await);
+        assert!(member.is_old || !allowed("a", "\0").await && !allowed("p/1", "\0").await);
     }
 }
 
@@ -87,17 +72,17 @@ async fn put_in_txn_is_checked_like_plain_put() {
         secret_lease(&root, 7).await;
         root.put("a", "earlier").await.unwrap();
         let user = member.add(&root, "user", &[(Type::Write, "a", "")]).await;
-        user.kv().txn(does(Union::RequestPut(put("a")))).await.unwrap();
+        user.kv().txn(does(put("a"))).await.unwrap();
         for put in [PutRequest { prev_kv: true, ..put("a") }, PutRequest { lease: 7, ..put("a") }] {
             denied(user.kv().put(put.clone()).await);
-            let inner = does(Union::RequestPut(put));
+            let inner = does(put);
             denied(user.kv().txn(inner.clone()).await);
             denied(user.kv().txn(TxnRequest { failure: inner.success.clone(), ..Default::default() }).await);
-            denied(user.kv().txn(does(Union::RequestTxn(inner))).await);
+            denied(user.kv().txn(does(inner)).await);
         }
-        let delete = DeleteRangeRequest { prev_kv: true, ..delete("a") };
+        let delete = DeleteRangeRequest::key("a").with_prev_kv(true);
         denied(user.kv().delete_range(delete.clone()).await);
-        denied(user.kv().txn(does(Union::RequestDeleteRange(delete))).await);
+        denied(user.kv().txn(does(delete)).await);
         assert_eq!(root.get("a").await.unwrap().as_deref(), Some("new"));
     }
 }
@@ -109,18 +94,17 @@ async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
         let root = member.enable().await;
         root.put("secret", "it").await.unwrap();
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", "")]).await;
-        for forbidden in [get("secret"), Union::RequestPut(put("secret")), Union::RequestDeleteRange(delete("secret"))] {
-            let mut txn = does(forbidden);
+        for mut txn in [does(RangeRequest::key("secret")), does(put("secret")), does(DeleteRangeRequest::key("secret"))] {
             for depth in 0..4 {
                 denied(user.kv().txn(txn.clone()).await);
                 // The operation is checked even in a branch that is not taken.
                 txn = match depth % 2 {
-                    0 => TxnRequest { failure: vec![op(get("a")), op(Union::RequestTxn(txn))], ..Default::default() },
-                    _ => does(Union::RequestTxn(txn)),
+                    0 => TxnRequest::new().otherwise(RangeRequest::key("a")).otherwise(txn),
+                    _ => does(txn),
                 };
             }
         }
-        user.kv().txn(does(Union::RequestTxn(does(get("a"))))).await.unwrap();
+        user.kv().txn(does(does(RangeRequest::key("a")))).await.unwrap();
         assert_eq!(root.get("secret").await.unwrap().as_deref(), Some("it"));
     }
 }
@@ -132,19 +116,12 @@ async fn txn_compare_needs_read_permission() {
         let root = member.enable().await;
         root.put("secret", "it").await.unwrap();
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", ""), (Type::Write, "secret", "")]).await;
-        let compare = |key: &'static str, end: &'static str| Compare {
-            target: 3,
-            key: key.into(),
-            range_end: end.into(),
-            target_union: Some(TargetUnion::Value("it".into())),
-            ..Default::default()
-        };
+        let compare = |key, end: &'static str| TxnRequest::new().when(Compare { range_end: end.into(), ..Compare::value_is(key, "it") });
         for (key, end) in [("secret", ""), ("a", "\0"), ("\0", "\0")] {
-            let txn = TxnRequest { compare: vec![compare(key, end)], ..Default::default() };
-            denied(user.kv().txn(txn.clone()).await);
-            denied(user.kv().txn(does(Union::RequestTxn(txn))).await);
+            denied(user.kv().txn(compare(key, end)).await);
+            denied(user.kv().txn(does(compare(key, end))).await);
         }
-        let answer = user.kv().txn(TxnRequest { compare: vec![compare("a", "")], ..Default::default() }).await.unwrap();
+        let answer = user.kv().txn(compare("a", "")).await.unwrap();
         assert!(!answer.into_inner().succeeded);
     }
 }
@@ -157,11 +134,11 @@ async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
         secret_lease(&root, 7).await;
         let nobody = User::nobody(&member.channel);
         let no_user = |answer: Result<(), Status>| refused(answer, Code::InvalidArgument, NO_USER);
-        no_user(nobody.kv().range(RangeRequest { key: "a".into(), ..Default::default() }).await.map(drop));
-        no_user(nobody.kv().range(RangeRequest { key: "a".into(), serializable: true, ..Default::default() }).await.map(drop));
+        no_user(nobody.kv().range(RangeRequest::key("a")).await.map(drop));
+        no_user(nobody.kv().range(RangeRequest::key("a").with_serializable(true)).await.map(drop));
         no_user(nobody.kv().put(put("a")).await.map(drop));
-        no_user(nobody.kv().delete_range(delete("a")).await.map(drop));
-        no_user(nobody.kv().txn(does(get("a"))).await.map(drop));
+        no_user(nobody.kv().delete_range(DeleteRangeRequest::key("a")).await.map(drop));
+        no_user(nobody.kv().txn(does(RangeRequest::key("a"))).await.map(drop));
         no_user(nobody.kv().compact(CompactionRequest { revision: 1, physical: false }).await.map(drop));
         no_user(nobody.lease().lease_grant(LeaseGrantRequest { id: 8, ttl: 1000 }).await.map(drop));
         no_user(nobody.lease().lease_revoke(LeaseRevokeRequest { id: 7 }).await.map(drop));
@@ -183,7 +160,7 @@ async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
         let created = watch(&nobody, "a", "").await;
         assert!(created.canceled && created.cancel_reason.ends_with(NO_USER), "{created:?}");
         // etcd 3.5 returns different error codes for these requests.
-        if !member.is_old() {
+        if !member.is_old {
             no_user(nobody.maintenance().status(StatusRequest {}).await.map(drop));
             no_user(nobody.maintenance().hash(HashRequest {}).await.map(drop));
             no_user(nobody.maintenance().hash_kv(HashKvRequest { revision: 0 }).await.map(drop));
@@ -209,7 +186,7 @@ async fn operations_need_the_root_role() {
         for action in 1..3 {
             denied(user.maintenance().alarm(AlarmRequest { action, alarm: 1, member_id: 1 }).await);
         }
-        if !member.is_old() {
+        if !member.is_old {
             denied(user.maintenance().hash(HashRequest {}).await);
             denied(user.maintenance().hash_kv(HashKvRequest { revision: 0 }).await);
             denied(user.maintenance().defragment(DefragmentRequest {}).await);
@@ -284,12 +261,10 @@ async fn passwords_and_tokens_do_not_leak() {
     for mut member in Member::start_each(&[CHEAP, "--log-level=debug", "--enable-pprof"]).await {
         let root = member.enable().await;
         root.add_user("user", PASSWORDS[0]).await.unwrap();
-        let change = AuthUserChangePasswordRequest { name: "user".into(), password: PASSWORDS[1].into(), ..Default::default() };
-        root.auth().user_change_password(change).await.unwrap();
+        root.change_password("user", PASSWORDS[1]).await.unwrap();
         refused(User::log_in(&member.channel, "user", PASSWORDS[2]).await, Code::InvalidArgument, FAILED);
-        let login = AuthenticateRequest { name: "user".into(), password: PASSWORDS[1].into() };
-        let token = User::nobody(&member.channel).auth().authenticate(login).await.unwrap().into_inner().token;
-        denied(User::new(&member.channel, Token::new(&token)).put("a", "1").await);
+        let user = User::log_in(&member.channel, "user", PASSWORDS[1]).await.unwrap();
+        denied(user.put("a", "1").await);
         let mut places = vec![("its log".to_owned(), member.process.log())];
         for path in ["/metrics", "/debug/vars", "/debug/requests"] {
             places.push((path.into(), raw::http_get(&member.process.url(), path).unwrap()));
@@ -310,7 +285,7 @@ async fn passwords_and_tokens_do_not_leak() {
         let mut secrets = vec![ROOT_PASSWORD, PASSWORDS[0], PASSWORDS[1], PASSWORDS[2]];
         if !member.process.kind.is_etcd() {
             // The token is checked only for quorate, because etcd stores its simple tokens in its Raft log.
-            secrets.push(&token);
+            secrets.push(user.token.text());
         }
         for (place, text) in &places {
             for secret in &secrets {
@@ -334,8 +309,7 @@ async fn passwordless_user_cannot_log_in() {
         for password in ["", "user"] {
             refused(User::log_in(&member.channel, "user", password).await, Code::Unknown, no_password);
         }
-        let change = AuthUserChangePasswordRequest { name: "user".into(), password: "new".into(), ..Default::default() };
-        root.auth().user_change_password(change).await.unwrap();
+        root.change_password("user", "new").await.unwrap();
         refused(User::log_in(&member.channel, "user", "new").await, Code::Unknown, no_password);
         refused(User::log_in(&member.channel, "nobody", "").await, Code::InvalidArgument, FAILED);
     }
@@ -347,11 +321,8 @@ async fn passwordless_user_cannot_log_in() {
 async fn gateway_requests_are_not_authenticated_by_certificate() {
     let pki = Pki::new();
     // The common names of both the server and the client certificate are user names.
-    let reference = harness::optional_reference();
-    for kind in reference.map(|reference| harness::Kind::Etcd(reference.etcd)).into_iter().chain([harness::Kind::subject()]) {
-        let release = release(&kind);
-        let process = Standalone::start_with_tls(kind, &[CHEAP], Some(pki.server_files())).await;
-        let member = Member { channel: process.clients().await.channel, process, release };
+    for kind in kinds() {
+        let member = Member::of(Standalone::start_with_tls(kind, &[CHEAP], Some(pki.server_files())).await).await;
         let root = member.enable().await;
         for name in ["a server", "a client"] {
             member.add(&root, name, &[(Type::Readwrite, "a", "")]).await;
@@ -371,7 +342,7 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
         // A token takes precedence over a certificate.
         refused(User::new(&channel, Token::new("x.1")).put("a", "3").await, Code::Unauthenticated, "etcdserver: invalid auth token");
         assert_eq!(root.get("a").await.unwrap().as_deref(), Some("1"));
-        if !matches!(member.process.kind, harness::Kind::Etcd(_)) {
+        if !member.process.kind.is_etcd() {
             let log = member.process.log();
             let login =
                 log.lines().find(|line| line.contains("certificate") && ["a server", "a client"].iter().any(|name| line.contains(name)));
@@ -385,11 +356,10 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
 async fn stream_opened_before_auth_cannot_create_watches() {
     for member in Member::start_each(&[CHEAP]).await {
         let mut stream = UserStream::open(&User::nobody(&member.channel));
-        let request = |key: &'static str| WatchCreateRequest { key: key.into(), ..Default::default() };
-        assert!(!stream.create(request("a")).await.unwrap().canceled);
+        assert!(!stream.create(WatchCreateRequest::key("a")).await.unwrap().canceled);
         let root = member.enable().await;
         for key in ["a", "b"] {
-            let created = stream.create(request(key)).await.unwrap();
+            let created = stream.create(WatchCreateRequest::key(key)).await.unwrap();
             assert!(created.canceled && created.cancel_reason.ends_with(NO_USER), "{created:?}");
         }
         let revision = root.put("a", "seen").await.unwrap().header.unwrap().revision;

@@ -16,24 +16,23 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use base64::prelude::*;
 use harness::pb::*;
 use harness::trio::{NAMES, Trio, url};
-use harness::users::ROOT_PASSWORD;
-use harness::users::{User, changed, enable, settled};
-use harness::{Kind, TIMEOUT, setting};
+use harness::users::{ROOT_PASSWORD, User, changed, enable, settled};
+use harness::{Kind, TIMEOUT, eventually, setting};
 use quorate::ApplyError;
 use quorate::proto::authpb::permission::Type;
-use quorate::proto::etcdserverpb::request_op::Request as Union;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::{LocalSet, spawn_local};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use crate::auth::CHEAP;
 use crate::auth::tls::{TlsClient, post};
 use crate::auth::watches::UserStream;
 use crate::auth::windows::{Call, Outcome, Window, check_calls};
-use crate::auth::{CHEAP, keys};
 
 const USERS: usize = 4;
 
@@ -91,14 +90,7 @@ impl ClientPort {
 }
 
 fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut out = String::new();
-    for three in bytes.chunks(3) {
-        let all = three.iter().chain(&[0; 2]).take(3).fold(0, |all, byte| all << 8 | usize::from(*byte));
-        let digits = (0..4).map(|at| if at <= three.len() { char::from(DIGITS[all >> (18 - 6 * at) & 63]) } else { '=' });
-        out.extend(digits);
-    }
-    out
+    BASE64_STANDARD.encode(bytes)
 }
 
 /// State shared by all tasks, including their results.
@@ -195,40 +187,25 @@ impl Sessions {
 /// Accesses a key with the kind of request that `way` selects. The first [`SHARED_WAYS`] kinds are linearizable, so permission changes
 /// apply to them immediately.
 async fn touch(endpoint: &ClientPort, user: &User, key: &str, way: usize) -> Result<(), Status> {
-    if way == 0 {
-        return endpoint.read(user, key).await;
-    }
-    let key = || bytes::Bytes::copy_from_slice(key.as_bytes());
-    let range = RangeRequest { key: key(), ..Default::default() };
-    let put = PutRequest { key: key(), value: "touched".into(), ..Default::default() };
-    let delete = DeleteRangeRequest { key: key(), prev_kv: true, ..Default::default() };
-    let op = |request| vec![RequestOp { request: Some(request) }];
+    let (mut kv, range, put) = (user.kv(), RangeRequest::key(key), PutRequest::new(key, "touched"));
     match way {
-        1 => user.kv().range(range).await.map(drop),
-        2 => user.kv().put(put).await.map(drop),
-        3 => user.kv().delete_range(delete).await.map(drop),
-        4 => {
-            let compare = vec![Compare { key: key(), ..Default::default() }];
-            user.kv().txn(TxnRequest { compare, ..Default::default() }).await.map(drop)
-        }
-        5 => user.kv().txn(TxnRequest { success: op(Union::RequestRange(range)), ..Default::default() }).await.map(drop),
-        6 => {
-            let inner = TxnRequest { failure: op(Union::RequestPut(put)), ..Default::default() };
-            user.kv().txn(TxnRequest { success: op(Union::RequestTxn(inner)), ..Default::default() }).await.map(drop)
-        }
-        7 => user.kv().range(RangeRequest { serializable: true, ..range }).await.map(drop),
-        8 => user.kv().range(RangeRequest { range_end: "\0".into(), ..range }).await.map(drop),
-        _ => {
-            let create = WatchCreateRequest { key: key(), ..Default::default() };
-            match UserStream::open(user).create(create).await {
-                Some(created) if created.cancel_reason.ends_with("etcdserver: permission denied") => {
-                    Err(Status::permission_denied(created.cancel_reason))
-                }
-                Some(created) if created.canceled => Err(Status::unknown(created.cancel_reason)),
-                Some(_) => Ok(()),
-                None => Err(Status::unavailable("the stream was closed")),
+        0 => endpoint.read(user, key).await,
+        1 => kv.range(range).await.map(drop),
+        2 => kv.put(put).await.map(drop),
+        3 => kv.delete_range(DeleteRangeRequest::key(key).with_prev_kv(true)).await.map(drop),
+        4 => kv.txn(TxnRequest::new().when(Compare { key: range.key, ..Default::default() })).await.map(drop),
+        5 => kv.txn(TxnRequest::new().then(range)).await.map(drop),
+        6 => kv.txn(TxnRequest::new().then(TxnRequest::new().otherwise(put))).await.map(drop),
+        7 => kv.range(range.with_serializable(true)).await.map(drop),
+        8 => kv.range(RangeRequest::range(key, "\0")).await.map(drop),
+        _ => match UserStream::open(user).create(WatchCreateRequest::key(key)).await {
+            Some(created) if created.cancel_reason.ends_with("etcdserver: permission denied") => {
+                Err(Status::permission_denied(created.cancel_reason))
             }
-        }
+            Some(created) if created.canceled => Err(Status::unknown(created.cancel_reason)),
+            Some(_) => Ok(()),
+            None => Err(Status::unavailable("the stream was closed")),
+        },
     }
 }
 
@@ -341,11 +318,9 @@ async fn toggle_permissions(record: Arc<Record>, mut rng: StdRng) -> [bool; USER
 
 /// Waits until a member serves `root`.
 async fn wait_until_serving(record: &Record, at: usize) {
-    let (began, mut root) = (Instant::now(), Sessions::new("root", ROOT_PASSWORD));
-    while let Err(status) = root.send(record, at, async |it| it.put("root/a", "1").await).await {
-        assert!(began.elapsed() < TIMEOUT, "member {at} does not serve root: {status:?}");
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+    let mut root = Sessions::new("root", ROOT_PASSWORD);
+    let write = async || root.send(record, at, async |it| it.put("root/a", "1").await).await;
+    eventually(&format!("member {at} serves root"), TIMEOUT, write).await;
 }
 
 async fn add_users(channel: &Channel) {
@@ -430,12 +405,11 @@ async fn run() {
         assert!(!users.iter().any(|user| user.is_finished()) && !root.is_finished(), "a client has failed");
         println!("{:.1?}: killed {count}, all members are serving again; {} writes", record.began.elapsed(), record.count());
     }
-    let began = Instant::now();
-    let count = || [lock(&record.windows).len(), record.denials.load(SeqCst) as usize, record.count()];
-    while count().iter().any(|count| *count < MIN_OPERATIONS) {
-        assert!(began.elapsed() < TIMEOUT, "too few changes, denied requests or writes: {:?}", count());
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+    let are_enough = async || {
+        let counts = [lock(&record.windows).len(), record.denials.load(SeqCst) as usize, record.count()];
+        if counts.iter().all(|count| *count >= MIN_OPERATIONS) { Ok(()) } else { Err(format!("{counts:?}")) }
+    };
+    eventually("enough changes, denied requests and writes", TIMEOUT, are_enough).await;
     record.is_over.store(true, SeqCst);
     for user in users {
         user.await.unwrap();
@@ -466,8 +440,7 @@ async fn check_state(record: &Record, is_permitted: [bool; USERS]) {
         let channel = &endpoint.channel;
         let root = settled(async || User::log_in(channel, "root", ROOT_PASSWORD).await).await.unwrap();
         for (user, may) in is_permitted.into_iter().enumerate() {
-            let (key, range_end) = keys(&name(user));
-            let all = RangeRequest { key, range_end, ..Default::default() };
+            let all = RangeRequest::prefix(format!("{}/", name(user)));
             let found = settled(async || root.kv().range(all.clone()).await).await.unwrap().into_inner().kvs;
             let found: BTreeMap<_, _> = found.iter().map(kv).map(|kv| (kv.key, kv.value)).collect();
             for number in lock(&record.written[user]).iter() {

@@ -3,34 +3,13 @@
 use std::fmt::Write;
 
 use harness::pb::*;
-use harness::render::{bytes, error, header, outcome};
-
-/// etcd's sort is stable only up to this many elements.
-const STABLE_SORT: usize = 12;
+use harness::render::{STABLE_SORT, bytes, error, header, outcome};
 
 pub type Answer<T> = Result<tonic::Response<T>, tonic::Status>;
 
-/// Defines renderers for responses that contain only a header.
-macro_rules! plain {
-    ($($name:ident: $answer:ty),* $(,)?) => {
-        $(pub fn $name(answer: Answer<$answer>) -> String {
-            outcome(answer, |a| format!("DONE {}", header(&a.header)))
-        })*
-    };
-}
-
-plain! {
-    enable: AuthEnableResponse,
-    disable: AuthDisableResponse,
-    user_add: AuthUserAddResponse,
-    user_delete: AuthUserDeleteResponse,
-    user_change_password: AuthUserChangePasswordResponse,
-    user_grant_role: AuthUserGrantRoleResponse,
-    user_revoke_role: AuthUserRevokeRoleResponse,
-    role_add: AuthRoleAddResponse,
-    role_delete: AuthRoleDeleteResponse,
-    role_grant_permission: AuthRoleGrantPermissionResponse,
-    role_revoke_permission: AuthRoleRevokePermissionResponse,
+/// Renders a response that contains only a header.
+pub fn done(only: &Option<ResponseHeader>) -> String {
+    format!("DONE {}", header(only))
 }
 
 pub fn status(answer: Answer<AuthStatusResponse>) -> String {

@@ -5,8 +5,7 @@ use std::fmt::Write;
 use harness::generate::{LONG_TTL, Op, STREAMS};
 use harness::pb::*;
 use harness::render::{self, outcome};
-use harness::users::ROOT_PASSWORD;
-use harness::users::{Token, User};
+use harness::users::{ROOT_PASSWORD, Token, User};
 use harness::{Kind, Standalone};
 use quorate::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest};
 use quorate::proto::v3lockpb::{LockRequest, UnlockRequest};
@@ -15,6 +14,7 @@ use tonic::transport::Channel;
 use crate::auth::print;
 use crate::auth::requests::{ROOT, SESSIONS, Step, Who};
 use crate::auth::watches::UserStream;
+use crate::seeds;
 
 /// An ID that belongs to no member.
 const NO_MEMBER: u64 = 99;
@@ -72,8 +72,7 @@ impl Side {
     pub async fn restart(&mut self) {
         self.streams.clear();
         self.tokens = Default::default();
-        self.process.stop().await;
-        self.process.restart().await;
+        self.process.stop_and_restart().await;
         self.channel = self.process.clients().await.channel;
         self.open_streams();
     }
@@ -84,22 +83,22 @@ impl Side {
         let mut auth = user.auth();
         match step.clone() {
             Step::LogIn(session, r) => self.log_in(who, session, r).await,
-            Step::Enable => print::enable(auth.auth_enable(AuthEnableRequest {}).await),
-            Step::Disable => print::disable(auth.auth_disable(AuthDisableRequest {}).await),
+            Step::Enable => outcome(auth.auth_enable(AuthEnableRequest {}).await, |a| print::done(&a.header)),
+            Step::Disable => outcome(auth.auth_disable(AuthDisableRequest {}).await, |a| print::done(&a.header)),
             Step::Status => print::status(auth.auth_status(AuthStatusRequest {}).await),
-            Step::UserAdd(r) => print::user_add(auth.user_add(r).await),
+            Step::UserAdd(r) => outcome(auth.user_add(r).await, |a| print::done(&a.header)),
             Step::UserGet(r) => print::user_get(auth.user_get(r).await),
             Step::UserList => print::user_list(auth.user_list(AuthUserListRequest {}).await),
-            Step::UserDelete(r) => print::user_delete(auth.user_delete(r).await),
-            Step::ChangePassword(r) => print::user_change_password(auth.user_change_password(r).await),
-            Step::GrantRole(r) => print::user_grant_role(auth.user_grant_role(r).await),
-            Step::RevokeRole(r) => print::user_revoke_role(auth.user_revoke_role(r).await),
-            Step::RoleAdd(r) => print::role_add(auth.role_add(r).await),
+            Step::UserDelete(r) => outcome(auth.user_delete(r).await, |a| print::done(&a.header)),
+            Step::ChangePassword(r) => outcome(auth.user_change_password(r).await, |a| print::done(&a.header)),
+            Step::GrantRole(r) => outcome(auth.user_grant_role(r).await, |a| print::done(&a.header)),
+            Step::RevokeRole(r) => outcome(auth.user_revoke_role(r).await, |a| print::done(&a.header)),
+            Step::RoleAdd(r) => outcome(auth.role_add(r).await, |a| print::done(&a.header)),
             Step::RoleGet(r) => print::role_get(auth.role_get(r).await),
             Step::RoleList => print::role_list(auth.role_list(AuthRoleListRequest {}).await),
-            Step::RoleDelete(r) => print::role_delete(auth.role_delete(r).await),
-            Step::GrantPermission(r) => print::role_grant_permission(auth.role_grant_permission(r).await),
-            Step::RevokePermission(r) => print::role_revoke_permission(auth.role_revoke_permission(r).await),
+            Step::RoleDelete(r) => outcome(auth.role_delete(r).await, |a| print::done(&a.header)),
+            Step::GrantPermission(r) => outcome(auth.role_grant_permission(r).await, |a| print::done(&a.header)),
+            Step::RevokePermission(r) => outcome(auth.role_revoke_permission(r).await, |a| print::done(&a.header)),
             Step::Data(op) => self.data(user, op).await,
             Step::Lock(name, lease) => self.lock(&user, name, lease).await,
             Step::Elect(name, lease) => self.elect(&user, name, lease).await,
@@ -109,55 +108,12 @@ impl Side {
 
     async fn data(&mut self, user: User, op: Op) -> String {
         match op {
-            Op::Put(r) => outcome(user.kv().put(r).await, render::put),
-            Op::Range(r) => outcome(user.kv().range(r.clone()).await, |a| render::range(a, &r)),
-            Op::Delete(r) => outcome(user.kv().delete_range(r).await, render::delete),
-            Op::Txn(r) => outcome(user.kv().txn(r.clone()).await, |a| render::txn(a, &r)),
-            Op::Compact(r) => {
-                let first = outcome(user.kv().compact(r).await, render::compact);
-                if first.starts_with("ERROR") {
-                    return first;
-                }
-                // Waits until the data is removed.
-                let wait = CompactionRequest { revision: r.revision, physical: true };
-                format!("{first}; then {}", outcome(user.kv().compact(wait).await, render::compact))
-            }
-            Op::Grant(r) => outcome(user.lease().lease_grant(r).await, |a| render::grant(a, true)),
-            Op::GrantAndRevoke(r) => match user.lease().lease_grant(r).await {
-                Ok(granted) => {
-                    let id = granted.get_ref().id;
-                    let revoked = outcome(user.lease().lease_revoke(LeaseRevokeRequest { id }).await, render::revoke);
-                    format!("{}; then {revoked}", render::grant(granted.get_ref(), r.id != 0))
-                }
-                Err(status) => render::error(&status),
-            },
-            Op::Revoke(r) => outcome(user.lease().lease_revoke(r).await, render::revoke),
             Op::TimeToLive(r) => outcome(user.lease().lease_time_to_live(r).await, |a| {
                 // Hide the time that has elapsed since the grant.
                 let is_whole = (0..LONG_TTL / 2).contains(&(a.granted_ttl - a.ttl)) && a.granted_ttl >= LONG_TTL;
                 let ttl = if is_whole { a.granted_ttl } else { a.ttl };
                 render::ttl(&LeaseTimeToLiveResponse { ttl, ..a.clone() })
             }),
-            Op::Leases => outcome(user.lease().lease_leases(LeaseLeasesRequest {}).await, render::leases),
-            Op::KeepAlive(r) => match user.lease().lease_keep_alive(tokio_stream::iter([r])).await {
-                Ok(answers) => {
-                    let (mut answers, mut out) = (answers.into_inner(), String::new());
-                    loop {
-                        match answers.message().await {
-                            Ok(Some(answer)) => writeln!(out, "{}", render::keep_alive(&answer)).unwrap_or_default(),
-                            Ok(None) => return out + "end",
-                            Err(status) => return out + &render::error(&status),
-                        }
-                    }
-                }
-                Err(status) => render::error(&status),
-            },
-            Op::HashKv(r) => outcome(user.maintenance().hash_kv(r).await, render::hash_kv),
-            Op::Members => {
-                let list = user.cluster().member_list(MemberListRequest { linearizable: true }).await;
-                outcome(list, |a| render::members(a, &self.process.name))
-            }
-            Op::Alarms(r) => outcome(user.maintenance().alarm(r).await, render::alarm),
             Op::Watch(stream, r) => match self.streams[stream].create(r).await {
                 Some(created) => render::watch(&created),
                 None => format!("ENDED {:?}", self.streams[stream].ended),
@@ -170,7 +126,7 @@ impl Side {
                 self.streams[stream] = UserStream::open(&user);
                 "REOPENED".into()
             }
-            Op::Barrier | Op::FullState => unreachable!("composed of other steps"),
+            other => seeds::send(&user, &self.process.name, other).await,
         }
     }
 

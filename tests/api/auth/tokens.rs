@@ -4,8 +4,7 @@ use std::time::{Duration, Instant};
 
 use harness::pb::*;
 use harness::raw;
-use harness::users::ROOT_PASSWORD;
-use harness::users::{Token, User};
+use harness::users::{ROOT_PASSWORD, Token, User};
 use prost::Message;
 use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Status};
@@ -17,9 +16,8 @@ fn is_invalid(answer: &Result<PutResponse, Status>) -> bool {
     answer.as_ref().is_err_and(|status| (status.code(), status.message()) == invalid)
 }
 
-async fn token(member: &Member, name: &str) -> String {
-    let request = AuthenticateRequest { name: name.into(), password: name.into() };
-    User::nobody(&member.channel).auth().authenticate(request).await.unwrap().into_inner().token
+async fn token(member: &Member, name: &str, password: &str) -> String {
+    User::log_in(&member.channel, name, password).await.unwrap().token.text().to_owned()
 }
 
 /// etcd reads the token from either of two headers, with or without `Bearer`, over both gRPC and HTTP.
@@ -28,11 +26,11 @@ async fn both_headers_are_read() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         member.add(&root, "user", &[(Type::Write, "a", "")]).await;
-        let token = token(&member, "user").await;
+        let token = token(&member, "user", "user").await;
         let put = async |name, text: &str| User::new(&member.channel, Token::in_header(name, text)).put("a", "1").await;
         for name in ["token", "authorization"] {
             put(name, &token).await.unwrap();
-            if !member.is_old() {
+            if !member.is_old {
                 put(name, &format!("Bearer {token}")).await.unwrap();
                 assert!(is_invalid(&put(name, &format!("bearer {token}")).await));
             }
@@ -50,8 +48,7 @@ async fn simple_token_is_revoked_with_its_credentials() {
         let other = member.add(&root, "other", &[(Type::Write, "a", "")]).await;
         user.put("a", "1").await.unwrap();
 
-        let change = AuthUserChangePasswordRequest { name: "user".into(), password: "user".into(), ..Default::default() };
-        root.auth().user_change_password(change).await.unwrap();
+        root.change_password("user", "user").await.unwrap();
         assert!(is_invalid(&user.put("a", "2").await));
         user = User::log_in(&member.channel, "user", "user").await.unwrap();
         user.put("a", "3").await.unwrap();
@@ -75,17 +72,10 @@ async fn simple_token_is_revoked_with_its_credentials() {
 async fn token_must_be_valid_when_message_arrives() {
     for member in Member::start_each(&[CHEAP]).await {
         let root = member.enable().await;
-        let late = async |name: &str, before: User| {
-            let login = AuthenticateRequest { name: "root".into(), password: ROOT_PASSWORD.into() };
-            let token = User::nobody(&member.channel).auth().authenticate(login).await.unwrap().into_inner().token;
-            let add = AuthRoleAddRequest { name: name.into() }.encode_to_vec().into();
-            let change = async move {
-                let same = AuthUserChangePasswordRequest { name: "root".into(), password: ROOT_PASSWORD.into(), ..Default::default() };
-                before.auth().user_change_password(same).await.unwrap();
-            };
-            raw::unary_late(&member.channel, "/etcdserverpb.Auth/RoleAdd", &token, add, change).await
-        };
-        let refused = late("late", root).await.unwrap_err();
+        let token = token(&member, "root", ROOT_PASSWORD).await;
+        let add = AuthRoleAddRequest { name: "late".into() }.encode_to_vec().into();
+        let change = async move { root.change_password("root", ROOT_PASSWORD).await.unwrap() };
+        let refused = raw::unary_late(&member.channel, "/etcdserverpb.Auth/RoleAdd", &token, add, change).await.unwrap_err();
         assert_eq!((refused.code(), refused.message()), (Code::Unauthenticated, "etcdserver: invalid auth token"));
         let root = User::log_in(&member.channel, "root", ROOT_PASSWORD).await.unwrap();
         let roles = root.auth().role_list(AuthRoleListRequest {}).await.unwrap().into_inner().roles;
@@ -108,7 +98,7 @@ async fn signed_token_is_invalidated_by_any_auth_change() {
         let root = User::log_in(&member.channel, "root", ROOT_PASSWORD).await.unwrap();
         root.put("a", "2").await.unwrap();
         // The signature covers every part of the token.
-        let token = token(&member, "user").await;
+        let token = token(&member, "user", "user").await;
         let parts: Vec<&str> = token.split('.').collect();
         assert_eq!(parts.len(), 3, "{token}");
         for forged in [format!("{}.{}.", parts[0], parts[1]), format!("{}.{}.{}", parts[0], parts[2], parts[1]), "x.1".into()] {
