@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::{Process, eventually, free_addresses};
+use harness::etcd_tools::etcdctl;
+use harness::{Process, eventually, free_addresses, read_log};
 use quorate::client::{Client, RemoteOptions};
 
 use crate::openssl::{CA, Issued, LEAF, Pki, Spec};
@@ -15,6 +16,9 @@ use crate::{TIMEOUT, quorate, reference};
 
 const KEYS: [&str; 8] = ["P-256", "P-384", "P-521", "ed25519", "rsa2048", "rsa2304", "rsa4608", WEAK];
 const WEAK: &str = "rsa1024";
+
+/// A member has started once it has logged both lines: etcd reads its key between them.
+const READY: [&str; 2] = ["ready to serve client requests", "serving client traffic securely"];
 
 /// A member that serves clients over TLS.
 struct Server {
@@ -40,20 +44,14 @@ impl Server {
         let mut server = Server { url, process, dir };
         let started = eventually("a start or an exit", TIMEOUT, async || match server.process.exit_status() {
             Some(_) => Ok(false),
-            // etcd reads its key between logging these two lines.
-            None if ["ready to serve client requests", "serving client traffic securely"]
-                .iter()
-                .all(|line| server.log().contains(line)) =>
-            {
-                Ok(true)
-            }
+            None if READY.iter().all(|line| server.log().contains(line)) => Ok(true),
             None => Err(server.log()),
         });
         started.await.then_some(server)
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("log")).unwrap()
+        read_log(&self.dir.path().join("log"))
     }
 
     /// Whether a request from curl is answered. curl does not verify the server, and presents even a weak client certificate.
@@ -205,7 +203,7 @@ async fn client_certificate_verification_matches_etcd() {
     let trusted = pki.join(issued.iter().map(|(root, _)| &**root).chain([&*root]));
     let flags = [format!("--trusted-ca-file={}", trusted.display())];
     let (etcd, ours) =
-        (Server::start(&reference("etcd"), &own, &flags).await.unwrap(), Server::start(&quorate(), &own, &flags).await.unwrap());
+        (Server::start(&reference().etcd, &own, &flags).await.unwrap(), Server::start(&quorate(), &own, &flags).await.unwrap());
     let strangers = [issue_chain(&mut pki, &[CA, LEAF]).1, issue_chain(&mut pki, &[CA]).1];
     let cases = chains.iter().map(|chain| format!("{chain:?}")).zip(issued.iter().map(|(_, leaf)| leaf));
     for (number, (case, leaf)) in cases.chain(strangers.iter().map(|leaf| ("not trusted".into(), leaf))).enumerate() {
@@ -218,13 +216,11 @@ async fn client_certificate_verification_matches_etcd() {
 
 /// Whether etcd's client accepts a server. Its gRPC log reports a failed handshake at once.
 fn etcdctl_accepts(url: &str, root: &Path) -> bool {
-    let mut command = Command::new(reference("etcdctl"));
-    command.args(["--debug", "--dial-timeout=60s", "--command-timeout=60s", "--endpoints", url, "get", "a", "--cacert"]).arg(root);
-    let mut etcdctl = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    if BufReader::new(etcdctl.stderr.take().unwrap()).lines().any(|line| line.unwrap().contains("x509: ")) {
-        etcdctl.kill().unwrap();
-    }
-    etcdctl.wait().unwrap().success()
+    let mut command = etcdctl(url);
+    command.args(["--debug", "get", "a", "--cacert"]).arg(root);
+    let mut process = Process::start(command.stdout(Stdio::null()).stderr(Stdio::piped()));
+    let is_refused = BufReader::new(process.child().stderr.take().unwrap()).lines().any(|line| line.unwrap().contains("x509: "));
+    !is_refused && process.wait().success()
 }
 
 /// Whether quorate's client accepts a server. Members verify their peers with the same code.
@@ -286,7 +282,7 @@ async fn key_file_parsing_matches_etcd() {
         let own = Issued { certificate, key: pki.path("edited.key") };
         std::fs::write(&own.key, edit(std::fs::read_to_string(&own.key).unwrap())).unwrap();
         let serves = async |binary: PathBuf| Server::start(&binary, &own, &[]).await.is_some();
-        verdicts.add(format!("case {number}, {key}"), serves(reference("etcd")).await, serves(quorate()).await);
+        verdicts.add(format!("case {number}, {key}"), serves(reference().etcd).await, serves(quorate()).await);
     }
     verdicts.check("key files", 8);
 }
@@ -307,7 +303,7 @@ async fn revocation_list_of_version_1_and_system_cas_are_used() {
     let script = pki.path("with-system-cas");
     std::fs::write(&script, format!("#!/bin/sh\nSSL_CERT_FILE={} exec {} \"$@\"\n", root.certificate.display(), quorate().display()))
         .unwrap();
-    crate::run("chmod", &["+x", script.to_str().unwrap()]);
+    harness::moving::run(Path::new("chmod"), &["+x", script.to_str().unwrap()]);
     let flags = ["--client-cert-auth".into(), format!("--client-crl-file={}", pki.path("crl").display())];
     let server = Server::start(&script, &own, &flags).await.unwrap();
     let stranger = pki.issue(&LEAF, None);

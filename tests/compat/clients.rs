@@ -22,12 +22,8 @@ async fn burst_of_renewals_is_slowed_down_by_flow_control() {
     let mut pings = connection.ping_pong().unwrap();
     tokio::spawn(connection);
     cluster[1].kill();
-    eventually(
-        "no leader",
-        TIMEOUT,
-        async || if cluster[0].client().status().await?.leader == 0 { Ok(()) } else { Err(tonic::Status::ok("")) },
-    )
-    .await;
+    let is_leaderless = async || if cluster[0].client().status().await?.leader == 0 { Ok(()) } else { Err(tonic::Status::ok("")) };
+    eventually("no leader", TIMEOUT, is_leaderless).await;
 
     let request = http::Request::post("http://member/etcdserverpb.Lease/LeaseKeepAlive").header("content-type", "application/grpc");
     let (_response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();

@@ -1,26 +1,28 @@
 //! Members that start on etcd's data directories.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
-use harness::{Client, Cluster, Member, Process, eventually, free_addresses};
+use harness::etcd_tools::{etcdctl, restore};
+use harness::moving::run;
+use harness::{Client, Cluster, Member, Process, eventually, free_addresses, setting};
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::request_op::Request;
-use quorate::proto::etcdserverpb::{HashKvRequest, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use quorate::proto::etcdserverpb::{HashKvRequest, MemberAddRequest, MemberListRequest, PutRequest, RangeRequest, TxnRequest};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::{TIMEOUT, attempt, quorate, reference, run, until_logged};
+use crate::{TIMEOUT, quorate, reference, until_logged};
 
 const CONVERTING: &str = "converting etcd's data directory";
 const CONVERTED: &str = "converted etcd's data directory";
 
 async fn etcd_cluster() -> Cluster {
     // Take snapshots frequently, so that the WAL contains snapshot records.
-    Cluster::builder(reference("etcd")).flag("--snapshot-count=100").start().await
+    Cluster::builder(reference().etcd).flag("--snapshot-count=100").start().await
 }
 
 fn switch(member: &mut Member, binary: &Path) {
@@ -123,8 +125,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
     let (revision, mut hashes) = (cluster[0].client().put("last", "").await.unwrap(), Vec::new());
     for client in cluster.clients(&cluster.all()) {
         until_membership_is(&client, &expected).await;
-        let all = RangeRequest { key: "load/".into(), range_end: "load0".into(), ..RangeRequest::default() };
-        let found = KvClient::new(client.channel()).range(all).await.unwrap().into_inner().kvs;
+        let found = KvClient::new(client.channel()).range(RangeRequest::prefix("load/")).await.unwrap().into_inner().kvs;
         let found = found.iter().map(|pair| pair.decode().unwrap()).filter(|pair| pair.key == pair.value);
         let found: std::collections::BTreeSet<_> =
             found.map(|pair| (String::from_utf8(pair.key.into()).unwrap(), pair.mod_revision, pair.lease)).collect();
@@ -138,8 +139,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn killed_cluster_is_converted_without_loss() {
-    let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, count) = (setting("QUORATE_CONVERSION_FROM", 2), setting("QUORATE_CONVERSION_SEEDS", 2));
+    let (first, count) = (setting("QUORATE_CONVERSION_FROM").unwrap_or(2), setting("QUORATE_CONVERSION_SEEDS").unwrap_or(2));
     let (mut writes, mut interrupted) = (0, 0);
     for seed in first..first + count {
         let outcome = kill_and_convert(seed).await;
@@ -172,7 +172,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
     [1, 2].into_iter().for_each(|at| cluster[at].kill());
     cluster[0].start();
     until_logged(&cluster[0], "1 of 3 voters run quorate", 1).await;
-    cluster.all().into_iter().for_each(|at| switch(&mut cluster[at], &reference("etcd")));
+    cluster.all().into_iter().for_each(|at| switch(&mut cluster[at], &reference().etcd));
     cluster.wait_until_ready().await;
     assert_eq!(cluster[0].client().get("key").await.unwrap().unwrap(), "value");
     assert!(!cluster[0].log().contains(CONVERTING));
@@ -190,18 +190,12 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
 async fn members_start_on_directories_restored_by_etcdutl() {
     let mut cluster = Cluster::builder(quorate()).start().await;
     cluster[0].client().put("key", "value").await.unwrap();
-    let flag = |member: &Member, name: &str| member.flags().iter().find(|flag| flag.starts_with(&format!("--{name}="))).unwrap().clone();
     let file = cluster[0].data_dir().with_extension("db").display().to_string();
-    run(
-        reference("etcdctl"),
-        &[&flag(&cluster[0], "advertise-client-urls").replace("advertise-client-urls", "endpoints"), "snapshot", "save", &file],
-    );
+    let saved = etcdctl(cluster[0].client().address()).args(["snapshot", "save", &file]).output().unwrap();
+    assert!(saved.status.success(), "{saved:?}");
     cluster.all().into_iter().for_each(|at| cluster[at].kill());
     for at in cluster.all() {
-        std::fs::remove_dir_all(cluster[at].data_dir()).unwrap();
-        let flags = ["name", "data-dir", "initial-cluster", "initial-advertise-peer-urls"].map(|name| flag(&cluster[at], name));
-        let restore = ["snapshot", "restore", &file, "--bump-revision=1000", "--mark-compacted"];
-        run(reference("etcdutl"), &[&restore[..], &flags.each_ref().map(String::as_str)].concat());
+        restore(&cluster[at], &file, &["--bump-revision=1000", "--mark-compacted"]);
         cluster[at].start();
     }
     cluster.wait_until_ready().await;
@@ -222,9 +216,10 @@ async fn import_keeps_the_membership() {
     cluster.all().into_iter().for_each(|at| cluster[at].kill());
     for at in cluster.all() {
         let (from, to) = (cluster[at].data_dir().display().to_string(), format!("--data-dir={}.new", cluster[at].data_dir().display()));
-        let refused = attempt(quorate(), &["import", &from, &to, "--initial-advertise-peer-urls=http://127.0.0.1:1"]);
+        let refused =
+            Command::new(quorate()).args(["import", &from, &to, "--initial-advertise-peer-urls=http://127.0.0.1:1"]).output().unwrap();
         assert!(String::from_utf8_lossy(&refused.stderr).contains("one of 3"), "{refused:?}");
-        assert!(run(quorate(), &["import", &from, &to]).contains("of etcd's cluster"));
+        assert!(run(&quorate(), &["import", &from, &to]).contains("of etcd's cluster"));
         cluster[at].add_flag(to);
         switch(&mut cluster[at], &quorate());
     }
@@ -236,18 +231,16 @@ async fn import_keeps_the_membership() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn log_entries_are_exempt_from_response_limits_and_etcd_leaves_the_result_alone() {
-    let mut cluster = Cluster::builder(reference("etcd")).size(1).flag("--backend-batch-interval=1h").start().await;
+    let mut cluster = Cluster::builder(reference().etcd).size(1).flag("--backend-batch-interval=1h").start().await;
     for number in 0..52 {
         cluster[0].client().put(&format!("big/{number}"), vec![0; 1 << 20]).await.unwrap();
     }
-    let range = Request::RequestRange(RangeRequest { key: "big/".into(), range_end: "big0".into(), ..RangeRequest::default() });
-    let put = Request::RequestPut(PutRequest { key: "acknowledged".into(), value: "yes".into(), ..PutRequest::default() });
-    let txn = TxnRequest { success: [range, put].map(|op| RequestOp { request: Some(op) }).into(), ..TxnRequest::default() };
+    let txn = TxnRequest::new().then(RangeRequest::prefix("big/")).then(PutRequest::new("acknowledged", "yes"));
     KvClient::new(cluster[0].client().channel()).max_decoding_message_size(usize::MAX).txn(txn).await.unwrap();
     switch(&mut cluster[0], &quorate());
     cluster.wait_until_ready().await;
 
-    switch(&mut cluster[0], &reference("etcd"));
+    switch(&mut cluster[0], &reference().etcd);
     assert!(!cluster[0].wait_for_exit().await.success());
     switch(&mut cluster[0], &quorate());
     cluster.wait_until_ready().await;

@@ -14,31 +14,12 @@ mod regressions;
 mod settings;
 mod snapshots;
 
-use std::ffi::OsStr;
-use std::path::PathBuf;
-use std::process::{Command, Output};
 use std::time::Duration;
 
-use harness::{Member, binary as quorate, eventually};
+use harness::{Member, binary as quorate, eventually, reference};
 
 /// Timeout for waits. Only a failing test reaches it.
 const TIMEOUT: Duration = Duration::from_secs(90);
-
-/// The path of a program from the reference etcd release.
-fn reference(program: &str) -> PathBuf {
-    PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR; see .ci/reference")).join(program)
-}
-
-fn attempt(program: impl AsRef<OsStr>, args: &[&str]) -> Output {
-    Command::new(program).args(args).output().unwrap()
-}
-
-/// Runs a program that must succeed, and returns its output.
-fn run(program: impl AsRef<OsStr>, args: &[&str]) -> String {
-    let output = attempt(program, args);
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
-}
 
 /// Waits until the member has logged `text` at least `count` times, counted across restarts.
 async fn until_logged(member: &Member, text: &str, count: usize) {

@@ -25,39 +25,57 @@
 //! The clusters run in this process, over loopback. One test runs at a time, because three members fully load a small machine.
 
 use std::collections::BTreeMap;
+use std::iter::repeat_n;
 use std::path::Path;
 use std::time::Duration;
 
+use harness::build::txn;
 use harness::in_process::{insist, ports, start_all, stop_all};
 use harness::{TIMEOUT, in_process, until};
 use quorate::client::{EventKind, WatchMessage, Watcher};
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::request_op::Request;
+use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate::proto::etcdserverpb::*;
 use quorate::storage::wal;
 use quorate::{ApplyError, Client, Config, Error, Server};
+use tempfile::TempDir;
+use tokio::sync::{Mutex, MutexGuard};
 use tonic::transport::Channel;
 
-static ONE_AT_A_TIME: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
 /// The maximum number of attempts to make a member lag. Several attempts may be needed, because the member may catch up before the test can
 /// observe it.
 const ROUNDS_MAX: usize = 6;
 
+/// The directory, ports and settings of a test's three members. No other test of this module runs while it exists.
+struct Setup {
+    dir: TempDir,
+    ports: [u16; 3],
+    configure: fn(&Path, &[u16; 3], usize) -> Config,
+    _turn: MutexGuard<'static, ()>,
+}
+
+impl Setup {
+    async fn start(configure: fn(&Path, &[u16; 3], usize) -> Config) -> (Setup, Vec<Server>) {
+        let _turn = ONE_AT_A_TIME.lock().await;
+        let setup = Setup { dir: tempfile::tempdir().unwrap(), ports: ports(), configure, _turn };
+        let servers = start_all(|at| setup.config(at)).await;
+        (setup, servers)
+    }
+
+    fn config(&self, at: usize) -> Config {
+        (self.configure)(self.dir.path(), &self.ports, at)
+    }
+
+    async fn restart_all(&self, servers: Vec<Server>) -> Vec<Server> {
+        stop_all(servers).await;
+        start_all(|at| self.config(at)).await
+    }
+}
+
 fn channel(server: &Server) -> Channel {
     Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
-}
-
-fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-fn put_op(key: &str, value: &str) -> RequestOp {
-    op(Request::RequestPut(PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }))
-}
-
-fn delete_op(key: &str) -> RequestOp {
-    op(Request::RequestDeleteRange(DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() }))
 }
 
 /// Puts a key, and returns the revision.
@@ -67,8 +85,7 @@ async fn put(client: &Client, key: &str, value: &str) -> i64 {
 
 /// Deletes an existing key, and returns the revision.
 async fn delete(client: &Client, key: &str) -> i64 {
-    let request = DeleteRangeRequest { key: key.to_owned().into(), ..Default::default() };
-    insist("a deletion", || client.delete_with(request.clone())).await.header.unwrap().revision
+    insist("a deletion", || client.delete_with(DeleteRangeRequest::key(key))).await.header.unwrap().revision
 }
 
 /// Compacts the history at `revision`. Also succeeds if an earlier attempt was applied and its response was lost.
@@ -131,19 +148,12 @@ async fn assert_equal(servers: &[Server]) {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:x?}");
 }
 
-async fn restart_all(servers: Vec<Server>, config: impl Fn(usize) -> Config) -> Vec<Server> {
-    stop_all(servers).await;
-    start_all(config).await
-}
-
 // ---- Watches
 
 /// etcd 15220. A watcher requests progress continuously while it catches up and writes continue.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_15220_progress_follows_the_events_it_covers() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (_setup, servers) = Setup::start(in_process::config).await;
     let client = servers[0].client();
     for number in 0..100 {
         put(&client, &format!("k{}", number % 7), "x").await;
@@ -197,28 +207,19 @@ async fn issue_15220_progress_follows_the_events_it_covers() {
 /// etcd 17247. Txns that put and delete run alongside read-only Txns; every member sends their events once, in a single response.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_17247_txn_events_are_sent_once() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (_setup, servers) = Setup::start(in_process::config).await;
     put(&servers[0].client(), "d", "0").await;
     let mut watchers: Vec<Watcher> = servers.iter().map(|server| watch_all(&server.client(), 2)).collect();
     let mut expected: BTreeMap<i64, Vec<String>> = BTreeMap::new();
     for number in 0..60 {
         let client = servers[number % 3].client();
-        let read = op(Request::RequestRange(RangeRequest { key: "a".into(), ..Default::default() }));
         let there = number % 2 == 0;
-        let last = if there { delete_op("d") } else { put_op("d", "1") };
-        let ops = vec![read.clone(), put_op("a", &number.to_string()), put_op("b", "x"), read, last];
-        let nested = TxnRequest { success: ops, ..Default::default() };
-        let txn = TxnRequest { success: vec![op(Request::RequestTxn(nested))], ..Default::default() };
-        let revision = loop {
-            match client.txn(txn.clone()).await {
-                Ok(answer) => break answer.header.unwrap().revision,
-                // The watchers' events show whether the Txn was applied.
-                Err(Error::Timeout | Error::Apply(_)) => {}
-                Err(err) => panic!("{err}"),
-            }
-        };
+        let read = RangeRequest::key("a");
+        let nested = TxnRequest::new().then(read.clone()).then(PutRequest::new("a", number.to_string())).then(PutRequest::new("b", "x"));
+        let last: RequestOp = if there { DeleteRangeRequest::key("d").into() } else { PutRequest::new("d", "1").into() };
+        let txn = TxnRequest::new().then(nested.then(read).then(last));
+        // The watchers' events show whether a failed attempt was applied.
+        let revision = insist("a Txn", || client.txn(txn.clone())).await.header.unwrap().revision;
         let last = if there { "-d" } else { "d" };
         expected.insert(revision, ["a", "b", last].map(String::from).to_vec());
     }
@@ -227,12 +228,8 @@ async fn issue_17247_txn_events_are_sent_once() {
         let delivered = delivered(watcher, upto).await;
         for (revision, events) in &expected {
             // An earlier attempt without a response may have deleted the key already.
-            let without: Vec<String> = events[..2].to_vec();
-            assert!(
-                delivered.get(revision).is_some_and(|delivered| delivered == events || *delivered == without),
-                "{revision}: {:?}",
-                delivered.get(revision)
-            );
+            let found = delivered.get(revision);
+            assert!(found.is_some_and(|found| found == events || *found == events[..2]), "{revision}: {found:?}");
         }
         assert!(delivered.values().all(|events| events.len() <= 3), "{delivered:?}");
     }
@@ -246,9 +243,7 @@ async fn issue_17529_slow_watcher_loses_no_events() {
     use quorate::proto::etcdserverpb::watch_request::RequestUnion;
     const WATCHERS: usize = 20;
     const PUTS: usize = 400;
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (_setup, servers) = Setup::start(in_process::config).await;
     put(&servers[0].client(), "big", "first").await;
     let mut streams = Vec::new();
     for server in &servers {
@@ -294,15 +289,13 @@ async fn issue_17529_slow_watcher_loses_no_events() {
 /// etcd 17780. The newest revision is a deletion, and is compacted: the revision must not decrease when all members restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_17780_compaction_never_decreases_the_revision() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (setup, mut servers) = Setup::start(in_process::config).await;
     for round in 0..3 {
         let client = servers[round].client();
         put(&client, "a", "1").await;
         let deleted = delete(&client, "a").await;
         compact(&client, deleted).await;
-        servers = restart_all(servers, |at| in_process::config(dir.path(), &ports, at)).await;
+        servers = setup.restart_all(servers).await;
         for server in &servers {
             let client = server.client();
             let now = insist("a read", || client.range(RangeRequest { key: "a".into(), ..Default::default() })).await;
@@ -319,9 +312,7 @@ async fn issue_17780_compaction_never_decreases_the_revision() {
 /// still receive the deletion.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_18089_compacted_deletion_is_delivered() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (setup, mut servers) = Setup::start(in_process::config).await;
     let client = servers[0].client();
     for value in ["2", "3", "4"] {
         put(&client, "k", value).await;
@@ -332,7 +323,7 @@ async fn issue_18089_compacted_deletion_is_delivered() {
     // Check immediately after the compaction, and again after a restart from the data on disk.
     for restarted in [false, true] {
         if restarted {
-            servers = restart_all(servers, |at| in_process::config(dir.path(), &ports, at)).await;
+            servers = setup.restart_all(servers).await;
         }
         for server in &servers {
             let client = server.client();
@@ -349,9 +340,7 @@ async fn issue_18089_compacted_deletion_is_delivered() {
 /// takes several steps.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_19179_watch_during_compaction_gets_the_deletion() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (_setup, servers) = Setup::start(in_process::config).await;
     for round in 0..5 {
         let client = servers[round % 3].client();
         for key in ["a", "b", "c", "d"] {
@@ -393,22 +382,19 @@ async fn issue_19179_watch_during_compaction_gets_the_deletion() {
 /// etcd 18667. A Txn that puts and reads a compacted revision is refused by all members, and has no effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (setup, mut servers) = Setup::start(in_process::config).await;
     let client = servers[0].client();
     for value in ["1", "2", "3"] {
         put(&client, "k", value).await;
     }
     let newest = put(&client, "k", "4").await;
     compact(&client, newest).await;
-    let read = |revision| op(Request::RequestRange(RangeRequest { key: "k".into(), revision, ..Default::default() }));
     for server in &servers {
         let client = server.client();
         // The same holds for a Txn that reads a revision that is still in the future, both when it is proposed and when it is applied.
         for (revision, why) in [(newest - 1, ApplyError::Compacted), (newest + 1000, ApplyError::FutureRevision)] {
-            let success = vec![put_op("k", "never"), put_op("other", "never"), read(revision)];
-            let txn = TxnRequest { success, ..Default::default() };
+            let puts = TxnRequest::new().then(PutRequest::new("k", "never")).then(PutRequest::new("other", "never"));
+            let txn = puts.then(RangeRequest::key("k").with_revision(revision));
             loop {
                 match client.txn(txn.clone()).await {
                     Err(Error::Apply(err)) if err == why => break,
@@ -420,7 +406,7 @@ async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
     }
     for restarted in [false, true] {
         if restarted {
-            servers = restart_all(servers, |at| in_process::config(dir.path(), &ports, at)).await;
+            servers = setup.restart_all(servers).await;
         }
         for server in &servers {
             let client = server.client();
@@ -473,14 +459,12 @@ fn received(server: &Server) -> u64 {
 /// etcd 18055. A second snapshot follows shortly after the first, and the leader changes during a transfer.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_18055_snapshots_in_quick_succession() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| short_log_config(dir.path(), &ports, at)).await;
+    let (setup, mut servers) = Setup::start(short_log_config).await;
     put(&servers[0].client(), "first", "1").await;
     let mut moved_meanwhile = 0;
     for round in 0..ROUNDS_MAX {
-        let last = leave_behind(dir.path(), &mut servers, round).await;
-        let back = Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap();
+        let last = leave_behind(setup.dir.path(), &mut servers, round).await;
+        let back = Server::start(setup.config(2)).await.unwrap();
         let ids = [servers[0].member_id(), servers[1].member_id()];
         let client = back.client();
         let mut moves = 0;
@@ -510,14 +494,12 @@ async fn issue_18055_snapshots_in_quick_succession() {
 /// etcd 20221. Watches from a future revision, and from the current one, are open while a snapshot replaces the state.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_20221_future_watch_gets_no_old_events() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| short_log_config(dir.path(), &ports, at)).await;
+    let (setup, mut servers) = Setup::start(short_log_config).await;
     put(&servers[0].client(), "first", "1").await;
     let mut round = 0;
     let (last, back) = loop {
-        let last = leave_behind(dir.path(), &mut servers, round).await;
-        let back = Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap();
+        let last = leave_behind(setup.dir.path(), &mut servers, round).await;
+        let back = Server::start(setup.config(2)).await.unwrap();
         if back.client().revision() < last {
             break (last, back);
         }
@@ -551,12 +533,10 @@ async fn issue_20221_future_watch_gets_no_old_events() {
 /// etcd 20271. A member is defragmented repeatedly while it receives a snapshot; then more is written, and it restarts.
 #[tokio::test(flavor = "multi_thread")]
 async fn issue_20271_writes_after_a_snapshot_are_kept() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| short_log_config(dir.path(), &ports, at)).await;
+    let (setup, mut servers) = Setup::start(short_log_config).await;
     put(&servers[0].client(), "first", "1").await;
-    let last = leave_behind(dir.path(), &mut servers, 0).await;
-    let back = Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap();
+    let last = leave_behind(setup.dir.path(), &mut servers, 0).await;
+    let back = Server::start(setup.config(2)).await.unwrap();
     let late = back.client();
     let mut defragmented = 0;
     while late.revision() < last || defragmented == 0 {
@@ -572,7 +552,7 @@ async fn issue_20271_writes_after_a_snapshot_are_kept() {
     }
     until("the member has all data", async || late.revision() >= newest).await;
     back.shutdown().await.unwrap();
-    servers.push(Server::start(short_log_config(dir.path(), &ports, 2)).await.unwrap());
+    servers.push(Server::start(setup.config(2)).await.unwrap());
     let again = servers[2].client();
     for number in 0..20 {
         let key = format!("after/{number}");
@@ -584,26 +564,16 @@ async fn issue_20271_writes_after_a_snapshot_are_kept() {
 
 // ---- Bugs of released versions
 
-fn large_put_op(key: &str) -> RequestOp {
-    put_op(key, &"x".repeat(1_000_000))
-}
-
-fn get_ops(key: &str, times: usize) -> Vec<RequestOp> {
-    vec![op(Request::RequestRange(RangeRequest { key: key.to_owned().into(), ..Default::default() })); times]
-}
-
 /// A Txn that reads its own put used to succeed at the leader, and to time out at a follower although it was applied.
 #[tokio::test(flavor = "multi_thread")]
 async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
+    let (_setup, servers) = Setup::start(in_process::config).await;
     put(&servers[0].client(), "stored", &"x".repeat(1_000_000)).await;
     for (at, server) in servers.iter().enumerate() {
         let (client, key) = (server.client(), format!("own/{at}"));
-        let txn = |key: &str, own, stored| TxnRequest {
-            success: [vec![large_put_op(key)], get_ops(key, own), get_ops("stored", stored)].concat(),
-            ..Default::default()
+        let txn = |key: &str, own, stored| {
+            let gets = repeat_n(key, own).chain(repeat_n("stored", stored)).map(RangeRequest::key);
+            gets.fold(TxnRequest::new().then(PutRequest::new(key, "x".repeat(1_000_000))), TxnRequest::then)
         };
         let refused = client.txn(txn(&key, 70, 0)).await.map(drop);
         assert!(matches!(refused, Err(Error::Apply(ApplyError::ResponseTooLarge))), "{refused:?}");
@@ -628,10 +598,8 @@ async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
 /// Each member used to raise the TTL to its own minimum of 1.5 election timeouts.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_with_different_election_timeouts_store_the_same_ttl() {
-    let _one = ONE_AT_A_TIME.lock().await;
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let servers = start_all(|at| {
-        let mut config = in_process::config(dir.path(), &ports, at);
+    let (_setup, servers) = Setup::start(|dir, ports, at| {
+        let mut config = in_process::config(dir, ports, at);
         if at == 2 {
             config.election_timeout_ms = 50_000;
         }
@@ -656,27 +624,18 @@ async fn members_with_different_election_timeouts_store_the_same_ttl() {
 async fn put_completes_during_a_long_read_only_txn() {
     let _one = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();
-    let mut config = Config::default();
-    (config.data_dir, config.listen_client_urls, config.listen_peer_urls) = (Some(dir.path().join("data")), Vec::new(), Vec::new());
+    let mut config = Config::default().with_data_dir(dir.path().join("data")).without_listeners();
     (config.max_txn_ops, config.unsafe_no_fsync) = (5000, true);
     let server = Server::start(config).await.unwrap();
     let client = server.client();
-    let success = (0..5000).map(|number| put_op(&format!("many/{number:04}"), &number.to_string())).collect();
-    client.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+    client.txn(txn((0..5000).map(|number| PutRequest::new(format!("many/{number:04}"), number.to_string()).into()))).await.unwrap();
 
-    let greatest = RangeRequest {
-        key: "many/".into(),
-        range_end: "many0".into(),
-        sort_target: range_request::SortTarget::Value.into(),
-        sort_order: range_request::SortOrder::Descend.into(),
-        limit: 1,
-        ..Default::default()
-    };
+    let greatest = RangeRequest::prefix("many/").with_sort(SortTarget::Value, SortOrder::Descend).with_limit(1);
     let is_reading = || server.metrics().text().lines().any(|line| line == "etcd_mvcc_db_open_read_transactions 1");
     // Retry with a longer Txn, because the Txn may finish before the test observes it.
     for round in 1.. {
         assert!(round <= ROUNDS_MAX, "no put completed during a Txn");
-        let request = TxnRequest { success: vec![op(Request::RequestRange(greatest.clone())); 20 * round], ..Default::default() };
+        let request = txn(vec![greatest.clone().into(); 20 * round]);
         let reader = server.client();
         let reading = tokio::spawn(async move { reader.txn(request).await.unwrap() });
         until("the Txn starts", async || is_reading() || reading.is_finished()).await;

@@ -10,7 +10,7 @@ use harness::moving::{compare, content, moved, run};
 use harness::pb::auth_client::AuthClient;
 use harness::pb::kv_client::KvClient;
 use harness::pb::{kv as kv_of, *};
-use harness::{Clients, Kind, Standalone};
+use harness::{Clients, Kind, Process, Standalone, setting};
 use quorate::proto::authpb::Permission;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
@@ -21,8 +21,7 @@ const CHANGES: usize = 400;
 /// Applies random puts, deletes, Txns, lease operations and compactions; then adds a user and a role.
 async fn change(member: &Standalone, rng: &mut StdRng) {
     let Clients { mut kv, mut lease, channel, .. } = member.clients().await;
-    let mut revision =
-        kv.range(RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap().into_inner().header.unwrap().revision;
+    let mut revision = kv.range(RangeRequest::key("a")).await.unwrap().into_inner().header.unwrap().revision;
     let mut leases = vec![0];
     for _ in 0..CHANGES {
         let key = format!("key/{:02}", rng.random_range(0..30));
@@ -48,11 +47,8 @@ async fn change(member: &Standalone, rng: &mut StdRng) {
             }
             3..6 => kv.delete_range(delete).await.unwrap().into_inner().header,
             6..8 => {
-                let mut second = put.clone();
-                second.key = "key/in/a/txn".into();
-                let success = [request_op::Request::RequestPut(put), request_op::Request::RequestPut(second)];
-                let success = success.map(|request| RequestOp { request: Some(request) }).to_vec();
-                kv.txn(TxnRequest { success, ..Default::default() }).await.unwrap().into_inner().header
+                let second = PutRequest { key: "key/in/a/txn".into(), ..put.clone() };
+                kv.txn(TxnRequest::new().then(put).then(second)).await.unwrap().into_inner().header
             }
             _ => kv.put(put).await.unwrap().into_inner().header,
         };
@@ -67,7 +63,6 @@ async fn change(member: &Standalone, rng: &mut StdRng) {
 }
 
 fn seeds() -> std::ops::RangeInclusive<u64> {
-    let setting = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     match setting("QUORATE_SNAPSHOT_SEED") {
         Some(seed) => seed..=seed,
         None => 1..=setting("QUORATE_SNAPSHOT_SEEDS").unwrap_or(2),
@@ -165,12 +160,12 @@ async fn empty_store_and_passwords_survive_restore() {
     run(&reference.etcdutl, &[&args[..], &["--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer]].concat());
     // Start etcd directly: the readiness check of `Standalone` sends no password, and would be refused.
     let client = ["--endpoints", &second.url(), "--user", "root:secret", "get", "a"].map(str::to_owned);
-    let mut etcd = Command::new(&reference.etcd)
+    let mut command = Command::new(&reference.etcd);
+    command
         .args(["--name", &second.name, "--data-dir", data_dir.to_str().unwrap(), "--initial-cluster", &cluster])
         .args(["--listen-client-urls", &second.url(), "--advertise-client-urls", &second.url()])
-        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer, "--log-level", "error"])
-        .spawn()
-        .unwrap();
+        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer, "--log-level", "error"]);
+    let etcd = Process::start(&mut command);
     let mut found = String::new();
     for _ in 0..30 {
         let run = Command::new(&reference.etcdctl).args(&client).output().unwrap();
@@ -180,8 +175,7 @@ async fn empty_store_and_passwords_survive_restore() {
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    etcd.kill().unwrap();
-    etcd.wait().unwrap();
+    drop(etcd);
     assert_eq!(found, "a\n1\n");
 }
 
@@ -242,7 +236,7 @@ async fn killed_etcd_is_imported() {
         let mut writes = 0;
         for writer in writers {
             for (key, (acknowledged, in_flight)) in writer.await.unwrap() {
-                let found = kv.range(RangeRequest { key: key.clone().into(), ..Default::default() }).await.unwrap().into_inner();
+                let found = kv.range(RangeRequest::key(&key)).await.unwrap().into_inner();
                 let value = found.kvs.first().map(|found| String::from_utf8(kv_of(found).value.to_vec()).unwrap().parse::<u64>().unwrap());
                 let value = value.unwrap_or(0);
                 assert!(

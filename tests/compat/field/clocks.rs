@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use harness::build::put;
-use harness::pb::auth_client::AuthClient;
-use harness::pb::*;
 use harness::trio::{NAMES, Trio, url};
+use harness::until;
+use harness::users::User;
 
 use crate::field::leases::{LEASE, open_session};
-use crate::field::{leader_of, quorate, until};
+use crate::field::quorate;
 
 /// The path of libfaketime, which shifts the wall clock of one process.
 fn faketime() -> PathBuf {
@@ -47,7 +47,7 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
         trio.until("an answer", async |trio| trio.answers(at).await).await;
     }
     open_session(&trio, 600).await;
-    let leader = leader_of(&trio, &[0, 1, 2]).await;
+    let leader = trio.leader_among(&[0, 1, 2]).await;
     let term = async || trio.clients(leader).await.kv.put(put("a", "")).await.unwrap().into_inner().header.unwrap().raft_term;
     let before = term().await;
     assert!(NAMES.iter().all(|name| !trio.log(name).contains("clock drift")));
@@ -66,7 +66,7 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
                 let (at, other) = (jumping[0], (jumping[0] + 1) % 3);
                 for (observer, observed, ahead) in [(other, at, hours), (at, other, -hours)] {
                     let (id, _) = trio.leader(observed).await;
-                    until("a warning", async || drifts(&trio.log(NAMES[observer]), id).contains(&ahead).then_some(())).await;
+                    until("a warning", async || drifts(&trio.log(NAMES[observer]), id).contains(&ahead)).await;
                 }
             }
             let left = client.lease_time_to_live(LEASE).await.unwrap().expect("the lease is there").remaining;
@@ -90,24 +90,14 @@ async fn clock_jump_expires_jwts_but_not_simple_tokens() {
         let flags = [&format!("--auth-token={kind}"), "--auth-token-ttl=1800", "--bcrypt-cost=4", &alone];
         let clock = spawn_with_clock(&mut trio, &library, 0, &flags);
         trio.until("an answer", async |trio| trio.answers(0).await).await;
-        let clients = trio.clients(0).await;
-        let (mut auth, root) = (AuthClient::new(clients.channel.clone()), || String::from("root"));
-        auth.user_add(AuthUserAddRequest { name: root(), password: root(), ..Default::default() }).await.unwrap();
-        auth.user_grant_role(AuthUserGrantRoleRequest { user: root(), role: root() }).await.unwrap();
-        auth.auth_enable(AuthEnableRequest {}).await.unwrap();
-        let mut log_in =
-            async || auth.authenticate(AuthenticateRequest { name: root(), password: root() }).await.unwrap().into_inner().token;
-        let write = async |token: &str| {
-            let mut request = tonic::Request::new(put("a", ""));
-            request.metadata_mut().insert("token", token.parse().unwrap());
-            clients.kv.clone().put(request).await.map(drop).map_err(|status| status.message().to_owned())
-        };
-        let token = log_in().await;
+        let channel = trio.clients(0).await.channel;
+        let root = User::nobody(&channel).enable("root").await.unwrap();
+        let write = async |user: &User| user.put("a", "").await.map(drop).map_err(|status| status.message().to_owned());
         for hours in [-1, 1] {
             harness::certificates::replace(&clock, &format!("{hours:+}h"));
             let expected = if is_jwt && hours > 0 { Err("etcdserver: invalid auth token".to_owned()) } else { Ok(()) };
-            assert_eq!(write(&token).await, expected, "{kind} at {hours:+}h");
-            assert_eq!(write(&log_in().await).await, Ok(()), "a new {kind} at {hours:+}h");
+            assert_eq!(write(&root).await, expected, "{kind} at {hours:+}h");
+            assert_eq!(write(&User::log_in(&channel, "root", "root").await.unwrap()).await, Ok(()), "a new {kind} at {hours:+}h");
         }
     }
 }

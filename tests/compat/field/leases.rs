@@ -6,16 +6,17 @@ use futures_util::{StreamExt, stream};
 use harness::build::{put, range};
 use harness::pb::*;
 use harness::trio::{NAMES, Trio};
+use harness::{until, until_some};
 use rustix::process::Signal;
 
-use crate::field::{leader_of, quorate, start, until};
+use crate::field::{quorate, start};
 
 pub const LEASE: i64 = 7;
 
 /// Grants [`LEASE`], with the key `session`.
 pub async fn open_session(trio: &Trio, ttl: i64) {
     let mut clients = trio.clients(0).await;
-    until("a session", async || {
+    until_some("a session", async || {
         // The lease may exist from an earlier attempt.
         let _ = clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl }).await;
         clients.kv.put(PutRequest { lease: LEASE, ..put("session", "") }).await.ok()
@@ -24,7 +25,7 @@ pub async fn open_session(trio: &Trio, ttl: i64) {
 }
 
 async fn has_session(trio: &Trio, at: usize) -> bool {
-    until("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
+    until_some("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
 }
 
 /// Renews [`LEASE`]. Returns its TTL, which is 0 if it has expired.
@@ -33,7 +34,7 @@ async fn renew(trio: &Trio, at: usize) -> i64 {
         let (mut lease, requests) = (trio.clients(at).await.lease, stream::iter([LeaseKeepAliveRequest { id: LEASE }]));
         lease.lease_keep_alive(requests).await.ok()?.into_inner().message().await.ok()?
     };
-    until("a renewal", attempt).await.ttl
+    until_some("a renewal", attempt).await.ttl
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,7 +51,7 @@ async fn lease_expires_under_a_flood_of_grants() {
             tokio::task::yield_now().await;
         }
     }));
-    until("the lease's expiry", async || client.get("session").await.ok()?.is_none().then_some(())).await;
+    until("the lease's expiry", async || matches!(client.get("session").await, Ok(None))).await;
     assert!(!flood.is_finished());
     flood.abort();
     server.shutdown().await.unwrap();
@@ -67,7 +68,7 @@ async fn hundred_thousand_leases_expire_at_once() {
         client.put_with(PutRequest { lease: id, ..put(&format!("s/{id}"), "") }).await.unwrap();
     };
     stream::iter(1..=LEASES).for_each_concurrent(1000, session).await;
-    until("the expiry of all leases", async || (client.revision() == 1 + 2 * LEASES).then_some(())).await;
+    until("the expiry of all leases", async || client.revision() == 1 + 2 * LEASES).await;
     assert_eq!((client.range(range("s/", "s0")).await.unwrap().count, client.leases().await.unwrap().len()), (0, 0));
     server.shutdown().await.unwrap();
 }
@@ -77,9 +78,9 @@ async fn lease_expires_after_three_leader_changes() {
     let mut trio = Trio::start(quorate()).await;
     open_session(&trio, 15).await;
     for change in 1..=3 {
-        let leader = leader_of(&trio, &[0, 1, 2]).await;
+        let leader = trio.leader_among(&[0, 1, 2]).await;
         trio.kill(NAMES[leader]);
-        let next = leader_of(&trio, &[(leader + 1) % 3, (leader + 2) % 3]).await;
+        let next = trio.leader_among(&[(leader + 1) % 3, (leader + 2) % 3]).await;
         assert!(has_session(&trio, next).await, "the lease expired before leader change {change}");
         trio.spawn(leader, &[]);
         trio.until("the member's restart", async |trio| {
@@ -102,9 +103,9 @@ async fn paused_and_replaced_leader_revokes_no_lease() {
     const TTL: u64 = 15;
     let trio = Trio::start(quorate()).await;
     open_session(&trio, TTL as i64).await;
-    let old = leader_of(&trio, &[0, 1, 2]).await;
+    let old = trio.leader_among(&[0, 1, 2]).await;
     trio.signal(NAMES[old], Signal::STOP);
-    let new = leader_of(&trio, &[(old + 1) % 3, (old + 2) % 3]).await;
+    let new = trio.leader_among(&[(old + 1) % 3, (old + 2) % 3]).await;
     let keep_alive_for = async |seconds: u64| {
         for _ in 0..seconds {
             assert_eq!(renew(&trio, new).await, TTL as i64);

@@ -6,19 +6,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use harness::certificates::Ca;
+use harness::etcd_tools::etcdctl;
 use harness::pb::*;
 use harness::ports::free_port;
+use harness::secure::Pki;
 use harness::trio::{NAMES, Trio, url};
-use harness::{Process, Standalone};
+use harness::{Process, Standalone, TIMEOUT, raw, until, until_some};
 use quorate::client::RemoteOptions;
 use quorate::{Client, Config, Server, Url};
 
-use crate::field::{config, leader_of, quorate, try_http_get, until};
+use crate::field::{config, quorate};
 
 /// The ids of the cluster and the member at a URL, in hexadecimal.
 async fn ids(url: &str) -> [String; 2] {
     let client = Client::remote(vec![url.parse::<Url>().unwrap()], RemoteOptions::default()).unwrap();
-    let header = until("a write", async || client.put("a", "").await.ok()?.header).await;
+    let header = until_some("a write", async || client.put("a", "").await.ok()?.header).await;
     [header.cluster_id, header.member_id].map(|id| format!("{id:x}"))
 }
 
@@ -123,13 +125,13 @@ impl Nodes {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(crate::field::TIMEOUT, reached).await.expect(file);
+        tokio::time::timeout(TIMEOUT, reached).await.expect(file);
     }
 
     /// Waits until the node can write, as either a server or a client, and returns the id of its cluster.
     async fn cluster(&self, at: usize) -> String {
-        until("a cluster that accepts writes", async || {
-            let health: serde_json::Value = serde_json::from_str(&try_http_get(self.ports[at][2], "/v1/health")?).ok()?;
+        until_some("a cluster that accepts writes", async || {
+            let health: serde_json::Value = serde_json::from_str(&raw::http_get(&url(self.ports[at][2]), "/v1/health").ok()?).ok()?;
             health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
         })
         .await
@@ -180,10 +182,9 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
         for url in urls {
             let options = if url.is_tls() { options.clone() } else { RemoteOptions::default() };
             Client::remote(vec![url.clone()], options).unwrap().put("by", url.to_string()).await.unwrap();
-            if let Some(reference) = harness::optional_reference() {
-                let mut etcdctl = Command::new(reference.etcdctl);
-                etcdctl.args(["--dial-timeout=60s", "--command-timeout=60s", "--endpoints", &url.to_string(), "get", "by"]);
-                let run = etcdctl.args(url.is_tls().then(|| format!("--cacert={}", ca_file.display()))).output().unwrap();
+            if harness::optional_reference().is_some() {
+                let ca = url.is_tls().then(|| format!("--cacert={}", ca_file.display()));
+                let run = etcdctl(url).args(["get", "by"]).args(ca).output().unwrap();
                 assert_eq!(String::from_utf8_lossy(&run.stdout), format!("by\n{url}\n"), "{run:?}");
             }
         }
@@ -194,17 +195,14 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
 /// The log must name the reason, because a wrong clock can make every certificate appear expired.
 #[tokio::test]
 async fn expired_certificate_is_logged_as_expired() {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
-    let ((cert, key), ca_file) = (ca.sign("server", &["127.0.0.1"]).write(dir.path(), "server"), dir.path().join("ca.crt"));
-    std::fs::write(&ca_file, &ca.pem).unwrap();
-    let member = Standalone::start_with_tls(quorate(), &[], Some([cert.as_path(), key.as_path(), ca_file.as_path()])).await;
-    let ((cert, key), mut options) = (ca.sign_expired("a client", &[]).write(dir.path(), "client"), RemoteOptions::default());
-    (options.tls.ca, options.tls.cert, options.tls.key) = (Some(ca_file), Some(cert), Some(key));
-    options.request_timeout = Duration::from_secs(1);
+    let pki = Pki::new();
+    let member = Standalone::start_with_tls(quorate(), &[], Some(pki.server_files())).await;
+    pki.ca.sign_expired("a client", &[]).write(pki.dir.path(), "client");
+    let options = pki.options().with_request_timeout(Duration::from_secs(1));
     let client = Client::remote(vec![member.tls_url().parse::<Url>().unwrap()], options).unwrap();
     until("the reason", async || {
         assert!(client.put("a", "").await.is_err());
-        member.log().contains("certificate has expired or is not yet valid").then_some(())
+        member.log().contains("certificate has expired or is not yet valid")
     })
     .await;
 }
@@ -235,7 +233,7 @@ async fn member_add_succeeds_at_once_or_logs_absent_members() {
     for at in 0..3 {
         trio.until("an answer", async |trio| trio.answers(at).await).await;
     }
-    let leader = leader_of(&trio, &[0, 1, 2]).await;
+    let leader = trio.leader_among(&[0, 1, 2]).await;
     let (mut cluster, absent) = (trio.clients(leader).await.cluster, (leader + 1) % 3);
     let add = MemberAddRequest { peer_urls: vec![url(free_port())], is_learner: false };
     let id = cluster.member_add(add.clone()).await.unwrap().into_inner().member.unwrap().id;
@@ -253,6 +251,6 @@ async fn member_add_succeeds_at_once_or_logs_absent_members() {
     let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio.leader(leader).await.0));
     trio.kill(NAMES[leader]);
     let mut cluster = trio.clients(last).await.cluster;
-    until("a refusal", async || (cluster.member_add(add.clone()).await.unwrap_err().message() == unhealthy).then_some(())).await;
+    until("a refusal", async || cluster.member_add(add.clone()).await.unwrap_err().message() == unhealthy).await;
     assert!(is_logged(&trio, last, &[refused, id.as_str(), leader_id.as_str()]));
 }

@@ -5,11 +5,12 @@ use futures_util::{StreamExt, stream};
 use harness::build::{put, watch};
 use harness::pb::StatusRequest;
 use harness::pb::watch_request::RequestUnion;
+use harness::raw::http_get;
 use harness::watch::WatchStream;
-use harness::{Standalone, TIMEOUT};
+use harness::{Standalone, TIMEOUT, until};
 use quorate::client::{WatchMessage, Watcher};
 
-use crate::field::{http_get, quorate, start, until};
+use crate::field::{quorate, start};
 
 /// Reads one event of each revision from `next` to at least `last`. Returns the next expected revision.
 async fn read(watcher: &mut Watcher, mut next: i64, last: i64) -> i64 {
@@ -67,7 +68,7 @@ async fn advertised_version_supports_progress_requests() {
     let mut clients = member.clients().await;
     let semantic = |text: &str| <[u32; 3]>::try_from(text.split('.').map(|part| part.parse().unwrap()).collect::<Vec<_>>()).unwrap();
     let version = semantic(&clients.maintenance.status(StatusRequest {}).await.unwrap().into_inner().version);
-    let page: serde_json::Value = serde_json::from_str(&http_get(member.client_port, "/version")).unwrap();
+    let page: serde_json::Value = serde_json::from_str(&http_get(&member.url(), "/version").unwrap()).unwrap();
     assert!(version >= [3, 5, 13]);
     assert_eq!(["etcdserver", "etcdcluster"].map(|key| semantic(page[key].as_str().unwrap())), [version, [version[0], version[1], 0]]);
     let mut stream = WatchStream::open(&clients.watch).await;
@@ -85,7 +86,7 @@ async fn closed_connection_frees_its_watches() {
     const WATCHES: usize = 50_000;
     let member = Standalone::start(quorate(), &["--threads=1"]).await;
     let metric = |name: &str| -> f64 {
-        http_get(member.client_port, "/metrics").lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+        http_get(&member.url(), "/metrics").unwrap().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
     };
     let mut memory = vec![metric("process_resident_memory_bytes")];
     for round in 0..8 {
@@ -104,7 +105,7 @@ async fn closed_connection_frees_its_watches() {
         assert_eq!(metric("etcd_debugging_mvcc_watcher_total"), WATCHES as f64);
         memory.push(metric("process_resident_memory_bytes"));
         client.shutdown_background();
-        until("no watchers", async || (metric("etcd_debugging_mvcc_watcher_total") == 0.0).then_some(())).await;
+        until("no watchers", async || metric("etcd_debugging_mvcc_watcher_total") == 0.0).await;
     }
     assert!(memory[8] - memory[2] < (memory[1] - memory[0]) / 2.0, "{memory:?}");
 }
