@@ -1,11 +1,11 @@
 //! Administration, through an in-process and a remote client.
 
-use quorate::client::{RemoteOptions, Secret};
+use quorate::client::Secret;
 use quorate::proto::authpb::{Permission, permission};
-use quorate::testing::TestCluster;
-use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
+use quorate::testing::{TestCluster, TestOptions};
+use quorate::{ApplyError, Client, Error, ErrorKind, Server};
 
-use crate::{remote, url};
+use crate::{login, remote, url, with_client_port};
 
 /// Adds a user with one role that has `permissions`. `name` is used as the user name, the password and the role name.
 pub async fn add_user(client: &Client, name: &str, permissions: impl IntoIterator<Item = Permission>) {
@@ -17,6 +17,16 @@ pub async fn add_user(client: &Client, name: &str, permissions: impl IntoIterato
     }
 }
 
+/// Starts a test cluster with authentication enabled and the user `alice`. Also returns a client of that user.
+pub async fn cluster_with_alice(permissions: impl IntoIterator<Item = Permission>) -> (TestCluster, Client) {
+    let mut options = TestOptions::default();
+    options.root_password = Some(Secret::new("secret"));
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    add_user(cluster.client(), "alice", permissions).await;
+    let alice = login(cluster.endpoints().to_vec(), "alice");
+    (cluster, alice)
+}
+
 /// Checks user and role management. `root` and `alice` must act as the users of those names once authentication is enabled.
 pub async fn check_users(root: &Client, alice: &Client) {
     let volumes = Permission::prefix("volumes/").with_access(permission::Type::Readwrite);
@@ -25,14 +35,10 @@ pub async fn check_users(root: &Client, alice: &Client) {
     assert!(!root.is_auth_enabled().await.unwrap());
     root.auth_enable().await.unwrap();
     assert!(root.is_auth_enabled().await.unwrap());
-    assert_eq!(
-        (root.user_list().await.unwrap(), root.role_list().await.unwrap()),
-        (vec!["alice".into(), "root".into()], vec!["alice".into(), "root".into()])
-    );
-    assert_eq!(
-        (root.user_roles("alice").await.unwrap(), root.role_permissions("alice").await.unwrap()),
-        (vec!["alice".into()], vec![volumes.clone()])
-    );
+    assert_eq!(root.user_list().await.unwrap(), ["alice", "root"]);
+    assert_eq!(root.role_list().await.unwrap(), ["alice", "root"]);
+    assert_eq!(root.user_roles("alice").await.unwrap(), ["alice"]);
+    assert_eq!(root.role_permissions("alice").await.unwrap(), std::slice::from_ref(&volumes));
     alice.put("volumes/a", "1").await.unwrap();
     assert_eq!(alice.role_add("more").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     assert_eq!(alice.member_remove(7).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -50,12 +56,12 @@ pub async fn check_users(root: &Client, alice: &Client) {
 async fn users_and_roles_are_managed_in_process_and_remotely() {
     for is_remote in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = Config::default().with_data_dir(dir.path()).without_listeners();
-        (config.bcrypt_cost, config.listen_client_urls) = (4, vec!["http://127.0.0.1:0".parse().unwrap()]);
+        let mut config = with_client_port(dir.path());
+        config.bcrypt_cost = 4;
         let server = Server::start(config).await.unwrap();
-        let login = |name| Client::remote(url(server.client_addrs()[0]), RemoteOptions::default().with_user(name, name)).unwrap();
+        let user = |name| login(url(server.client_addrs()[0]), name);
         let (root, alice) =
-            if is_remote { (login("root"), login("alice")) } else { (server.client(), server.client().as_user("alice").unwrap()) };
+            if is_remote { (user("root"), user("alice")) } else { (server.client(), server.client().as_user("alice").unwrap()) };
         check_users(&root, &alice).await;
         server.shutdown().await.unwrap();
     }

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use harness::eventually;
+use harness::{eventually, setting};
 use quorate::Client;
 use quorate::client::Mirror;
 use quorate::proto::KeyValue;
@@ -25,8 +25,7 @@ pub const PREFIXES: [&str; 2] = ["a/", "c/"];
 
 /// Returns the number of faults to inject, and the random number generator for them.
 pub fn series() -> (u64, StdRng) {
-    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    (number("QUORATE_MIRROR_ROUNDS", 6), StdRng::seed_from_u64(number("QUORATE_MIRROR_SEED", 1)))
+    (setting("QUORATE_MIRROR_ROUNDS").unwrap_or(6), StdRng::seed_from_u64(setting("QUORATE_MIRROR_SEED").unwrap_or(1)))
 }
 
 fn digest<'a>(kvs: impl Iterator<Item = &'a KeyValue>) -> u64 {

@@ -1,20 +1,19 @@
 //! Borrowed keys, builders, streams and typed records.
 
 use futures_util::{StreamExt, TryStreamExt};
+use quorate::Error;
 use quorate::client::{ListUpdate, WatchMessage};
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate::proto::etcdserverpb::watch_create_request::FilterType;
 use quorate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
 use quorate::testing::TestServer;
-use quorate::{Config, Error, Server};
 use serde::{Deserialize, Serialize};
 
-use crate::{put, text, within};
+use crate::{put, start_member, text, within, without_sockets};
 
 #[tokio::test]
 async fn keys_can_be_borrowed() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+    let (_dir, server) = start_member(without_sockets).await;
     let (client, name) = (server.client(), String::from("volumes/a"));
     let lease = client.lease_grant(0, 600).await.unwrap().id;
     client.key(&name).put_with_lease(&name[8..], lease).await.unwrap();
@@ -67,8 +66,7 @@ async fn watchers_are_streams() {
 
 #[tokio::test]
 async fn stream_of_a_stopped_member_ends() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+    let (_dir, server) = start_member(without_sockets).await;
     let updates = server.client().list_then_watch("");
     server.shutdown().await.unwrap();
     assert!(matches!(within(updates.collect::<Vec<_>>()).await[..], [Err(Error::Stopped)]));

@@ -17,9 +17,11 @@ use std::time::Duration;
 
 use harness::secure::{Pki, Users};
 use harness::{Kind, Standalone};
-use quorate::client::{RemoteOptions, Secret};
-use quorate::{Client, Config, Server, Url};
+use quorate::client::RemoteOptions;
+use quorate::{Client, Server, Url};
 use tempfile::TempDir;
+
+use crate::{start_member, with_client_port, without_sockets};
 
 /// Timeout for one case, generous enough for a busy machine. A case that exceeds it is stuck.
 const CASE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,31 +44,21 @@ pub fn remote_client(urls: &[String]) -> Client {
     remote_client_with(urls, RemoteOptions::default())
 }
 
-fn remote_client_with(urls: &[String], mut options: RemoteOptions) -> Client {
+fn remote_client_with(urls: &[String], options: RemoteOptions) -> Client {
     let urls: Vec<Url> = urls.iter().map(|url| url.parse().unwrap()).collect();
-    options.request_timeout = Duration::from_secs(60);
-    Client::remote(urls, options).unwrap()
+    Client::remote(urls, options.with_request_timeout(Duration::from_secs(60))).unwrap()
 }
 
 impl Store {
-    async fn server(sockets: bool) -> (Server, TempDir) {
-        let dir = tempfile::tempdir().unwrap();
-        let mut config = Config::default();
-        config.data_dir = Some(dir.path().to_owned());
-        config.listen_client_urls = if sockets { vec!["http://127.0.0.1:0".parse().unwrap()] } else { vec![] };
-        config.listen_peer_urls = vec![];
-        (Server::start(config).await.unwrap(), dir)
-    }
-
     /// The server has no listener, so a client that tried to use a socket would fail.
     async fn in_process() -> Store {
-        let (server, dir) = Self::server(false).await;
+        let (dir, server) = start_member(without_sockets).await;
         assert_eq!(server.client_addrs(), []);
         Store { client: server.client(), is_etcd: false, held: Held::Server(server, dir), pki: None }
     }
 
     async fn remote() -> Store {
-        let (server, dir) = Self::server(true).await;
+        let (dir, server) = start_member(with_client_port).await;
         let client = remote_client(&[format!("http://{}", server.client_addrs()[0])]);
         Store { client, is_etcd: false, held: Held::Server(server, dir), pki: None }
     }
@@ -90,9 +82,7 @@ impl Store {
         let (reference, pki) = (harness::reference(), Pki::new());
         let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
         Users::of(&process).await.enable().await;
-        let mut options = pki.options();
-        (options.username, options.password) = ("root".into(), Secret::new(harness::users::ROOT_PASSWORD));
-        let client = remote_client_with(&[process.tls_url()], options);
+        let client = remote_client_with(&[process.tls_url()], pki.options().with_user("root", harness::users::ROOT_PASSWORD));
         Store { client, is_etcd: true, held: Held::Standalone(Box::new(process)), pki: Some(pki) }
     }
 

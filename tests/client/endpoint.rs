@@ -13,7 +13,7 @@ use quorate::{ApplyError, Client, ErrorKind, Url};
 use tempfile::TempDir;
 
 use crate::admin::add_user;
-use crate::{TIMEOUT, channel, put, remote, text, until_mirrored, url, within};
+use crate::{TIMEOUT, channel, login, put, remote, text, until_mirrored, url, within};
 
 pub async fn read_stale(client: &Client, prefix: &str) -> quorate::Result<String> {
     Ok(text(&client.range(RangeRequest::prefix(prefix).with_serializable(true)).await?.key_values()?))
@@ -41,7 +41,7 @@ async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     let (mut config, endpoint) = node_config(&server, &dir);
     (config.username, config.password) = ("root".into(), Secret::new("root"));
     let node = Node::supervise(config.clone()).await.unwrap();
-    let login = |name| Client::remote(endpoint.clone(), RemoteOptions::default().with_user(name, name)).unwrap();
+    let login = |name| login(endpoint.clone(), name);
     let anonymous = Client::remote(endpoint.clone(), RemoteOptions::default().with_request_timeout(Duration::from_secs(30))).unwrap();
     put(&anonymous, "a/public", "1").await;
     assert_eq!(read_stale(&anonymous, "a/").await.unwrap(), "a/public=1");

@@ -1,77 +1,49 @@
 //! Nodes with `KV_BACKEND=etcd`, against a real etcd.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
-use harness::{Process, eventually, free_addresses};
-use quorate::Client;
-use quorate::client::RemoteOptions;
+use harness::{Cluster, etcd_tools, eventually, free_addresses};
 use quorate::embed::{Access, Backend, EmbedConfig, Node};
 use rand::RngExt;
-use tempfile::TempDir;
 
 use crate::audit::{Audit, PREFIXES, series};
-use crate::{TIMEOUT, put, remote, until_mirrored, url, within};
-
-fn reference(program: &str) -> PathBuf {
-    PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR; see .ci/reference")).join(program)
-}
+use crate::{TIMEOUT, login, put, remote, until_mirrored, url, within};
 
 /// Runs etcdctl, and returns its output or its error output.
-pub async fn etcdctl(endpoint: impl ToString, args: &[&str]) -> Result<String, String> {
-    let mut command = Command::new(reference("etcdctl"));
-    command.arg(format!("--endpoints={}", endpoint.to_string())).arg("--command-timeout=60s").arg("--dial-timeout=60s").args(args);
+async fn etcdctl(endpoint: SocketAddr, args: &[&str]) -> Result<String, String> {
+    let mut command = etcd_tools::etcdctl(endpoint);
+    command.args(args);
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
+/// A single etcd member.
 struct Etcd {
-    process: Option<Process>,
+    cluster: Cluster,
     client: SocketAddr,
-    peer: SocketAddr,
-    dir: TempDir,
 }
 
 impl Etcd {
     async fn new() -> Etcd {
-        let addresses = free_addresses(2);
-        let mut etcd = Etcd { process: None, client: addresses[0], peer: addresses[1], dir: tempfile::tempdir().unwrap() };
-        etcd.start().await;
-        etcd
+        let cluster = Cluster::builder(harness::reference().etcd).size(1).flag("--bcrypt-cost=4").start().await;
+        Etcd { client: cluster[0].client().address(), cluster }
     }
 
+    /// A path beside the data directory.
     fn path(&self, name: &str) -> String {
-        self.dir.path().join(name).display().to_string()
-    }
-
-    /// The flags from which the cluster's id is derived. A restore with the same flags keeps the id.
-    fn identity(&self) -> [String; 3] {
-        let peer = url(self.peer);
-        [
-            format!("--data-dir={}", self.path("data")),
-            format!("--initial-cluster=default={peer}"),
-            format!("--initial-advertise-peer-urls={peer}"),
-        ]
+        self.cluster[0].data_dir().with_file_name(name).display().to_string()
     }
 
     async fn start(&mut self) {
-        let (client, peer) = (url(self.client), url(self.peer));
-        let urls =
-            [format!("--listen-client-urls={client}"), format!("--advertise-client-urls={client}"), format!("--listen-peer-urls={peer}")];
-        let args = [&self.identity()[..], &urls, &["--bcrypt-cost=4".into()]].concat();
-        self.process = Some(Process::spawn(&reference("etcd"), &args, self.path("log").as_ref()));
-        eventually("etcd serves", TIMEOUT, async || remote(std::slice::from_ref(&client)).get("a").await).await;
+        self.cluster[0].start();
+        eventually("etcd serves", TIMEOUT, async || remote(&[url(self.client)]).get("a").await).await;
     }
 
     async fn restore(&mut self) {
-        self.process = None;
-        std::fs::remove_dir_all(self.path("data")).unwrap();
-        let restored =
-            Command::new(reference("etcdutl")).args(["snapshot", "restore", &self.path("snapshot")]).args(self.identity()).output();
-        assert!(restored.as_ref().unwrap().status.success(), "{restored:?}");
+        self.cluster[0].kill();
+        etcd_tools::restore(&self.cluster[0], &self.path("snapshot"), &[]);
         self.start().await;
     }
 
@@ -96,7 +68,7 @@ async fn mirrors_equal_an_etcd_that_is_compacted_killed_and_restored() {
     for round in 0..rounds {
         audit.converge(&[steady.mirror().unwrap(), restarted.mirror().unwrap()]).await;
         if round % 2 == 0 {
-            etcd.process = None;
+            etcd.cluster[0].kill();
             restarted.shutdown().await.unwrap();
             restarted = Node::supervise(config.clone()).await.unwrap();
             assert!(restarted.mirror().unwrap().list(PREFIXES[0]).is_ok());
@@ -133,7 +105,7 @@ async fn etcdctl_reads_a_restarted_node_without_etcd() {
     assert_eq!(etcdctl(endpoint, &["put", "a/1", "one"]).await.unwrap(), "OK\n");
     until_mirrored(node.mirror().unwrap(), "a/", "a/1=one").await;
     crate::endpoint::until_answered_locally(&node).await;
-    etcd.process = None;
+    etcd.cluster[0].kill();
     node.shutdown().await.unwrap();
     let node = Node::supervise(config).await.unwrap();
     assert_eq!(etcdctl(endpoint, &["get", "--consistency=s", "--prefix", "a/"]).await.unwrap(), "a/1\none\n");
@@ -146,7 +118,6 @@ async fn etcdctl_reads_a_restarted_node_without_etcd() {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn users_are_managed_at_etcd() {
     let etcd = Etcd::new().await;
-    let login = |name| Client::remote(url(etcd.client), RemoteOptions::default().with_user(name, name)).unwrap();
-    crate::admin::check_users(&login("root"), &login("alice")).await;
+    crate::admin::check_users(&login(url(etcd.client), "root"), &login(url(etcd.client), "alice")).await;
     put(&remote(&[url(etcd.client)]), "a", "anyone may write again").await;
 }

@@ -4,42 +4,32 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use harness::build::{IntoOp, delete, everything, put, range, txn, watch};
+use harness::{until, until_some};
 use quorate::client::{EventKind, WatchMessage};
 use quorate::proto::EncodedKv;
-use quorate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate::proto::etcdserverpb::compare::CompareResult;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::request_op::Request;
-use quorate::proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
-    SnapshotRequest, TxnRequest, WatchCreateRequest,
-};
+use quorate::proto::etcdserverpb::*;
 use quorate::{ApplyError, Config, Error, Server};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::{channel, start_member, url, with_client_port, without_sockets};
 
 /// The number of retries when binding a released port, which another process may hold briefly.
 const BIND_TRIES: u32 = 600;
 
-/// A configuration with a client port that the system picks, and no peer port.
-fn config(dir: &Path) -> Config {
-    let mut config = Config::default();
-    config.data_dir = Some(dir.to_owned());
-    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    config.listen_peer_urls = vec![];
-    config
-}
-
-/// Like `config`, for write-heavy tests: a request may take 105 s, because the disk may be busy.
+/// Like `with_client_port`, for write-heavy tests: a request may take 105 s, because the disk may be busy.
 fn slow_disk_config(dir: &Path) -> Config {
-    let mut config = config(dir);
+    let mut config = with_client_port(dir);
     config.election_timeout_ms = 50_000;
     config
 }
 
 #[tokio::test]
 async fn keys_are_written_read_and_survive_a_restart() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(config(dir.path())).await.unwrap();
+    let (dir, server) = start_member(with_client_port).await;
     let client = server.client();
     assert_eq!(client.put("a", "1").await.unwrap().header.unwrap().revision, 2);
     client.put("a", "2").await.unwrap();
@@ -50,7 +40,7 @@ async fn keys_are_written_read_and_survive_a_restart() {
     server.shutdown().await.unwrap();
     assert!(matches!(client.put("a", "3").await, Err(Error::Stopped)), "a client that outlives its server returns `Stopped`");
 
-    let server = Server::start(config(dir.path())).await.unwrap();
+    let server = Server::start(with_client_port(dir.path())).await.unwrap();
     let client = server.client();
     let a = client.get("a").await.unwrap().unwrap();
     assert_eq!((&a.value[..], a.version, a.create_revision, a.mod_revision), (&b"2"[..], 2, 2, 3));
@@ -82,11 +72,11 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 fn client_needs_no_runtime() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
-        let server = Server::start(config(dir.path())).await.unwrap();
+        let server = Server::start(with_client_port(dir.path())).await.unwrap();
         let client = server.client();
         client.put("a", "1").await.unwrap();
         assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
-        let mut watcher = client.watch(WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() }).unwrap();
+        let mut watcher = client.watch(watch("a", "", 2)).unwrap();
         assert!(matches!(watcher.next().await, Ok(Some(WatchMessage::Events(events))) if events.len() == 1));
         let lease = client.lease_grant(0, 100).await.unwrap().id;
         assert_eq!(client.lease_keep_alive(lease).await.unwrap(), 100);
@@ -105,23 +95,12 @@ fn client_needs_no_runtime() {
 
 #[tokio::test]
 async fn txn_is_atomic() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(config(dir.path())).await.unwrap();
+    let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
-    let put = |key: &'static str, value: &'static str| RequestOp {
-        request: Some(Request::RequestPut(PutRequest { key: key.into(), value: value.into(), ..Default::default() })),
-    };
-    let absent = Compare {
-        result: CompareResult::Equal as i32,
-        target: CompareTarget::Version as i32,
-        key: "a".into(),
-        target_union: Some(TargetUnion::Version(0)),
-        ..Default::default()
-    };
-    let txn = TxnRequest { compare: vec![absent], success: vec![put("a", "1"), put("b", "1")], failure: vec![] };
-    assert!(client.txn(txn.clone()).await.unwrap().succeeded);
-    assert!(!client.txn(txn).await.unwrap().succeeded);
-    let twice = TxnRequest { success: vec![put("c", "1"), put("c", "2")], ..Default::default() };
+    let create = TxnRequest::new().when(Compare::version_is("a", 0)).then(put("a", "1")).then(put("b", "1"));
+    assert!(client.txn(create.clone()).await.unwrap().succeeded);
+    assert!(!client.txn(create).await.unwrap().succeeded);
+    let twice = txn([put("c", "1").op(), put("c", "2").op()]);
     assert!(matches!(client.txn(twice).await, Err(Error::Apply(ApplyError::DuplicateKey))));
     assert_eq!(client.revision(), 2);
     server.shutdown().await.unwrap();
@@ -129,13 +108,11 @@ async fn txn_is_atomic() {
 
 #[tokio::test]
 async fn watch_delivers_past_and_new_events_once() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(config(dir.path())).await.unwrap();
+    let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
     client.put("k/1", "a").await.unwrap();
     client.put("k/1", "b").await.unwrap();
-    let request = WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), start_revision: 2, prev_kv: true, ..Default::default() };
-    let mut watcher = client.watch(request).unwrap();
+    let mut watcher = client.watch(watch("k/", "k0", 2).with_prev_kv(true)).unwrap();
     client.put("other", "x").await.unwrap();
     client.delete("k/1").await.unwrap();
     let mut seen = Vec::new();
@@ -152,7 +129,7 @@ async fn watch_delivers_past_and_new_events_once() {
     assert_eq!(watcher.next().await.unwrap().unwrap(), WatchMessage::Progress { revision: 5 });
 
     client.compact(5).await.unwrap();
-    let mut late = client.watch(WatchCreateRequest { key: "k/".into(), start_revision: 2, ..Default::default() }).unwrap();
+    let mut late = client.watch(watch("k/", "", 2)).unwrap();
     assert_eq!(late.next().await.unwrap().unwrap(), WatchMessage::Compacted { revision: 5 });
     assert_eq!(late.next().await.unwrap(), None);
     server.shutdown().await.unwrap();
@@ -161,16 +138,14 @@ async fn watch_delivers_past_and_new_events_once() {
 
 #[tokio::test]
 async fn lease_expiry_deletes_its_keys() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(config(dir.path())).await.unwrap();
+    let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
     let lease = client.lease_grant(0, 10).await.unwrap().id;
-    let put = client.put_with(PutRequest { key: "mine".into(), lease, ..Default::default() }).await.unwrap();
+    let written = client.put_with(put("mine", "").with_lease(lease)).await.unwrap();
     assert_eq!(client.lease_time_to_live(lease).await.unwrap().unwrap().keys, ["mine"]);
     assert_eq!(client.lease_keep_alive(lease).await.unwrap(), 10);
     // Watch from the revision after the put, because the lease may have expired before the watch begins.
-    let start_revision = put.header.unwrap().revision + 1;
-    let mut watcher = client.watch(WatchCreateRequest { key: "mine".into(), start_revision, ..Default::default() }).unwrap();
+    let mut watcher = client.watch(watch("mine", "", written.header.unwrap().revision + 1)).unwrap();
     let message = tokio::time::timeout(Duration::from_secs(120), watcher.next()).await.expect("the lease expires").unwrap().unwrap();
     assert!(matches!(message, WatchMessage::Events(events) if events[0].kind == EventKind::Delete));
     assert_eq!(client.lease_time_to_live(lease).await.unwrap(), None);
@@ -183,7 +158,7 @@ async fn servers_coexist_and_release_their_resources() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let mut servers = Vec::new();
     for dir in &dirs {
-        servers.push(Server::start(config(dir.path())).await.unwrap());
+        servers.push(Server::start(with_client_port(dir.path())).await.unwrap());
     }
     for (number, server) in servers.iter().enumerate() {
         server.client().put("number", number.to_string()).await.unwrap();
@@ -191,7 +166,7 @@ async fn servers_coexist_and_release_their_resources() {
     for (number, server) in servers.iter().enumerate() {
         assert_eq!(server.client().get("number").await.unwrap().unwrap().value, number.to_string());
     }
-    assert!(matches!(Server::start(config(dirs[0].path())).await, Err(Error::Locked { .. })));
+    assert!(matches!(Server::start(with_client_port(dirs[0].path())).await, Err(Error::Locked { .. })));
     let addrs: Vec<_> = servers.iter().flat_map(|server| server.client_addrs().to_vec()).collect();
     for server in servers {
         server.shutdown().await.unwrap();
@@ -203,7 +178,7 @@ async fn servers_coexist_and_release_their_resources() {
             assert!(tries < BIND_TRIES, "{addr} is not free again: {err}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Server::start(config(dir.path())).await.expect("the directory is free again").shutdown().await.unwrap();
+        Server::start(with_client_port(dir.path())).await.expect("the directory is free again").shutdown().await.unwrap();
     }
 }
 
@@ -211,7 +186,7 @@ async fn servers_coexist_and_release_their_resources() {
 async fn failed_start_releases_its_resources() {
     let dir = tempfile::tempdir().unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut config = config(dir.path());
+    let mut config = with_client_port(dir.path());
     config.listen_client_urls = vec![format!("http://{}", taken.local_addr().unwrap()).parse().unwrap()];
     let err = Server::start(config.clone()).await.unwrap_err();
     assert!(err.to_string().contains(&taken.local_addr().unwrap().to_string()), "{err}");
@@ -284,35 +259,11 @@ impl<'a> Counts<'a> {
     }
 }
 
-fn put_op(key: &'static str, value: &'static str) -> Request {
-    Request::RequestPut(PutRequest { key: key.into(), value: value.into(), ..Default::default() })
-}
-
-fn get_op(key: &'static str) -> Request {
-    Request::RequestRange(RangeRequest { key: key.into(), ..Default::default() })
-}
-
-fn delete_op(key: &'static str) -> Request {
-    Request::RequestDeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
-}
-
-/// A condition that holds if `key` was modified after revision `than`.
-fn newer(key: &'static str, than: i64) -> Compare {
-    Compare {
-        result: CompareResult::Greater as i32,
-        target: CompareTarget::Mod as i32,
-        key: key.into(),
-        target_union: Some(TargetUnion::ModRevision(than)),
-        ..Default::default()
-    }
-}
-
 /// The expected changes are those of etcd 3.5.30 after the same requests.
 #[tokio::test]
 async fn operations_are_counted_as_etcd_counts_them() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path());
-    config.listen_client_urls.clear();
+    let mut config = without_sockets(dir.path());
     // On a busy machine any entry may be slow to apply, which would increment the slow-apply counter.
     config.warning_apply_duration = Duration::from_secs(3600);
     let server = Server::start(config).await.unwrap();
@@ -320,7 +271,6 @@ async fn operations_are_counted_as_etcd_counts_them() {
     let mut counts = Counts::of(&server);
     assert_eq!(counts.value("etcd_server_leader_changes_seen_total"), 1.0);
 
-    let put = |key: &'static str, value: &'static str| PutRequest { key: key.into(), value: value.into(), ..Default::default() };
     client.put_with(put("a", "1")).await.unwrap();
     assert_eq!(counts.changes(), "puts+1 put bytes+2");
     client.put_with(PutRequest { prev_kv: true, ..put("a", "123") }).await.unwrap();
@@ -333,18 +283,20 @@ async fn operations_are_counted_as_etcd_counts_them() {
     client.put_with(put("", "1")).await.unwrap_err();
     assert_eq!(counts.changes(), "");
     client.get("a").await.unwrap();
-    client.range(RangeRequest { key: "a".into(), range_end: "z".into(), serializable: true, ..Default::default() }).await.unwrap();
+    client.range(range("a", "z").with_serializable(true)).await.unwrap();
     assert_eq!(counts.changes(), "ranges+2");
     client.put_with(put("b", "1")).await.unwrap();
     counts.changes();
-    client.delete_with(DeleteRangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() }).await.unwrap();
+    client.delete_with(delete("a", "z")).await.unwrap();
     client.delete("nothing").await.unwrap();
     assert_eq!(counts.changes(), "deletes+2");
 
     client.put_with(put("a", "1")).await.unwrap();
     counts.changes();
-    let (yes, no) = (|| newer("a", 0), || newer("a", 1000));
-    let txns: [(Vec<Compare>, Vec<Request>, Vec<Request>, &str); 13] = [
+    let modified_after = |revision| Compare::mod_revision_is("a", revision).with_result(CompareResult::Greater);
+    let (yes, no) = (|| modified_after(0), || modified_after(1000));
+    let (put_op, get_op, delete_op) = (|key, value| put(key, value).op(), |key| range(key, "").op(), |key| delete(key, "").op());
+    let txns: [(Vec<Compare>, Vec<RequestOp>, Vec<RequestOp>, &str); 13] = [
         (vec![], vec![put_op("a", "1")], vec![], "puts+1 put bytes+2"),
         (vec![], vec![put_op("a", "1"), put_op("b", "1")], vec![], "puts+2 txns+1 put bytes+4"),
         (vec![], vec![put_op("a", "1"), get_op("a"), delete_op("b")], vec![], "puts+1 deletes+1 ranges+1 txns+1 put bytes+2"),
@@ -360,8 +312,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
         (vec![no(), yes()], vec![put_op("a", "1")], vec![], "ranges+1"),
     ];
     for (compare, success, failure, expected) in txns {
-        let ops = |requests: Vec<Request>| requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect();
-        let txn = TxnRequest { compare, success: ops(success), failure: ops(failure) };
+        let txn = TxnRequest { compare, success, failure };
         client.txn(txn.clone()).await.unwrap();
         assert_eq!(counts.changes(), expected, "{txn:?}");
     }
@@ -378,14 +329,12 @@ async fn operations_are_counted_as_etcd_counts_them() {
     client.lease_revoke(5).await.unwrap_err();
     assert_eq!(counts.changes(), "deletes+2 txns+1 revoked+1");
     client.lease_grant(6, 2).await.unwrap();
-    while counts.value("etcd_debugging_server_lease_expired_total") < 1.0 {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("the lease expires", async || counts.value("etcd_debugging_server_lease_expired_total") >= 1.0).await;
     assert_eq!(counts.changes(), "granted+1 revoked+1 expired+1");
 
     let mut watchers = Vec::new();
     for (key, range_end) in [("a", ""), ("a", "z")] {
-        watchers.push(client.watch(WatchCreateRequest { key: key.into(), range_end: range_end.into(), ..Default::default() }).unwrap());
+        watchers.push(client.watch(watch(key, range_end, 0)).unwrap());
     }
     assert_eq!(counts.changes(), "streams+2 watchers+2");
     client.put_with(put("a", "1")).await.unwrap();
@@ -394,7 +343,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
         watcher.next().await.unwrap();
     }
     assert_eq!(counts.changes(), "events+2 pending-2");
-    let past = client.watch(WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() }).unwrap();
+    let past = client.watch(watch("a", "", 2)).unwrap();
     assert_eq!(counts.changes(), "streams+1 watchers+1 slow watchers+1");
     drop((watchers, past));
     assert_eq!(counts.changes(), "streams-3 watchers-3 slow watchers-1");
@@ -406,9 +355,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
         client.put_with(put("c", "1")).await.unwrap();
     }
     client.compact(client.revision()).await.unwrap();
-    while counts.value("etcd_debugging_mvcc_db_compaction_last") == 0.0 {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("the compaction finishes", async || counts.value("etcd_debugging_mvcc_db_compaction_last") != 0.0).await;
     // The count covers all puts of `c` except the last, and the compacted versions of the other keys.
     assert!(counts.value("etcd_debugging_mvcc_db_compaction_keys_total") >= 9.0);
     assert!(counts.value("etcd_disk_backend_commit_duration_seconds_count") > 0.0);
@@ -418,8 +365,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
 
 #[tokio::test]
 async fn maintenance_calls_work() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(config(dir.path())).await.unwrap();
+    let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
     for value in ["1", "2", "3"] {
         client.put("a", value).await.unwrap();
@@ -457,8 +403,7 @@ async fn maintenance_calls_work() {
 
 #[tokio::test]
 async fn backup_is_complete() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(slow_disk_config(dir.path())).await.unwrap();
+    let (dir, server) = start_member(slow_disk_config).await;
     let client = server.client();
     for number in 0..5 {
         client.put(format!("large/{number}"), vec![number; 700 << 10]).await.unwrap();
@@ -492,42 +437,32 @@ async fn backup_is_complete() {
 /// Clients that request a snapshot and stop reading do not block other readers, and new snapshots are served once they have disconnected.
 #[tokio::test]
 async fn stalled_snapshots_block_no_readers() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(slow_disk_config(dir.path())).await.unwrap();
+    let (_dir, server) = start_member(slow_disk_config).await;
     let client = server.client();
     for number in 0..8 {
         client.put(format!("large/{number}"), vec![b'v'; 512 << 10]).await.unwrap();
     }
     futures_util::future::try_join_all((0..2000).map(|number| client.put(format!("small/{number}"), "v"))).await.unwrap();
-    let channel = async || {
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap();
-        MaintenanceClient::new(endpoint.connect().await.unwrap())
-    };
+    let connect = async || MaintenanceClient::new(channel(&url(server.client_addrs()[0])).await);
     let mut stalled = Vec::new();
     for _ in 0..8 {
-        let mut maintenance = channel().await;
+        let mut maintenance = connect().await;
         let mut parts = maintenance.snapshot(SnapshotRequest {}).await.unwrap().into_inner();
         parts.message().await.unwrap().unwrap();
         stalled.push((maintenance, parts));
     }
-    let refused = channel().await.snapshot(SnapshotRequest {}).await.unwrap_err();
+    let refused = connect().await.snapshot(SnapshotRequest {}).await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), (tonic::Code::Unknown, "etcdserver: too many requests"));
 
     let deadline = |operation: &'static str| async move {
         tokio::time::sleep(Duration::from_secs(120)).await;
         panic!("{operation} waits for clients that do not read");
     };
-    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    tokio::select! { found = client.range(all) => assert_eq!(found.unwrap().kvs.len(), 2008), () = deadline("a long Range") => {} }
+    tokio::select! { found = client.range(everything()) => assert_eq!(found.unwrap().kvs.len(), 2008), () = deadline("a long Range") => {} }
     tokio::select! { hash = client.hash_kv(0) => assert!(hash.is_ok()), () = deadline("HashKV") => {} }
 
     drop(stalled);
-    let mut parts = loop {
-        match channel().await.snapshot(SnapshotRequest {}).await {
-            Ok(parts) => break parts.into_inner(),
-            Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-        }
-    };
+    let mut parts = until_some("a snapshot", async || connect().await.snapshot(SnapshotRequest {}).await.ok()).await.into_inner();
     let mut bytes = 0;
     while let Some(part) = parts.message().await.unwrap() {
         bytes += part.blob.len();
@@ -540,13 +475,12 @@ async fn stalled_snapshots_block_no_readers() {
 async fn unix_socket_serves_grpc_and_http() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
-    let mut config = config(&dir.path().join("data"));
+    let mut config = with_client_port(&dir.path().join("data"));
     config.listen_client_urls = vec![format!("unix://{}", path.display()).parse().unwrap()];
     let server = Server::start(config).await.unwrap();
     assert_eq!(server.client_addrs(), []);
-    let channel = tonic::transport::Endpoint::from_shared(format!("unix://{}", path.display())).unwrap().connect().await.unwrap();
-    let put = PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
-    assert_eq!(KvClient::new(channel).put(put).await.unwrap().into_inner().header.unwrap().revision, 2);
+    let channel = channel(&format!("unix://{}", path.display())).await;
+    assert_eq!(KvClient::new(channel).put(put("a", "1")).await.unwrap().into_inner().header.unwrap().revision, 2);
     assert_eq!(server.client().get("a").await.unwrap().unwrap().value, "1");
     let mut stream = tokio::net::UnixStream::connect(&path).await.unwrap();
     stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
@@ -561,7 +495,7 @@ async fn unix_socket_serves_grpc_and_http() {
 #[tokio::test]
 async fn data_survives_a_restart_without_fsync() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config(dir.path());
+    let mut config = with_client_port(dir.path());
     config.unsafe_no_fsync = true;
     for round in 0..2 {
         let server = Server::start(config.clone()).await.unwrap();
@@ -581,13 +515,12 @@ async fn data_survives_a_restart_without_fsync() {
 /// doubled with each chunk.
 #[tokio::test]
 async fn large_range_is_complete_with_and_without_streaming() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(slow_disk_config(dir.path())).await.unwrap();
+    let (_dir, server) = start_member(slow_disk_config).await;
     let client = server.client();
     for key in 0..70 {
         client.put(format!("large/{key:02}"), vec![key; 1 << 20]).await.unwrap();
     }
-    let all = RangeRequest { key: "large/".into(), range_end: "large0".into(), ..Default::default() };
+    let all = range("large/", "large0");
     let assert_complete = |kvs: &[EncodedKv]| {
         assert_eq!(kvs.len(), 70);
         for (at, kv) in kvs.iter().enumerate() {
@@ -598,8 +531,7 @@ async fn large_range_is_complete_with_and_without_streaming() {
     };
     let whole = client.range(all.clone()).await.unwrap();
     assert_complete(&whole.kvs);
-    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap();
-    let mut remote = KvClient::new(endpoint.connect().await.unwrap()).max_decoding_message_size(usize::MAX);
+    let mut remote = KvClient::new(channel(&url(server.client_addrs()[0])).await).max_decoding_message_size(usize::MAX);
     assert_complete(&remote.range(all.clone()).await.unwrap().into_inner().kvs);
     let mut chunks = remote.range_stream(all).await.unwrap().into_inner();
     let (mut kvs, mut last) = (Vec::new(), None);

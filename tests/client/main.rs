@@ -21,12 +21,14 @@ mod tenures;
 mod transactions;
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Duration;
 
 use harness::eventually;
-use quorate::client::{Mirror, RemoteOptions};
+use quorate::client::{Endpoints, Mirror, RemoteOptions};
 use quorate::proto::KeyValue;
-use quorate::{Client, Url};
+use quorate::{Client, Config, Server, Url};
+use tempfile::TempDir;
 
 /// Timeout for every wait, so that a stuck test fails instead of hanging.
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -41,6 +43,28 @@ fn url(address: SocketAddr) -> Url {
 
 fn remote(endpoints: &[Url]) -> Client {
     Client::remote(endpoints.to_vec(), RemoteOptions::default()).unwrap()
+}
+
+/// A remote client of a user whose password is its name.
+fn login(endpoints: impl Into<Endpoints>, name: &str) -> Client {
+    Client::remote(endpoints, RemoteOptions::default().with_user(name, name)).unwrap()
+}
+
+/// The configuration of a member that listens on no socket.
+fn without_sockets(dir: &Path) -> Config {
+    Config::default().with_data_dir(dir).without_listeners()
+}
+
+/// The configuration of a member with a client port that the system picks, and no peer port.
+fn with_client_port(dir: &Path) -> Config {
+    without_sockets(dir).with_listen_client_urls([url(([127, 0, 0, 1], 0).into())])
+}
+
+/// Starts a member in a new directory. The directory comes first, so that a binding drops it after the member.
+async fn start_member(config: impl FnOnce(&Path) -> Config) -> (TempDir, Server) {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(config(dir.path())).await.unwrap();
+    (dir, server)
 }
 
 /// A connection for etcd's generated clients, which neither retry requests nor translate errors.

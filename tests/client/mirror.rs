@@ -3,14 +3,14 @@
 use std::time::SystemTime;
 
 use harness::eventually;
-use quorate::client::{RemoteOptions, Secret};
 use quorate::embed::Role;
 use quorate::proto::authpb::Permission;
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
-use quorate::testing::{TestCluster, TestNodes, TestOptions, TestServer};
-use quorate::{Client, Config, Error, ErrorKind, Server};
+use quorate::testing::{TestNodes, TestServer};
+use quorate::{Error, ErrorKind};
 
-use crate::{TIMEOUT, put, remote, text, until_mirrored, within};
+use crate::admin::cluster_with_alice;
+use crate::{TIMEOUT, put, remote, start_member, text, until_mirrored, within, without_sockets};
 
 #[tokio::test]
 async fn mirror_follows_its_prefix_and_outlives_the_server() {
@@ -39,8 +39,7 @@ async fn mirror_follows_its_prefix_and_outlives_the_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn view_keeps_its_revision_during_writes_and_compaction() {
-    let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+    let (_dir, server) = start_member(without_sockets).await;
     let client = server.client();
     put(&client, "a", "old").await;
     let mirror = client.mirror("").await.unwrap();
@@ -71,11 +70,7 @@ async fn mirror_over_its_limit_fails_all_reads() {
 
 #[tokio::test]
 async fn mirror_needs_permission_for_its_prefixes_only() {
-    let mut options = TestOptions::default();
-    options.root_password = Some(Secret::new("secret"));
-    let cluster = TestCluster::start_with(options).await.unwrap();
-    crate::admin::add_user(cluster.client(), "alice", [Permission::prefix("a/"), Permission::prefix("c/")]).await;
-    let alice = Client::remote(cluster.endpoints().to_vec(), RemoteOptions::default().with_user("alice", "alice")).unwrap();
+    let (cluster, alice) = cluster_with_alice([Permission::prefix("a/"), Permission::prefix("c/")]).await;
     let mirror = alice.mirror_with(["c/", "a/", "a/1"], usize::MAX).await.unwrap();
     cluster.client().txn(TxnRequest::new().then(PutRequest::new("a/1", "1")).then(PutRequest::new("c/1", "1"))).await.unwrap();
     until_mirrored(&mirror, "a/", "a/1=1").await;

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::endpoint::read_stale;
-use crate::{TIMEOUT, channel, put, remote, text, url, within};
+use crate::{TIMEOUT, channel, login, put, remote, text, url, within};
 
 struct Running {
     proxy: GrpcProxy,
@@ -82,13 +82,12 @@ async fn watch_with_an_expired_token_continues_after_a_failover() {
     let running = start(&server, &[]).await;
     crate::admin::add_user(&running.client, "root", []).await;
     running.client.auth_enable().await.unwrap();
-    let login = |url| Client::remote(url, quorate::client::RemoteOptions::default().with_user("root", "root")).unwrap();
-    let mut watcher = login(url(running.proxy.client_addrs()[0])).prefix("a/").watch().unwrap();
+    let mut watcher = login(url(running.proxy.client_addrs()[0]), "root").prefix("a/").watch().unwrap();
     within(watcher.started()).await.unwrap();
     server.advance(std::time::Duration::from_secs(3600)).await.unwrap();
     server.stop_member(0).await.unwrap();
     server.start_member(0).await.unwrap();
-    let written = put(&login(server.endpoints()[0].clone()), "a/1", "1").await;
+    let written = put(&login(server.endpoints()[0].clone(), "root"), "a/1", "1").await;
     assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
 }
 

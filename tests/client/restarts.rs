@@ -1,7 +1,7 @@
 //! Checks that a server leaks no resources in its host process.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate::{Client, Config, Server, Url};
 
@@ -29,9 +29,6 @@ async fn restart_and_count_resources() {
         assert_eq!(client.put("a", "").await.unwrap().header.unwrap().revision, round + 2);
         server.shutdown().await.unwrap();
     }
-    let began = Instant::now();
-    while resources() != before {
-        assert!(began.elapsed() < Duration::from_secs(30), "threads, files and tasks: {:?}, and {before:?} before", resources());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let are_released = async || if resources() == before { Ok(()) } else { Err(format!("{:?}", resources())) };
+    harness::eventually(&format!("threads, files and tasks as before: {before:?}"), Duration::from_secs(30), are_released).await;
 }

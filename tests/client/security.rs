@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 use harness::certificates::{Ca, replace};
 use harness::gate::Gate;
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone};
-use quorate::client::{RemoteOptions, Secret, TlsFiles, WatchMessage, prefix_end};
+use harness::{Kind, Standalone, eventually};
+use quorate::client::{RemoteOptions, Secret, TlsFiles, WatchMessage};
 use quorate::proto::etcdserverpb::WatchCreateRequest;
 use quorate::{ApplyError, Client, Error, ErrorKind, Server};
+
+use crate::{start_member, with_client_port};
 
 /// Timeout for every wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -71,17 +73,12 @@ async fn check_untrusted_peers(url: &str, pki: &Pki) {
     options.tls.ca = other.client_files().ca;
     refused(url, options, &["invalid peer certificate"]).await;
     pki.ca.sign("a server", &["elsewhere.example.org"]).write(pki.dir.path(), "server");
-    let began = Instant::now();
-    loop {
-        let mut options = pki.options();
-        options.request_timeout = SHORT_TIMEOUT;
-        // The server takes a moment to notice that its files have changed.
-        match client(url, options).get("a").await {
-            Err(err) if err.to_string().contains("not valid for name") => break,
-            outcome => assert!(began.elapsed() < TIMEOUT, "{outcome:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    // The server takes a moment to notice that its files have changed.
+    let is_refused = async || match client(url, pki.options().with_request_timeout(SHORT_TIMEOUT)).get("a").await {
+        Err(err) if err.to_string().contains("not valid for name") => Ok(()),
+        outcome => Err(format!("{outcome:?}")),
+    };
+    eventually("the name is refused", TIMEOUT, is_refused).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,15 +139,10 @@ async fn invalid_options_are_named_in_errors() {
     let shown = format!("{:?}", user(&pki, "storage", "hunter2"));
     assert!(shown.contains("storage") && !shown.contains("hunter2"), "{shown}");
 
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = pki.server(dir.path());
-    config.client_transport_security = Default::default();
-    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    let server = Server::start(config).await.unwrap();
+    let (_dir, server) = start_member(with_client_port).await;
     refused(&format!("https://{}", server.client_addrs()[0]), pki.options(), &["not answer in TLS", "not speak TLS"]).await;
     // No login is needed while authentication is disabled.
-    let mut options = RemoteOptions::default();
-    (options.username, options.password) = ("root".into(), Secret::new("hunter2"));
+    let options = RemoteOptions::default().with_user("root", "hunter2");
     assert_eq!(client(&format!("http://{}", server.client_addrs()[0]), options).get("a").await.unwrap(), None);
     server.shutdown().await.unwrap();
 }
@@ -161,9 +153,7 @@ async fn client_certificate_is_reloaded() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
     let server = Server::start(pki.server(dir.path())).await.unwrap();
     let mut gate = Gate::new(server.client_addrs()[0]).await;
-    let mut options = pki.options();
-    options.request_timeout = SHORT_TIMEOUT;
-    let client = client(&gate.url().replace("http://", "https://"), options);
+    let client = client(&gate.url().replace("http://", "https://"), pki.options().with_request_timeout(SHORT_TIMEOUT));
     put(&client, "a", "1").await;
 
     // The server has a new certificate and trusts only the new CA, so the server and the client refuse each other until the client's files
@@ -185,19 +175,13 @@ async fn client_certificate_is_reloaded() {
     replace(&pki.ca_file, &next.pem);
     replace(cert, &renewed.cert);
     replace(key, &renewed.key);
-    let began = Instant::now();
-    while let Err(err) = client.get("a").await {
-        assert!(began.elapsed() < TIMEOUT, "{err}");
-    }
+    eventually("the new certificates are accepted", TIMEOUT, async || client.get("a").await).await;
     put(&client, "a", "2").await;
     server.shutdown().await.unwrap();
 }
 
 fn user(pki: &Pki, name: &str, password: &str) -> RemoteOptions {
-    let mut options = pki.options();
-    (options.username, options.password) = (name.into(), Secret::new(password));
-    options.request_timeout = TIMEOUT;
-    options
+    pki.options().with_user(name, password).with_request_timeout(TIMEOUT)
 }
 
 /// Against etcd: a user can log in, can access only the keys of its role, and keeps working when its token expires.
@@ -231,10 +215,7 @@ async fn user_logs_in_and_refreshes_token() {
     is(storage.list("").await.unwrap_err(), ApplyError::PermissionDenied);
     let session = storage.session(60).await.unwrap();
     let lock = session.lock("storage/lock").await.unwrap();
-    let watch = |prefix: &str, start_revision| {
-        let range_end = prefix_end(prefix.as_bytes());
-        storage.watch(WatchCreateRequest { key: prefix.to_owned().into(), range_end, start_revision, ..Default::default() }).unwrap()
-    };
+    let watch = |prefix: &str, start| storage.watch(WatchCreateRequest::prefix(prefix).with_start_revision(start)).unwrap();
     let mut watcher = watch("storage/a", storage.revision() + 1);
     is(watch("elsewhere", 0).next().await.unwrap_err(), ApplyError::PermissionDenied);
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use harness::eventually;
-use quorate::client::{RemoteOptions, Secret};
+use quorate::ErrorKind;
 use quorate::proto::etcdserverpb::TxnRequest;
-use quorate::testing::{TestCluster, TestOptions, TestServer};
-use quorate::{Client, ErrorKind};
+use quorate::testing::{TestCluster, TestServer};
 
+use crate::admin::cluster_with_alice;
 use crate::{TIMEOUT, within};
 
 const TTL: i64 = 600;
@@ -83,10 +83,6 @@ async fn leader_is_notified_of_loss_during_an_outage() {
 
 #[tokio::test]
 async fn missing_permission_is_reported() {
-    let mut options = TestOptions::default();
-    options.root_password = Some(Secret::new("secret"));
-    let cluster = TestCluster::start_with(options).await.unwrap();
-    crate::admin::add_user(cluster.client(), "alice", []).await;
-    let alice = Client::remote(cluster.endpoints().to_vec(), RemoteOptions::default().with_user("alice", "alice")).unwrap();
+    let (_cluster, alice) = cluster_with_alice([]).await;
     assert_eq!(within(alice.register("nodes/a", "", TTL).registered()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 }

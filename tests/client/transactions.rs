@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use quorate::client::{RemoteOptions, Secret};
 use quorate::proto::authpb::{Permission, permission};
 use quorate::proto::etcdserverpb::Compare;
-use quorate::testing::{Fault, TestCluster, TestOptions, TestServer};
+use quorate::testing::{Fault, TestServer};
 use quorate::{ApplyError, Client, Error, ErrorKind};
 
+use crate::admin::cluster_with_alice;
 use crate::{put, text};
 
 fn number(value: Option<&[u8]>) -> i64 {
@@ -140,11 +140,7 @@ async fn update_keeps_the_lease_and_skips_equal_values() {
 
 #[tokio::test]
 async fn user_without_access_to_the_marker_can_update() {
-    let mut options = TestOptions::default();
-    options.root_password = Some(Secret::new("secret"));
-    let cluster = TestCluster::start_with(options).await.unwrap();
-    crate::admin::add_user(cluster.client(), "alice", [Permission::key("counter").with_access(permission::Type::Readwrite)]).await;
-    let alice = Client::remote(cluster.endpoints().to_vec(), RemoteOptions::default().with_user("alice", "alice")).unwrap();
+    let (cluster, alice) = cluster_with_alice([Permission::key("counter").with_access(permission::Type::Readwrite)]).await;
     alice.update("counter", increment).await.unwrap();
     cluster.inject(Fault::lose_response().method("Txn").prefix("counter").count(2)).unwrap();
     assert_eq!(alice.update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
+use harness::build::{IntoOp, delete, put, range, txn};
 use quorate::client::{EventKind, ListUpdate, Swap, WatchEvent, WatchMessage, Watcher, prefix_end};
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use quorate::proto::etcdserverpb::request_op::Request;
 use quorate::proto::etcdserverpb::response_op::Response;
 use quorate::proto::etcdserverpb::watch_create_request::FilterType;
 use quorate::proto::etcdserverpb::*;
@@ -27,19 +27,7 @@ fn revision(header: &Option<ResponseHeader>) -> i64 {
     header.as_ref().unwrap().revision
 }
 
-fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
-fn put_op(key: &str, value: &str) -> RequestOp {
-    op(Request::RequestPut(PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }))
-}
-
-fn range(key: &str, range_end: &str) -> RangeRequest {
-    RangeRequest { key: key.to_owned().into(), range_end: range_end.to_owned().into(), ..Default::default() }
-}
-
-fn watch(prefix: &str, start_revision: i64) -> WatchCreateRequest {
+pub fn watch(prefix: &str, start_revision: i64) -> WatchCreateRequest {
     let range_end = prefix_end(prefix.as_bytes());
     WatchCreateRequest { key: prefix.to_owned().into(), range_end, start_revision, ..Default::default() }
 }
@@ -65,7 +53,7 @@ fn kind<T: std::fmt::Debug>(outcome: quorate::Result<T>) -> ErrorKind {
 pub async fn keys_are_put_read_and_deleted(store: &Store) {
     let client = &store.client;
     let first = revision(&client.put("a", "1").await.unwrap().header);
-    let second = client.put_with(PutRequest { key: "a".into(), value: "2".into(), prev_kv: true, ..Default::default() }).await.unwrap();
+    let second = client.put_with(put("a", "2").with_prev_kv(true)).await.unwrap();
     assert_eq!(second.prev_kv.unwrap().decode().unwrap().value, "1");
     let a = client.get("a").await.unwrap().unwrap();
     let expected = KeyValue { key: "a".into(), value: "2".into(), create_revision: first, mod_revision: first + 1, version: 2, lease: 0 };
@@ -112,31 +100,23 @@ pub async fn range_options_work(store: &Store) {
 
 pub async fn txns_are_atomic(store: &Store) {
     let client = &store.client;
-    let inner = TxnRequest {
-        compare: vec![Compare::create_revision_is("none", 0)],
-        success: vec![put_op("inner", "yes")],
-        failure: vec![put_op("inner", "no")],
-    };
-    let txn = TxnRequest {
-        compare: vec![Compare::create_revision_is("a", 0)],
-        success: vec![put_op("a", "1"), put_op("b", "1"), op(Request::RequestRange(range("b", ""))), op(Request::RequestTxn(inner))],
-        failure: vec![op(Request::RequestRange(range("a", "c")))],
-    };
-    let done = client.txn(txn.clone()).await.unwrap();
+    let inner = TxnRequest::new().when(Compare::missing("none")).then(put("inner", "yes")).otherwise(put("inner", "no"));
+    let outer = TxnRequest::new().when(Compare::missing("a")).then(put("a", "1")).then(put("b", "1")).then(range("b", "")).then(inner);
+    let outer = outer.otherwise(range("a", "c"));
+    let done = client.txn(outer.clone()).await.unwrap();
     assert!(done.succeeded);
     let Some(Response::ResponseRange(found)) = &done.responses[2].response else { panic!("{done:?}") };
     assert_eq!(keys_of(found), ["b"]);
     assert!(matches!(&done.responses[3].response, Some(Response::ResponseTxn(inner)) if inner.succeeded));
     let of_one_revision = client.get("inner").await.unwrap().unwrap();
     assert_eq!((of_one_revision.value, of_one_revision.mod_revision), ("yes".into(), revision(&done.header)));
-    let again = client.txn(txn).await.unwrap();
+    let again = client.txn(outer).await.unwrap();
     assert!(!again.succeeded);
     assert!(matches!(&again.responses[0].response, Some(Response::ResponseRange(found)) if found.count == 2));
-    let twice = TxnRequest { success: vec![put_op("c", "1"), put_op("c", "2")], ..Default::default() };
-    let refused = client.txn(twice).await.unwrap_err();
+    let refused = client.txn(txn([put("c", "1").op(), put("c", "2").op()])).await.unwrap_err();
     assert!(matches!(refused, Error::Apply(ApplyError::DuplicateKey)), "{refused}");
     assert_eq!(client.get("c").await.unwrap(), None);
-    let reads = TxnRequest { success: vec![op(Request::RequestRange(range("a", "")))], ..Default::default() };
+    let reads = txn([range("a", "").op()]);
     assert_eq!(revision(&client.txn(reads).await.unwrap().header), revision(&done.header), "a read must not create a revision");
 }
 
@@ -202,8 +182,7 @@ pub async fn pages_and_lists_read_one_revision(store: &Store) {
     assert!(matches!(client.pages(sorted), Err(Error::Config(_))));
     // Write more keys than fit in one page.
     for chunk in 0..12 {
-        let success = (0..100).map(|number| put_op(&format!("many/{chunk:02}{number:02}"), "x")).collect();
-        client.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+        client.txn(txn((0..100).map(|number| put(&format!("many/{chunk:02}{number:02}"), "x").op()))).await.unwrap();
     }
     assert_eq!(client.list("many/").await.unwrap().kvs.len(), 1200);
 }
@@ -236,14 +215,14 @@ pub async fn watch_delivers_past_and_new_events(store: &Store) {
     assert_eq!(watcher.started().await.unwrap(), from);
     client.put("other", "x").await.unwrap();
     client.delete("k/1").await.unwrap();
-    client.txn(TxnRequest { success: vec![put_op("k/2", "c"), put_op("k/3", "d")], ..Default::default() }).await.unwrap();
+    client.txn(txn([put("k/2", "c").op(), put("k/3", "d").op()])).await.unwrap();
     let seen = events(&mut watcher, 5).await;
     let brief: Vec<_> = seen
         .iter()
         .map(|event| (event.kind, event.kv.mod_revision - from, event.prev_kv.as_ref().map(|kv| kv.mod_revision - from)))
         .collect();
-    let put = EventKind::Put;
-    assert_eq!(brief, [(put, 0, None), (put, 1, Some(0)), (EventKind::Delete, 3, Some(1)), (put, 4, None), (put, 4, None)]);
+    use EventKind::{Delete, Put};
+    assert_eq!(brief, [(Put, 0, None), (Put, 1, Some(0)), (Delete, 3, Some(1)), (Put, 4, None), (Put, 4, None)]);
 
     // Watch from the current revision.
     let mut now = client.watch(WatchCreateRequest { key: "one".into(), ..Default::default() }).unwrap();
@@ -298,8 +277,7 @@ pub async fn large_revision_is_reassembled(store: &Store) {
     let mut watcher = client.watch(WatchCreateRequest { prev_kv: true, ..watch("large/", start.max(1)) }).unwrap();
     let text = |round: usize| round.to_string().repeat(70 << 10);
     for round in 0..3 {
-        let success = (0..20).map(|number| put_op(&format!("large/{number:02}"), &text(round))).collect();
-        client.txn(TxnRequest { success, ..Default::default() }).await.unwrap();
+        client.txn(txn((0..20).map(|number| put(&format!("large/{number:02}"), &text(round)).op()))).await.unwrap();
     }
     let mut revisions = Vec::new();
     let mut count = 0;
@@ -367,13 +345,10 @@ pub async fn invalid_requests_are_rejected(store: &Store) {
     assert_eq!(kind(client.put("", "1").await), ErrorKind::InvalidRequest);
     assert_eq!(kind(client.delete("").await), ErrorKind::InvalidRequest);
     assert_eq!(kind(client.put("k", vec![0; 2 << 20]).await), ErrorKind::InvalidRequest);
-    assert_eq!(
-        kind(client.put_with(PutRequest { key: "k".into(), ignore_value: true, ..Default::default() }).await),
-        ErrorKind::KeyNotFound
-    );
-    assert_eq!(kind(client.put_with(PutRequest { key: "k".into(), lease: 77, ..Default::default() }).await), ErrorKind::LeaseNotFound);
+    assert_eq!(kind(client.put_with(PutRequest { ignore_value: true, ..put("k", "") }).await), ErrorKind::KeyNotFound);
+    assert_eq!(kind(client.put_with(put("k", "").with_lease(77)).await), ErrorKind::LeaseNotFound);
     assert_eq!(kind(client.lease_grant(0, 9_000_000_001).await), ErrorKind::InvalidRequest);
-    let many = TxnRequest { success: (0..129).map(|number| put_op(&format!("{number}"), "")).collect(), ..Default::default() };
+    let many = txn((0..129).map(|number| put(&number.to_string(), "").op()));
     assert_eq!(kind(client.txn(many).await), ErrorKind::InvalidRequest);
     let backwards = WatchCreateRequest { key: "b".into(), range_end: "a".into(), ..Default::default() };
     let refused = client.watch(backwards.clone()).unwrap().next().await.unwrap_err();
@@ -390,7 +365,7 @@ pub async fn lease_lifecycle(store: &Store) {
     assert_eq!(short.id, 4711);
     assert_eq!(kind(client.lease_grant(4711, 500).await), ErrorKind::LeaseExists);
     for key in ["b", "a"] {
-        client.put_with(PutRequest { key: key.into(), lease: lease.id, ..Default::default() }).await.unwrap();
+        client.put_with(put(key, "").with_lease(lease.id)).await.unwrap();
     }
     let left = client.lease_time_to_live(lease.id).await.unwrap().unwrap();
     assert_eq!((left.granted, left.keys), (1000, vec!["a".into(), "b".into()]));
@@ -408,9 +383,9 @@ pub async fn lease_lifecycle(store: &Store) {
     assert_eq!(kind(client.lease_revoke(lease.id).await), ErrorKind::LeaseNotFound);
     // A lease that no client renews expires, and its keys are deleted.
     let short = client.lease_grant(0, 10).await.unwrap().id;
-    let put = client.put_with(PutRequest { key: "c".into(), lease: short, ..Default::default() }).await.unwrap();
+    let written = client.put_with(put("c", "").with_lease(short)).await.unwrap();
     // Watch from the revision after the put, because the lease may have expired before the watch begins.
-    let mut watcher = client.watch(watch("c", revision(&put.header) + 1)).unwrap();
+    let mut watcher = client.watch(watch("c", revision(&written.header) + 1)).unwrap();
     assert_eq!(events(&mut watcher, 1).await[0].kind, EventKind::Delete);
 }
 
@@ -419,17 +394,17 @@ pub async fn session_renews_lease_and_detects_loss(store: &Store) {
     let mut tries = 0;
     let session = loop {
         let session = client.session(12).await.unwrap();
-        let put = client.put_with(PutRequest { key: "mine".into(), lease: session.lease(), ..Default::default() }).await;
+        let written = client.put_with(put("mine", "").with_lease(session.lease())).await;
         // Sleep for longer than the TTL.
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
         let mine = client.get("mine").await.unwrap();
-        if put.is_ok() && !session.is_lost() {
+        if written.is_ok() && !session.is_lost() {
             assert!(mine.is_some());
             break session;
         }
         // If the machine stalls for several seconds, losing the session is correct.
         tries += 1;
-        assert!(tries < 5, "no session outlived its TTL: {put:?}");
+        assert!(tries < 5, "no session outlived its TTL: {written:?}");
     };
     // When the lease is revoked, the next renewal detects the loss.
     client.lease_revoke(session.lease()).await.unwrap();
@@ -439,7 +414,7 @@ pub async fn session_renews_lease_and_detects_loss(store: &Store) {
     session.close().await.unwrap();
 
     let session = client.session(60).await.unwrap();
-    client.put_with(PutRequest { key: "mine".into(), lease: session.lease(), ..Default::default() }).await.unwrap();
+    client.put_with(put("mine", "").with_lease(session.lease())).await.unwrap();
     let clone = session.clone();
     session.close().await.unwrap();
     assert!(clone.is_lost());
@@ -465,7 +440,7 @@ pub async fn locks_are_mutually_exclusive(store: &Store) {
         for _ in 0..5 {
             client.put("step", number.to_string()).await.unwrap();
         }
-        let write = TxnRequest { compare: vec![lock.is_held()], success: vec![put_op("fenced", "x")], ..Default::default() };
+        let write = TxnRequest::new().when(lock.is_held()).then(put("fenced", "x"));
         assert!(client.txn(write).await.unwrap().succeeded);
         inside.set(false);
         let revision = lock.revision();
@@ -479,7 +454,7 @@ pub async fn locks_are_mutually_exclusive(store: &Store) {
         held.unlock().await.unwrap();
     });
     assert!(revisions.iter().all(|&revision| revision > first));
-    let late = TxnRequest { compare: vec![fence], success: vec![put_op("fenced", "y")], ..Default::default() };
+    let late = TxnRequest::new().when(fence).then(put("fenced", "y"));
     assert!(!client.txn(late).await.unwrap().succeeded, "a session without the lock has written");
     // Dropping a lock releases it, and dropping a waiting call removes it from the queue.
     let held = sessions[0].lock("l").await.unwrap();
@@ -489,10 +464,8 @@ pub async fn locks_are_mutually_exclusive(store: &Store) {
             let _ = futures_util::poll!(waiting.as_mut());
         }
         // Poll until the call has its place in the queue.
-        let mut turns = 0;
-        while turns < 20 {
+        for _ in 0..20 {
             let _ = tokio::time::timeout(std::time::Duration::from_millis(10), waiting.as_mut()).await;
-            turns += 1;
         }
     }
     drop(held);
@@ -539,8 +512,7 @@ pub async fn namespace_isolates_keys(store: &Store) {
     let start = client.revision() + 1;
     let mut watcher = inside.watch(WatchCreateRequest { prev_kv: true, ..watch("", start) }).unwrap();
     inside.put("k", "1").await.unwrap();
-    let put = PutRequest { key: "k".into(), value: "2".into(), prev_kv: true, ..Default::default() };
-    assert_eq!(inside.put_with(put).await.unwrap().prev_kv.unwrap().decode().unwrap().key, "k");
+    assert_eq!(inside.put_with(put("k", "2").with_prev_kv(true)).await.unwrap().prev_kv.unwrap().decode().unwrap().key, "k");
     inside.put("m", "3").await.unwrap();
     let seen = events(&mut watcher, 3).await;
     assert_eq!((&seen[1].kv.key[..], &seen[1].prev_kv.as_ref().unwrap().key[..]), (&b"k"[..], &b"k"[..]));
@@ -548,18 +520,8 @@ pub async fn namespace_isolates_keys(store: &Store) {
     assert_eq!(keys_of(&client.range(range("n/", "n0")).await.unwrap()), ["n/k", "n/m"]);
     assert_eq!(inside.list("").await.unwrap().kvs.len(), 2);
     assert_eq!(kind(inside.put("", "1").await), ErrorKind::InvalidRequest);
-    let nested = TxnRequest {
-        compare: vec![Compare::create_revision_is("k", 0)],
-        failure: vec![op(Request::RequestTxn(TxnRequest {
-            success: vec![
-                op(Request::RequestRange(range("k", "l"))),
-                op(Request::RequestDeleteRange(DeleteRangeRequest { key: "m".into(), prev_kv: true, ..Default::default() })),
-                put_op("o", "4"),
-            ],
-            ..Default::default()
-        }))],
-        ..Default::default()
-    };
+    let inner = txn([range("k", "l").op(), delete("m", "").with_prev_kv(true).op(), put("o", "4").op()]);
+    let nested = TxnRequest::new().when(Compare::missing("k")).otherwise(inner);
     let answer = inside.txn(nested).await.unwrap();
     let Some(Response::ResponseTxn(answer)) = &answer.responses[0].response else { panic!("{answer:?}") };
     assert!(matches!(&answer.responses[0].response, Some(Response::ResponseRange(found)) if keys_of(found) == ["k"]));
@@ -573,10 +535,7 @@ pub async fn namespace_isolates_keys(store: &Store) {
     assert_eq!(inside.lease_time_to_live(session.lease()).await.unwrap().unwrap().keys, [lock.key().clone()]);
     assert!(inside.namespaced("deep/").create("k", "5").await.unwrap().is_done());
     assert_eq!(client.get("n/deep/k").await.unwrap().unwrap().value, "5");
-    assert_eq!(
-        inside.delete_with(DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }).await.unwrap().deleted,
-        4
-    );
+    assert_eq!(inside.delete_with(delete("\0", "\0")).await.unwrap().deleted, 4);
     assert_eq!(client.list("").await.unwrap().kvs.len(), 2);
 }
 

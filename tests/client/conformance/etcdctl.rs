@@ -1,10 +1,9 @@
 //! Locks and elections that share their queues with etcdctl, against quorate and against etcd.
 
-use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use harness::Process;
+use harness::{Process, eventually, reference};
 
 use crate::conformance::Store;
 
@@ -18,9 +17,9 @@ struct Etcdctl {
 }
 
 impl Etcdctl {
-    fn start(program: &Path, url: &str, words: &[&str]) -> Etcdctl {
+    fn start(url: &str, words: &[&str]) -> Etcdctl {
         let output = tempfile::NamedTempFile::new().unwrap();
-        let mut command = Command::new(program);
+        let mut command = Command::new(reference().etcdctl);
         command.env_clear().arg(format!("--endpoints={url}")).args(words);
         let process = Process::start(command.stdin(Stdio::null()).stdout(output.reopen().unwrap()).stderr(Stdio::null()));
         Etcdctl { process, output }
@@ -31,12 +30,11 @@ impl Etcdctl {
     }
 
     async fn wait_for_lines(&self, lines: usize) -> Vec<String> {
-        let began = Instant::now();
-        while self.printed().len() < lines {
-            assert!(began.elapsed() < TIMEOUT, "etcdctl has printed {:?}", self.printed());
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        self.printed()
+        eventually(&format!("{lines} lines from etcdctl"), TIMEOUT, async || match self.printed() {
+            printed if printed.len() >= lines => Ok(printed),
+            printed => Err(format!("it has printed {printed:?}")),
+        })
+        .await
     }
 
     /// Makes etcdctl release its lock or leadership, as on Ctrl-C. Uses SIGTERM, because SIGINT is ignored in a shell's background jobs.
@@ -47,11 +45,10 @@ impl Etcdctl {
 }
 
 async fn shares_locks(store: &Store) {
-    let reference = harness::reference();
     let (client, url) = (&store.client, store.url());
     let session = client.session(60).await.unwrap();
     let lock = session.lock("l").await.unwrap();
-    let other = Etcdctl::start(&reference.etcdctl, &url, &["lock", "l"]);
+    let other = Etcdctl::start(&url, &["lock", "l"]);
     while client.list("l/").await.unwrap().kvs.len() < 2 {}
     assert_eq!(other.printed(), [""; 0], "etcdctl did not wait for the lock");
     let mine = lock.revision();
@@ -68,10 +65,9 @@ async fn shares_locks(store: &Store) {
 }
 
 async fn shares_elections(store: &Store) {
-    let reference = harness::reference();
     let (client, url) = (&store.client, store.url());
     let mut observer = client.observe("e");
-    let theirs = Etcdctl::start(&reference.etcdctl, &url, &["elect", "e", "etcdctl"]);
+    let theirs = Etcdctl::start(&url, &["elect", "e", "etcdctl"]);
     let leader = observer.next().await.unwrap();
     let printed = theirs.wait_for_lines(2).await;
     assert_eq!((printed[0].as_bytes(), printed[1].as_str(), &leader.value[..]), (&leader.key[..], "etcdctl", &b"etcdctl"[..]));
@@ -84,7 +80,7 @@ async fn shares_elections(store: &Store) {
     let lead = lead.unwrap();
     assert!(lead.revision() > leader.create_revision);
     assert_eq!(observer.next().await.unwrap().value, "ours");
-    let listener = Etcdctl::start(&reference.etcdctl, &url, &["elect", "-l", "e"]);
+    let listener = Etcdctl::start(&url, &["elect", "-l", "e"]);
     let printed = listener.wait_for_lines(2).await;
     assert_eq!((printed[0].as_bytes(), printed[1].as_str()), (&lead.key()[..], "ours"));
     lead.proclaim("ours, still").await.unwrap();

@@ -6,14 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::gate::Gate;
+use harness::pb::{KeyValue, PutRequest, PutResponse, RangeRequest, WatchCreateRequest};
 use harness::{TIMEOUT, in_process, until};
-use quorate::client::{ListUpdate, RemoteOptions, WatchMessage, prefix_end};
+use quorate::client::{ListUpdate, RemoteOptions, WatchMessage};
 use quorate::embed::{EmbedConfig, Node};
-use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
 use quorate::{Client, Error, ErrorKind, Server, Url};
 use tempfile::TempDir;
+use tokio::task::JoinHandle;
 
+use crate::conformance::cases::watch;
 use crate::conformance::remote_client;
+use crate::{start_member, with_client_port};
 
 /// How long the test keeps cutting connections. Longer than the session's TTL.
 const DISRUPTION: Duration = Duration::from_secs(18);
@@ -33,11 +36,6 @@ async fn retry<T, F: Future<Output = quorate::Result<T>>>(what: &str, attempt: i
     }
 }
 
-fn watch(prefix: &str, start_revision: i64) -> WatchCreateRequest {
-    let range_end = prefix_end(prefix.as_bytes());
-    WatchCreateRequest { key: prefix.to_owned().into(), range_end, start_revision, ..Default::default() }
-}
-
 async fn gates(servers: &[Server]) -> Vec<Gate> {
     let mut gates = Vec::new();
     for server in servers {
@@ -55,13 +53,14 @@ async fn three_members() -> (Vec<Server>, TempDir) {
     (servers, dir)
 }
 
-async fn one_member() -> (Server, TempDir) {
-    let dir = tempfile::tempdir().unwrap();
-    let mut config = quorate::Config::default();
-    config.data_dir = Some(dir.path().to_owned());
-    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    config.listen_peer_urls = vec![];
-    (Server::start(config).await.unwrap(), dir)
+fn spawn_put(client: &Client, key: &'static str, value: &'static str) -> JoinHandle<quorate::Result<PutResponse>> {
+    let client = client.clone();
+    tokio::spawn(async move { client.put(key, value).await })
+}
+
+fn spawn_get(client: &Client, key: &'static str) -> JoinHandle<quorate::Result<Option<KeyValue>>> {
+    let client = client.clone();
+    tokio::spawn(async move { client.get(key).await })
 }
 
 fn urls(gates: &[Gate]) -> Vec<String> {
@@ -114,8 +113,7 @@ async fn writes_watches_and_sessions_fail_over() {
     client.put("begin", "1").await.unwrap();
     let start = client.revision() + 1;
     let session = client.session(TTL).await.unwrap();
-    let put = PutRequest { key: "session".into(), lease: session.lease(), ..Default::default() };
-    client.put_with(put).await.unwrap();
+    client.put_with(PutRequest::new("session", "").with_lease(session.lease())).await.unwrap();
 
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..4).map(|writer| tokio::spawn(write(client.clone(), writer, stop.clone()))).collect();
@@ -171,12 +169,8 @@ async fn writes_watches_and_sessions_fail_over() {
     assert!(stored.keys().all(|key| keys.contains(key.as_bytes())), "the watcher missed a write");
     assert_eq!(keys.len(), stored.len());
     assert!(rounds >= 3 && outcomes.done.len() > 50, "{rounds} rounds, {} writes", outcomes.done.len());
-    println!(
-        "{rounds} rounds: {} writes done, {} not done, {} unknown",
-        outcomes.done.len(),
-        outcomes.not_done.len(),
-        outcomes.unknown.len()
-    );
+    let Outcomes { done, not_done, unknown } = outcomes;
+    println!("{rounds} rounds: {} writes done, {} not done, {} unknown", done.len(), not_done.len(), unknown.len());
     // If the machine stalls for a long time the session may be lost, but the session must then report the loss.
     let has_session_key = client.get("session").await.unwrap().is_some();
     println!("the session {}", if session.is_lost() { "was lost" } else { "survived" });
@@ -187,7 +181,7 @@ async fn writes_watches_and_sessions_fail_over() {
 /// When the response to a write is lost, the client reports an unknown outcome and does not retry. It does retry a read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_with_lost_response_is_not_retried() {
-    let (server, _dir) = one_member().await;
+    let (_dir, server) = start_member(with_client_port).await;
     // Two endpoints of the same member.
     let mut first = Gate::new(server.client_addrs()[0]).await;
     let second = Gate::new(server.client_addrs()[0]).await;
@@ -197,15 +191,9 @@ async fn write_with_lost_response_is_not_retried() {
     assert_eq!(client.endpoint().unwrap().to_string(), first.url());
 
     first.mute();
-    let write = tokio::spawn({
-        let client = client.clone();
-        async move { client.put("a", "1").await }
-    });
+    let write = spawn_put(&client, "a", "1");
     until("the write is applied", async || direct.get("a").await.unwrap().unwrap().value == "1").await;
-    let read = tokio::spawn({
-        let client = client.clone();
-        async move { client.get("a").await }
-    });
+    let read = spawn_get(&client, "a");
     tokio::time::sleep(Duration::from_millis(100)).await;
     first.cut().await;
     let outcome = write.await.unwrap();
@@ -219,8 +207,7 @@ async fn write_with_lost_response_is_not_retried() {
     let third = remote_client(&[first.url(), second.url()]);
     third.put("a", "2").await.unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().version, 3);
-    let mut options = RemoteOptions::default();
-    options.request_timeout = Duration::from_millis(500);
+    let options = RemoteOptions::default().with_request_timeout(Duration::from_millis(500));
     let nowhere = Client::remote(vec![first.url().parse().unwrap()], options).unwrap();
     let refused = nowhere.put("a", "3").await.unwrap_err();
     assert!(refused.kind() == ErrorKind::Unavailable && refused.to_string().contains(&first.url()), "{refused}");
@@ -230,7 +217,7 @@ async fn write_with_lost_response_is_not_retried() {
 /// While the watcher is disconnected, the revisions that it needs are compacted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnected_watch_reports_compaction() {
-    let (server, _dir) = one_member().await;
+    let (_dir, server) = start_member(with_client_port).await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let (client, direct) = (remote_client(&[gate.url()]), server.client());
     direct.put("k/1", "1").await.unwrap();
@@ -282,8 +269,7 @@ async fn endpoint_changes_are_followed() {
         let all = async || server.client().last_members().iter().all(|member| !member.client_urls.is_empty());
         until("all members have published their client URLs", all).await;
     }
-    let mut options = RemoteOptions::default();
-    options.follow_members = true;
+    let options = RemoteOptions::default().with_follow_members(true);
     let client = Client::remote(vec![url(&gates[0])], options).unwrap();
     until("the members are known", async || client.last_members().len() == 3).await;
     gates[0].cut().await;
@@ -298,8 +284,7 @@ async fn endpoint_changes_are_followed() {
 async fn without_a_leader_only_serializable_reads_are_served() {
     let (mut servers, _dir) = three_members().await;
     let last = servers.pop().unwrap();
-    let mut options = RemoteOptions::default();
-    options.request_timeout = Duration::from_secs(3);
+    let options = RemoteOptions::default().with_request_timeout(Duration::from_secs(3));
     let client = Client::remote(vec![format!("http://{}", last.client_addrs()[0]).parse().unwrap()], options).unwrap();
     retry("a write", || client.put("a", "1")).await;
     let session = client.session(10).await.unwrap();
@@ -317,7 +302,7 @@ async fn without_a_leader_only_serializable_reads_are_served() {
 /// The response to the Txn that takes a lock is lost, and then the caller drops the call: the lock is still released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_cancelled_during_acquisition_is_released() {
-    let (server, _dir) = one_member().await;
+    let (_dir, server) = start_member(with_client_port).await;
     let mut gate = Gate::new(server.client_addrs()[0]).await;
     let (client, direct) = (remote_client(&[gate.url()]), server.client());
     // The TTL is longer than the test, so that the lock is not released by the lease's expiry.
@@ -344,7 +329,7 @@ async fn lock_cancelled_during_acquisition_is_released() {
 /// If the host keeps a client after its node has stopped, every call on that client, new or in progress, returns an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_cleanly_after_node_shutdown() {
-    let (server, _dir) = one_member().await;
+    let (_dir, server) = start_member(with_client_port).await;
     let gate = Gate::new(server.client_addrs()[0]).await;
     let address = gate.url().trim_start_matches("http://").to_owned();
     let vars = [("KV_BACKEND".to_owned(), "etcd".to_owned()), ("KV_ADDR".to_owned(), address)];
@@ -359,16 +344,8 @@ async fn client_fails_cleanly_after_node_shutdown() {
     assert!(matches!(updates.next().await.unwrap(), ListUpdate::Snapshot(_)));
     // Responses no longer arrive, so these requests are still in progress when the node stops.
     gate.mute();
-    let reads: Vec<_> = (0..32)
-        .map(|_| {
-            let client = client.clone();
-            tokio::spawn(async move { client.get("a").await })
-        })
-        .collect();
-    let write = tokio::spawn({
-        let client = client.clone();
-        async move { client.put("b", "1").await }
-    });
+    let reads: Vec<_> = (0..32).map(|_| spawn_get(&client, "a")).collect();
+    let write = spawn_put(&client, "b", "1");
     until("the write is applied", async || server.client().get("b").await.unwrap().is_some()).await;
     node.shutdown().await.unwrap();
     for read in reads {

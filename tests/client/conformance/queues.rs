@@ -9,6 +9,7 @@ use quorate::proto::etcdserverpb::TxnRequest;
 use quorate::{Client, Error};
 
 use crate::conformance::Store;
+use crate::conformance::cases::watch;
 
 /// Long enough for an idle store to complete all pending requests.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
@@ -157,10 +158,7 @@ pub async fn observer_is_cancel_safe(store: &Store) {
 pub async fn unread_watcher_does_not_block_other_calls(store: &Store) {
     let client = &store.client;
     let start = client.list("").await.unwrap().revision + 1;
-    let range_end = quorate::client::prefix_end(b"w/");
-    let request =
-        quorate::proto::etcdserverpb::WatchCreateRequest { key: "w/".into(), range_end, start_revision: start, ..Default::default() };
-    let mut unread = client.watch(request).unwrap();
+    let mut unread = client.watch(watch("w/", start)).unwrap();
     unread.started().await.unwrap();
     let value = vec![7; 200 << 10];
     for number in 0..200 {
