@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use harness::eventually;
+use harness::users::User;
 use quorate::client::{Client, ListUpdate, RemoteOptions, Secret, WatchMessage};
 use quorate::embed::Role;
-use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, WatchCreateRequest};
+use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use quorate::testing::{Fault, TestCluster, TestNodes, TestOptions, TestServer, TestTls};
 use quorate::{ApplyError, ErrorKind};
 use tonic::Code;
@@ -171,8 +172,7 @@ async fn tls_and_root_user_survive_a_reset() {
         cluster.client().put("key", "").await.unwrap();
         cluster.reset().await.unwrap();
         assert_eq!(cluster.client().get("key").await.unwrap(), None);
-        let mut without_login = RemoteOptions::default();
-        without_login.tls = cluster.tls_files().clone();
+        let without_login = RemoteOptions::default().with_tls(cluster.tls_files().clone());
         let put = Client::remote(cluster.endpoints().to_vec(), without_login).unwrap().put("key", "").await;
         assert_eq!(put.err().map(|error| error.kind()), (tls == TestTls::Server).then_some(ErrorKind::PermissionDenied));
     }
@@ -180,8 +180,6 @@ async fn tls_and_root_user_survive_a_reset() {
 
 #[tokio::test]
 async fn advance_expires_tokens() {
-    use quorate::proto::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient, kv_client::KvClient};
-
     let secret = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secret, "a secret of at least thirty-two bytes").unwrap();
     for kind in ["simple".into(), format!("jwt,sign-method=HS256,priv-key={}", secret.path().display())] {
@@ -189,13 +187,8 @@ async fn advance_expires_tokens() {
         (options.root_password, options.config.auth_token) = (Some(Secret::new("secret")), kind);
         let cluster = TestCluster::start_with(options).await.unwrap();
         for _ in 0..2 {
-            let login = AuthenticateRequest { name: "root".into(), password: "secret".into() };
-            let token = AuthClient::new(plain(&cluster, 0).channel()).authenticate(login).await.unwrap().into_inner().token;
-            let put = async || {
-                let mut request = tonic::Request::new(PutRequest { key: "key".into(), ..PutRequest::default() });
-                request.metadata_mut().insert("token", token.parse().unwrap());
-                KvClient::new(plain(&cluster, 0).channel()).put(request).await
-            };
+            let root = User::log_in(&plain(&cluster, 0).channel(), "root", "secret").await.unwrap();
+            let put = async || User::new(&plain(&cluster, 0).channel(), root.token.clone()).put("key", "").await;
             put().await.unwrap();
             cluster.advance(HOUR).await.unwrap();
             assert_eq!(put().await.unwrap_err().message(), "etcdserver: invalid auth token");

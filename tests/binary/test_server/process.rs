@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::{Cluster, TestServer, binary, eventually};
+use harness::{Cluster, Process, TestServer, binary, eventually};
 use serde_json::{Value, json};
 
 use crate::test_server::TIMEOUT;
@@ -89,8 +89,8 @@ async fn two_hundred_servers_run_side_by_side_and_exit_with_their_parent() {
     let script = format!("for i in $(seq {COUNT}); do \"$0\" test-server --tls & echo $!; done; wait");
     let mut command = Command::new("sh");
     command.args(["-c", &script]).arg(binary()).current_dir(&dir).envs(["TMPDIR", "HOME"].map(|name| (name, dir.path())));
-    let mut parent = command.stdout(Stdio::piped()).spawn().unwrap();
-    let (output, (sender, lines)) = (BufReader::new(parent.stdout.take().unwrap()), std::sync::mpsc::channel());
+    let mut parent = Process::start(command.stdout(Stdio::piped()));
+    let (output, (sender, lines)) = (BufReader::new(parent.child().stdout.take().unwrap()), std::sync::mpsc::channel());
     std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     let lines = std::iter::from_fn(|| lines.recv_timeout(2 * TIMEOUT).ok()).take(2 * COUNT);
     let (ready, pids): (Vec<_>, Vec<_>) = lines.partition(|line| line.starts_with('{'));
@@ -98,8 +98,7 @@ async fn two_hundred_servers_run_side_by_side_and_exit_with_their_parent() {
     let open_files = pids.iter().flat_map(|pid| open_files(pid.parse().unwrap()));
     let written: Vec<_> =
         open_files.filter(|file| file.starts_with('/') && !file.starts_with("/memfd:") && !file.starts_with("/dev/")).collect();
-    parent.kill().unwrap();
-    parent.wait().unwrap();
+    drop(parent);
     assert_eq!((ready.len(), ports.len()), (COUNT, 3 * COUNT));
     // The test runner may have redirected standard error to a file.
     assert!(written.iter().collect::<BTreeSet<_>>().len() <= 1, "{written:?}");
