@@ -4,6 +4,7 @@
 //! The power cut is a feature of ext4: the ioctl GOINGDOWN drops all data that has not reached the disk, without writing the journal, as if the
 //! power had failed. The next mount replays the journal, as after a real power failure.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -58,6 +59,12 @@ pub fn small_disk(path: &Path, bytes: u64) -> Result<Mount, String> {
     let mut mount = Mount::new(path)?;
     mount.mount(&["-t", "tmpfs", "-o", &format!("size={bytes},mode=700"), "tmpfs"])?;
     Ok(mount)
+}
+
+/// Fills a [`small_disk`] by writing the file `ballast`.
+pub fn fill(ballast: &Path) {
+    let mut file = std::fs::File::create(ballast).expect("an empty file needs no space");
+    while file.write_all(&[1; 4096]).is_ok() {}
 }
 
 /// An ext4 file system on a loop device. The device is released when the file system is unmounted.

@@ -33,10 +33,28 @@ pub async fn eventually<T, E: Display>(expectation: &str, timeout: Duration, mut
 /// # Panics
 ///
 /// After [`TIMEOUT`], with `expectation`.
-pub async fn until(expectation: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub async fn until(expectation: &str, condition: impl AsyncFnMut() -> bool) {
+    until_within(expectation, TIMEOUT, condition).await;
+}
+
+/// Like [`until`], with another timeout.
+pub async fn until_within(expectation: &str, timeout: Duration, mut condition: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !condition().await {
-        assert!(began.elapsed() < TIMEOUT, "expected within {TIMEOUT:?}: {expectation}");
+        assert!(began.elapsed() < timeout, "expected within {timeout:?}: {expectation}");
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Repeats `attempt` until it succeeds, and returns the last error after `timeout`. It neither panics nor cancels an attempt, so the caller
+/// can heal a fault or save its records first.
+pub async fn retry<T, E>(timeout: Duration, interval: Duration, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
+    let began = Instant::now();
+    loop {
+        match attempt().await {
+            Err(_) if began.elapsed() <= timeout => {}
+            result => return result,
+        }
+        tokio::time::sleep(interval).await;
     }
 }

@@ -88,7 +88,7 @@ pub use client::Client;
 pub use clients::{CALL_LIMIT, Clients, serves};
 pub use cluster::{Builder, Cluster};
 pub use dns::Dns;
-pub use eventually::{TIMEOUT, eventually, until};
+pub use eventually::{TIMEOUT, eventually, retry, until, until_within};
 pub use fleet::Fleet;
 pub use lease::RenewedLease;
 pub use member::Member;

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error};
 
-use crate::TIMEOUT;
 use crate::ports::free_port;
+use crate::{TIMEOUT, eventually};
 
 /// A node's address: its peer port and its client port.
 pub type Place = (u16, u16);
@@ -40,6 +40,19 @@ pub fn config(dir: &Path, at: usize, place: Place, join: Vec<String>) -> EmbedCo
     config
 }
 
+/// The configurations of `count` nodes, each with all of them in its JOIN list.
+pub fn configs(dir: &Path, count: usize) -> Vec<EmbedConfig> {
+    configs_with(dir, count, |_| {})
+}
+
+/// Like [`configs`], with `change` applied to each configuration.
+pub fn configs_with(dir: &Path, count: usize, change: impl FnMut(&mut EmbedConfig)) -> Vec<EmbedConfig> {
+    let places = places(count);
+    let mut configs: Vec<_> = (0..count).map(|at| config(dir, at, places[at], join(&places))).collect();
+    configs.iter_mut().for_each(change);
+    configs
+}
+
 /// Starts a node. Retries while an earlier instance, stopped or cancelled during its start, is still releasing its resources.
 pub async fn start(config: &EmbedConfig) -> Result<Node, Error> {
     let began = Instant::now();
@@ -58,9 +71,7 @@ pub async fn start(config: &EmbedConfig) -> Result<Node, Error> {
 pub async fn start_replaced(config: &EmbedConfig) -> Node {
     let mut node = start(config).await.unwrap();
     if node.role() == Role::Server {
-        let why = tokio::time::timeout(TIMEOUT, node.stopped()).await.unwrap();
-        assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-        let _ = node.shutdown().await;
+        until_removed(node).await;
         node = start(config).await.unwrap();
     }
     assert_eq!(node.role(), Role::Client);
@@ -71,6 +82,13 @@ pub async fn start_replaced(config: &EmbedConfig) -> Node {
 pub async fn start_all(configs: &[EmbedConfig]) -> Vec<Node> {
     let started = futures_util::future::join_all(configs.iter().map(start)).await;
     started.into_iter().map(|node| node.unwrap_or_else(|err| panic!("{err}"))).collect()
+}
+
+/// Starts nodes concurrently, and waits until all of them accept writes.
+pub async fn start_writable(configs: &[EmbedConfig]) -> Vec<Node> {
+    let nodes = start_all(configs).await;
+    until_writable(&nodes).await;
+    nodes
 }
 
 pub async fn stop_all(nodes: Vec<Node>) {
@@ -89,6 +107,30 @@ pub async fn until_available(node: &Node, condition: impl Fn(&Availability) -> b
 
 pub async fn until_access(node: &Node, access: Access) {
     until_available(node, |now| now.access == access).await;
+}
+
+pub async fn until_writable(nodes: impl IntoIterator<Item = &Node>) {
+    for node in nodes {
+        until_access(node, Access::ReadWrite).await;
+    }
+}
+
+/// Waits until the node stops because it was removed, and releases its resources.
+pub async fn until_removed(node: Node) {
+    let why = tokio::time::timeout(TIMEOUT, node.stopped()).await.unwrap();
+    assert!(matches!(why, Err(Error::Removed)), "{why:?}");
+    let _ = node.shutdown().await;
+}
+
+/// Repeats a request until it is refused for this reason. Other errors are transient: during an election, while a dead server is not
+/// detected yet, or while an earlier request whose response was lost is still in progress.
+pub async fn until_refused(expected: &str, request: impl AsyncFn() -> Result<(), Error>) {
+    eventually(&format!("a refusal for {expected}"), TIMEOUT, async || match request().await {
+        Ok(()) => panic!("the request was not refused for {expected}"),
+        Err(Error::Ineligible { reason, .. }) if reason == expected => Ok(()),
+        Err(err) => Err(err),
+    })
+    .await;
 }
 
 /// Writes a key, and retries until that succeeds.
