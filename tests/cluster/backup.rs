@@ -8,14 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::in_process::{member_config, single_member_config, start_all, stop_all};
 use harness::ports::free_port;
-use harness::{Kind, Standalone, TIMEOUT, disk, until};
+use harness::trio::url;
+use harness::{Kind, Standalone, TIMEOUT, build, disk, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, restore};
 use quorate::client::WatchMessage;
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate::proto::etcdserverpb::{MemberAddRequest, PutRequest, RangeRequest, RangeResponse, WatchCreateRequest};
-use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
+use quorate::proto::etcdserverpb::{MemberAddRequest, PutRequest, RangeRequest, RangeResponse};
+use quorate::{ApplyError, Client, Error, ErrorKind, Server};
+
+use crate::common::{channel, files};
 
 /// The revision bump of an in-place restore.
 const BUMP: u64 = 1_000_000;
@@ -27,15 +31,6 @@ async fn put(client: &Client, key: String, value: Vec<u8>) {
         let is_retryable = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
         assert!(is_retryable && began.elapsed() < TIMEOUT, "{key}: {err}");
     }
-}
-
-/// Configures a single in-process member without listeners.
-fn single_member_config(dir: &Path) -> Config {
-    let mut config = Config::default();
-    config.data_dir = Some(dir.to_owned());
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
-    config
 }
 
 fn options(dir: &Path, bump: u64) -> RestoreOptions {
@@ -52,13 +47,6 @@ fn all(revision: i64) -> RangeRequest {
 /// The response's content without its header, which names the member.
 fn content(answer: RangeResponse) -> Vec<quorate::proto::KeyValue> {
     answer.kvs.iter().map(|kv| kv.decode().unwrap()).collect()
-}
-
-/// The sorted names of a directory's entries.
-fn files(dir: &Path) -> Vec<String> {
-    let mut files: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    files.sort();
-    files
 }
 
 /// Clients that write as fast as they can until they are stopped.
@@ -83,15 +71,12 @@ impl Load {
                     }
                     let key = format!("k/{:03}", count * 7919 % 211);
                     let header = if count % 9 == 8 {
-                        let request = quorate::proto::etcdserverpb::DeleteRangeRequest { key: key.into(), ..Default::default() };
-                        client.delete_with(request).await.map(|answer| answer.header)
+                        client.delete_with(build::delete(&key, "")).await.map(|answer| answer.header)
                     } else {
                         let value = vec![b'a' + (count % 26) as u8; 50 + (count as usize * 37) % 3000];
                         let lease = if count % 5 == 0 { lease } else { 0 };
-                        client
-                            .put_with(PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() })
-                            .await
-                            .map(|it| it.header)
+                        let request = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
+                        client.put_with(request).await.map(|answer| answer.header)
                     };
                     let Ok(Some(header)) = header else {
                         // The member is too busy, or was killed.
@@ -130,7 +115,7 @@ fn subject() -> Kind {
 /// Each round backs up a member under load, kills it (usually during another backup), restores the backup elsewhere and compares the data.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_data_matches_backup() {
-    let rounds: u64 = std::env::var("QUORATE_BACKUP_ROUNDS").map_or(3, |text| text.parse().unwrap());
+    let rounds = harness::setting("QUORATE_BACKUP_ROUNDS").unwrap_or(3);
     let mut member = Standalone::start(subject(), &[]).await;
     let home = tempfile::tempdir().unwrap();
     let (mut writes, mut bytes, mut keys, mut interrupted, mut bumped) = (0, 0, 0, 0, 0);
@@ -212,9 +197,7 @@ async fn restored_data_matches_backup() {
             let restored_client = server.client();
             assert_eq!((restored_client.revision(), server.cluster_id()), (revision, again.cluster_id));
             assert!(content(restored_client.range(all(0)).await.unwrap()) == expected, "round {round}: the contents differ");
-            let from =
-                WatchCreateRequest { key: "k/".into(), range_end: "k0".into(), start_revision: made.revision + 1, ..Default::default() };
-            let mut watcher = restored_client.watch(from).unwrap();
+            let mut watcher = restored_client.watch(build::watch("k/", "k0", made.revision + 1)).unwrap();
             assert_eq!(watcher.next().await.unwrap().unwrap(), WatchMessage::Compacted { revision });
             assert_eq!(restored_client.put("after", "1").await.unwrap().header.unwrap().revision, revision + 1);
             server.shutdown().await.unwrap();
@@ -270,13 +253,6 @@ async fn schedule_creates_and_prunes_backups() {
     again.shutdown().await;
 }
 
-/// Fills the disk with one file.
-fn fill(path: &Path) {
-    use std::io::Write;
-    let mut file = std::fs::File::create(path).unwrap();
-    while file.write_all(&[1; 4096]).is_ok() {}
-}
-
 #[tokio::test]
 #[ignore = "needs root for mounting a tmpfs"]
 async fn full_disk_fails_only_the_backup() {
@@ -295,7 +271,7 @@ async fn full_disk_fails_only_the_backup() {
 
     // An on-demand backup fails with a clear error and leaves no partial file.
     let ballast = small.path.join("ballast");
-    fill(&ballast);
+    disk::fill(&ballast);
     let err = backups.back_up().await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoSpace, "{err}");
     assert!(err.to_string().contains("unfinished"), "{err}");
@@ -523,21 +499,6 @@ async fn restore_is_atomic() {
     server.shutdown().await.unwrap();
 }
 
-fn url(port: u16) -> String {
-    format!("http://127.0.0.1:{port}")
-}
-
-fn cluster_member_config(dir: &Path, name: &str, port: u16, cluster: &str) -> Config {
-    let mut config = Config::default();
-    config.name = name.into();
-    config.data_dir = Some(dir.join(name));
-    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    config.listen_peer_urls = vec![url(port).parse().unwrap()];
-    config.initial_advertise_peer_urls = config.listen_peer_urls.clone();
-    config.initial_cluster = cluster.into();
-    config
-}
-
 /// Three members restored from the same file form one cluster; a member that joins later gets the restored data.
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_cluster_accepts_new_member() {
@@ -555,25 +516,22 @@ async fn restored_cluster_accepts_new_member() {
 
     let names = ["a", "b", "c", "d"];
     let ports = names.map(|_| free_port());
-    let list = |many: usize| (0..many).map(|at| format!("{}={}", names[at], url(ports[at]))).collect::<Vec<_>>().join(",");
-    let mut servers = Vec::new();
+    let peers = [0, 1, 2, 3].map(|at| (names[at], ports[at]));
+    let config = |at: usize, size: usize| member_config(&home.path().join(names[at]), names[at], ports[at], &peers[..size]);
     let mut clusters = std::collections::BTreeSet::new();
     for at in 0..3 {
         let mut options = options(&home.path().join(names[at]), BUMP);
         options.name = names[at].into();
-        options.initial_cluster = list(3);
+        options.initial_cluster = config(at, 3).initial_cluster;
         options.initial_advertise_peer_urls = vec![url(ports[at]).parse().unwrap()];
         clusters.insert(restore(&made.path, &options).unwrap().cluster_id);
     }
     assert!(clusters.len() == 1 && !clusters.contains(&old_cluster));
-    for at in 0..3 {
-        servers.push(Server::start(cluster_member_config(home.path(), names[at], ports[at], &list(3))).await.unwrap());
-    }
+    let mut servers = start_all(|at| config(at, 3)).await;
     let writer = servers[1].client();
     until("a write", async || writer.put("after", "1").await.is_ok()).await;
 
-    let at = format!("http://{}", servers[0].client_addrs()[0]);
-    let mut cluster = ClusterClient::new(tonic::transport::Endpoint::from_shared(at).unwrap().connect().await.unwrap());
+    let mut cluster = ClusterClient::new(channel(&servers[0]));
     let add = MemberAddRequest { peer_urls: vec![url(ports[3])], is_learner: false };
     until("a fourth member is added", async || match cluster.member_add(add.clone()).await {
         Ok(_) => true,
@@ -581,7 +539,7 @@ async fn restored_cluster_accepts_new_member() {
         Err(status) => status.message() == ApplyError::PeerUrlExists.to_string(),
     })
     .await;
-    let mut config = cluster_member_config(home.path(), "d", ports[3], &list(4));
+    let mut config = config(3, 4);
     config.initial_cluster_state = ClusterState::Existing;
     servers.push(Server::start(config).await.unwrap());
     for server in &servers {
@@ -593,7 +551,5 @@ async fn restored_cluster_accepts_new_member() {
         assert!(found.iter().filter(|kv| kv.key != "after").eq(&expected), "{}", server.member_id());
         assert!(client.revision() > made.revision + BUMP as i64);
     }
-    for server in servers {
-        server.shutdown().await.unwrap();
-    }
+    stop_all(servers).await;
 }

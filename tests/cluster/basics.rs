@@ -1,29 +1,26 @@
 //! Clusters of three members in one process, over loopback.
 
 use std::path::Path;
+use std::time::Duration;
 
-use bytes::Bytes;
-use harness::in_process::{config, insist, ports, start_all, stop_all};
-use harness::until;
-use quorate::proto::etcdserverpb::request_op::Request;
+use harness::build::{self, IntoOp};
+use harness::in_process::{config, insist, member_config, ports, put, single_member_config, start_all, stop_all};
+use harness::{until, until_within};
 use quorate::proto::etcdserverpb::response_op::Response;
-use quorate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use quorate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use quorate::proto::internal::Command;
 use quorate::proto::internal::command::Op;
 use quorate::proto::peer::ProposeRequest;
-use quorate::proto::peer::peer_client::PeerClient;
 use quorate::proto::peer::proposed::Outcome;
 use quorate::{ApplyError, Client, Config, Error, Server};
+
+use crate::common::{connect_peer, to};
 
 /// Configures a member that keeps its leader through a stall of several seconds, and has a request timeout of 25 s.
 fn stall_tolerant_config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
     let mut config = config(dir, ports, at);
     config.election_timeout_ms = 10_000;
     config
-}
-
-async fn put(client: &Client, key: &str, value: &str) {
-    insist("a put", || client.put(key.to_owned(), value.to_owned())).await;
 }
 
 async fn get(client: &Client, key: &str) -> Option<String> {
@@ -35,30 +32,20 @@ async fn get(client: &Client, key: &str) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_commands_are_validated() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let alone = || {
-        let mut config = config(dir.path(), &ports, 0);
-        config.initial_cluster = String::new();
-        config
-    };
+    let alone = || member_config(&dir.path().join("a"), "a", ports[0], &[]);
     let server = Server::start(alone()).await.unwrap();
     put(&server.client(), "key", "value").await;
-    let connected = tonic::transport::Endpoint::from_shared(format!("http://127.0.0.1:{}", ports[0])).unwrap().connect().await;
-    let mut peer = PeerClient::new(connected.unwrap());
-    let ranges = RequestOp { request: Some(Request::RequestRange(RangeRequest { key: "key".into(), ..Default::default() })) };
+    let mut peer = connect_peer(ports[0]).await;
     let commands = [
         // A command type that only a later release knows.
         None,
         Some(Op::Put(PutRequest::default())),
         Some(Op::DeleteRange(DeleteRangeRequest::default())),
-        Some(Op::Txn(TxnRequest { success: vec![ranges; 1000], ..Default::default() })),
+        Some(Op::Txn(build::txn(vec![build::range("key", "").op(); 1000]))),
         Some(Op::Put(PutRequest { key: "other".into(), value: "fine".into(), ..Default::default() })),
     ];
     let commands = commands.map(|op| Command { id: 0, op, ..Command::default() }).to_vec();
-    let mut request = tonic::Request::new(ProposeRequest { commands });
-    for (name, id) in [("quorate-cluster", server.cluster_id()), ("quorate-from", 1), ("quorate-to", server.member_id())] {
-        request.metadata_mut().insert(name, format!("{id:016x}").parse().unwrap());
-    }
-    let answer = peer.propose(request).await.unwrap().into_inner();
+    let answer = peer.propose(to(&server, ProposeRequest { commands })).await.unwrap().into_inner();
     let refused = answer.outcomes.iter().map(|outcome| match &outcome.outcome {
         Some(Outcome::Refused(text)) => text.as_str(),
         Some(Outcome::Put(_)) => "put",
@@ -117,11 +104,8 @@ async fn any_member_serves_any_request() {
             client.put_with(PutRequest { key: key.clone().into(), lease, ..Default::default() }).await
         })
         .await;
-        let began = std::time::Instant::now();
-        while get(client, &key).await.is_some() {
-            assert!(began.elapsed() < std::time::Duration::from_secs(60), "the lease granted by member {at} did not expire");
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
+        let is_expired = async || get(client, &key).await.is_none();
+        until_within(&format!("the lease granted by member {at} expires"), Duration::from_secs(60), is_expired).await;
     }
     until("all members agree on the leader", async || {
         let leaders: Vec<u64> = clients.iter().map(|client| client.last_status().leader).collect();
@@ -134,30 +118,26 @@ async fn any_member_serves_any_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_survives_loss_of_any_member() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers: Vec<Option<Server>> = start_all(|at| config(dir.path(), &ports, at)).await.into_iter().map(Some).collect();
-    put(&servers[0].as_ref().unwrap().client(), "before", "0").await;
+    let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
+    put(&servers[0].client(), "before", "0").await;
     for gone in 0..3 {
-        servers[gone].take().unwrap().shutdown().await.unwrap();
-        let rest: Vec<Client> = servers.iter().flatten().map(Server::client).collect();
+        servers.remove(gone).shutdown().await.unwrap();
+        let rest: Vec<Client> = servers.iter().map(Server::client).collect();
         for (at, client) in rest.iter().enumerate() {
             put(client, &format!("without {gone}, from {at}"), "y").await;
             assert_eq!(get(client, "before").await.as_deref(), Some("0"));
         }
         // The member restarts with its own data and catches up.
-        servers[gone] = Some(Server::start(config(dir.path(), &ports, gone)).await.unwrap());
-        let back = servers[gone].as_ref().unwrap().client();
+        servers.insert(gone, Server::start(config(dir.path(), &ports, gone)).await.unwrap());
+        let back = servers[gone].client();
         for at in 0..2 {
             assert_eq!(get(&back, &format!("without {gone}, from {at}")).await.as_deref(), Some("y"));
         }
     }
     // All members restart from their own data.
-    for server in servers.iter_mut() {
-        server.take().unwrap().shutdown().await.unwrap();
-    }
-    for (at, server) in servers.iter_mut().enumerate() {
-        *server = Some(Server::start(config(dir.path(), &ports, at)).await.unwrap());
-    }
-    for server in servers.iter().flatten() {
+    stop_all(servers).await;
+    let servers = start_all(|at| config(dir.path(), &ports, at)).await;
+    for server in &servers {
         assert_eq!(get(&server.client(), "without 2, from 1").await.as_deref(), Some("y"));
     }
 }
@@ -173,25 +153,19 @@ async fn batched_requests_get_their_own_results() {
     for number in 0..REQUESTS {
         let client = servers[number % 3].client();
         tasks.spawn(async move {
-            let key = Bytes::from(format!("key {}", number % 700));
-            let value = Bytes::from(number.to_string());
+            let (key, value) = (format!("key {}", number % 700), number.to_string());
+            let put = build::put(&key, &value);
             match number % 3 {
                 0 => {
-                    let put = PutRequest { key, value, lease: 4711, ..Default::default() };
-                    let refused = client.put_with(put).await.unwrap_err();
+                    let refused = client.put_with(PutRequest { lease: 4711, ..put }).await.unwrap_err();
                     assert_eq!(refused.to_string(), "etcdserver: requested lease not found");
                 }
                 1 => {
-                    let put = PutRequest { key: key.clone(), value, prev_kv: true, ..Default::default() };
-                    let before = client.put_with(put).await.unwrap().prev_kv;
+                    let before = client.put_with(PutRequest { prev_kv: true, ..put }).await.unwrap().prev_kv;
                     assert!(before.is_none_or(|before| before.decode().unwrap().key == key));
                 }
                 _ => {
-                    let put = RequestOp {
-                        request: Some(Request::RequestPut(PutRequest { key: key.clone(), value: value.clone(), ..Default::default() })),
-                    };
-                    let get = RequestOp { request: Some(Request::RequestRange(RangeRequest { key, ..Default::default() })) };
-                    let done = client.txn(TxnRequest { compare: vec![], success: vec![put, get], failure: vec![] }).await.unwrap();
+                    let done = client.txn(build::txn([put.op(), build::range(&key, "").op()])).await.unwrap();
                     let Some(Response::ResponseRange(read)) = &done.responses[1].response else { panic!("{done:?}") };
                     assert_eq!(read.kvs[0].decode().unwrap().value, value);
                 }
@@ -226,9 +200,7 @@ async fn only_serializable_reads_work_without_quorum() {
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
     let client = servers[0].client();
     put(&client, "key", "value").await;
-    for server in servers.drain(1..) {
-        server.shutdown().await.unwrap();
-    }
+    stop_all(servers.split_off(1)).await;
     let own = RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
     assert_eq!(client.range(own).await.unwrap().count, 1);
     assert!(client.get("key").await.is_err());
@@ -262,8 +234,7 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     for key in 0..written {
         insist("a delete", || follower.delete(format!("large {key}"))).await;
     }
-    let revision =
-        insist("a read", || follower.range(RangeRequest { key: "first".into(), ..Default::default() })).await.header.unwrap().revision;
+    let revision = insist("a read", || follower.range(build::range("first", ""))).await.header.unwrap().revision;
     insist("a compaction", || async {
         match follower.compact(revision).await {
             // An earlier attempt compacted, but the response was lost.
@@ -283,10 +254,8 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_bootstrap_via_discovery() {
     let (dir, other, ports) = (tempfile::tempdir().unwrap(), ports(), ports());
-    let mut config_of_service = Config::default();
-    config_of_service.data_dir = Some(dir.path().join("service"));
+    let mut config_of_service = single_member_config(&dir.path().join("service"));
     config_of_service.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    config_of_service.listen_peer_urls.clear();
     let service = Server::start(config_of_service).await.unwrap();
     put(&service.client(), "/_etcd/registry/a-token/_config/size", "3").await;
     let url = format!("http://{}", service.client_addrs()[0]);

@@ -7,20 +7,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::in_process::{insist, ports, single_member_config, start_all, stop_all};
 use harness::ports::free_port;
-use harness::{in_process, until};
+use harness::trio::url;
+use harness::{build, in_process, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::{
-    AlarmMember, AlarmType, MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest, WatchCreateRequest,
-};
+use quorate::proto::etcdserverpb::{AlarmMember, AlarmType, MemberAddRequest, MemberRemoveRequest, MoveLeaderRequest, RangeRequest};
 use quorate::storage::history::{History, HistoryOptions};
 use quorate::storage::sled::Sled;
 use quorate::storage::{Backend, Record};
 use quorate::{ApplyError, Client, Config, Error, Server};
-use tonic::transport::Channel;
+
+use crate::common::{channel, files, metric};
 
 /// Configures a member that retains almost no log for lagging followers, and compares hashes only when the test requests it.
 fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
@@ -39,13 +39,6 @@ async fn write(client: &Client, prefix: &str, keys: usize) {
     for key in 0..keys {
         insist("a put", || client.put(format!("{prefix}{key:04}"), vec![b'v'; 300])).await;
     }
-}
-
-/// The value of a metric.
-fn metric(server: &Server, name: &str) -> u64 {
-    let text = server.metrics().text();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
 }
 
 /// Waits until all members have the same revision, and asserts that their histories are equal up to it.
@@ -100,9 +93,9 @@ fn flip(path: &Path, places: impl Iterator<Item = usize>) {
     std::fs::write(path, bytes).unwrap();
 }
 
-fn list(dir: &Path) -> Vec<String> {
-    let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    names.filter(|name| name.starts_with("state")).collect()
+/// The sorted names of a member's state directories.
+fn state_dirs(member_dir: &Path) -> Vec<String> {
+    files(member_dir).into_iter().filter(|name| name.starts_with("state")).collect()
 }
 
 /// Changes a value in a stopped member's state, as a bug might: the files themselves stay valid.
@@ -142,22 +135,28 @@ fn tamper(dir: &Path, at: usize, key: &str) {
     std::fs::rename(&made, &state).unwrap();
 }
 
-fn channel(server: &Server) -> Channel {
-    Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
+/// Starts three members and writes, then stops the third and tampers with its state. Returns the other two.
+async fn start_and_diverge(dir: &Path, config: impl Fn(usize) -> Config) -> Vec<Server> {
+    let mut servers = start_all(config).await;
+    write(&servers[0].client(), "k", 30).await;
+    wait_for_log_purge().await;
+    servers.pop().unwrap().shutdown().await.unwrap();
+    tamper(dir, 2, "k0007");
+    servers
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_state_is_fetched_from_peers() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let start = |at| Server::start(config(dir.path(), &ports, at));
-    let mut servers: Vec<Option<Server>> = start_all(|at| config(dir.path(), &ports, at)).await.into_iter().map(Some).collect();
-    let client = servers[0].as_ref().unwrap().client();
+    let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
+    let client = servers[0].client();
     let lease = insist("a lease", || client.lease_grant(0, 1000)).await.id;
     write(&client, "k", 100).await;
     wait_for_log_purge().await;
     // The first round changes bytes throughout the file, the second removes the file, and the third removes the directory.
     for round in 0..3 {
-        servers[2].take().unwrap().shutdown().await.unwrap();
+        servers.pop().unwrap().shutdown().await.unwrap();
         match round {
             0 => flip(&state_file(dir.path(), 2), (100..).step_by(1000)),
             1 => std::fs::remove_file(state_file(dir.path(), 2)).unwrap(),
@@ -166,24 +165,22 @@ async fn damaged_state_is_fetched_from_peers() {
         write(&client, &format!("without {round} "), 10).await;
         let back = start(2).await.unwrap();
         assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
-        assert_consistent(&[&back, servers[0].as_ref().unwrap(), servers[1].as_ref().unwrap()]).await;
+        assert_consistent(&[&back, &servers[0], &servers[1]]).await;
         assert!(back.client().lease_time_to_live(lease).await.unwrap().is_some());
-        servers[2] = Some(back);
+        servers.push(back);
         wait_for_log_purge().await;
     }
     // Each damaged state directory is kept, except in the last round, which removed the directory.
-    let mut left = list(&member_dir(dir.path(), 2));
-    left.sort();
-    assert_eq!(left, ["state", "state.damaged-1", "state.damaged-2"]);
+    assert_eq!(state_dirs(&member_dir(dir.path(), 2)), ["state", "state.damaged-1", "state.damaged-2"]);
     // With another member down there can be no leader before the state is repaired, so any member that has a state serves the snapshot.
-    servers[2].take().unwrap().shutdown().await.unwrap();
-    servers[1].take().unwrap().shutdown().await.unwrap();
+    servers.pop().unwrap().shutdown().await.unwrap();
+    servers.pop().unwrap().shutdown().await.unwrap();
     flip(&state_file(dir.path(), 2), (100..).step_by(1000));
     let back = start(2).await.unwrap();
     assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
-    assert_consistent(&[&back, servers[0].as_ref().unwrap()]).await;
+    assert_consistent(&[&back, &servers[0]]).await;
     // The repaired member is complete: it has all data when the member that served the snapshot is stopped.
-    servers[0].take().unwrap().shutdown().await.unwrap();
+    servers.pop().unwrap().shutdown().await.unwrap();
     let other = start(1).await.unwrap();
     assert_consistent(&[&other, &back]).await;
     let client = back.client();
@@ -213,10 +210,7 @@ async fn damaged_state_is_rebuilt_from_complete_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn single_member_with_damaged_state_fails_to_start() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = Config::default();
-    config.data_dir = Some(dir.path().to_owned());
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
+    let config = single_member_config(dir.path());
     let server = Server::start(config.clone()).await.unwrap();
     server.client().put("a", "1").await.unwrap();
     server.shutdown().await.unwrap();
@@ -224,7 +218,7 @@ async fn single_member_with_damaged_state_fails_to_start() {
     std::fs::remove_file(state.unwrap().join("db")).unwrap();
     let refusal = Server::start(config).await.unwrap_err();
     assert!(matches!(refusal, Error::Corrupt { .. }), "{refusal}");
-    assert_eq!(list(&dir.path().join("member")), ["state"]);
+    assert_eq!(state_dirs(&dir.path().join("member")), ["state"]);
 }
 
 /// The member must not start, because it may have acknowledged entries that no other log has. The error names the commands to run, and
@@ -258,14 +252,10 @@ async fn member_with_damaged_log_fails_to_start_and_can_be_replaced() {
     until_done("remove the member", ApplyError::MemberNotFound, remove).await;
     std::fs::remove_dir_all(dir.path().join("c")).unwrap();
     let port = free_port();
-    let url = format!("http://127.0.0.1:{port}");
-    let add = MemberAddRequest { peer_urls: vec![url.clone()], is_learner: false };
+    let add = MemberAddRequest { peer_urls: vec![url(port)], is_learner: false };
     // Once added, the member is a voter that has never started, which blocks further additions.
     until_done("add the member", ApplyError::NotEnoughStarted, async || cluster.clone().member_add(add.clone()).await).await;
-    let mut again = config(dir.path(), &ports, 2);
-    again.listen_peer_urls = vec![url.parse().unwrap()];
-    again.initial_advertise_peer_urls = again.listen_peer_urls.clone();
-    again.initial_cluster = format!("a=http://127.0.0.1:{},b=http://127.0.0.1:{},c={url}", ports[0], ports[1]);
+    let mut again = config(dir.path(), &[ports[0], ports[1], port], 2);
     again.initial_cluster_state = ClusterState::Existing;
     let back = Server::start(again).await.unwrap();
     assert_ne!(back.member_id(), id);
@@ -291,11 +281,7 @@ async fn until_done<T>(what: &str, done: ApplyError, mut change: impl AsyncFnMut
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_member_fails_to_start() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
-    write(&servers[0].client(), "k", 30).await;
-    wait_for_log_purge().await;
-    servers.pop().unwrap().shutdown().await.unwrap();
-    tamper(dir.path(), 2, "k0007");
+    let mut servers = start_and_diverge(dir.path(), |at| config(dir.path(), &ports, at)).await;
     let checking = || {
         let mut config = config(dir.path(), &ports, 2);
         config.initial_corrupt_check = true;
@@ -358,11 +344,7 @@ async fn returning_member_breaks_hash_tie() {
         (config.compact_hash_check, config.compact_hash_check_time) = (true, Duration::from_millis(200));
         config
     };
-    let mut servers = start_all(comparing).await;
-    write(&servers[0].client(), "k", 30).await;
-    wait_for_log_purge().await;
-    servers.pop().unwrap().shutdown().await.unwrap();
-    tamper(dir.path(), 2, "k0007");
+    let mut servers = start_and_diverge(dir.path(), comparing).await;
     let wrong = Server::start(comparing(2)).await.unwrap();
     servers.pop().unwrap().shutdown().await.unwrap();
     let client = servers[0].client();
@@ -393,14 +375,10 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
         }
         config
     };
-    let mut servers = start_all(comparing).await;
-    write(&servers[0].client(), "k", 30).await;
-    wait_for_log_purge().await;
-    servers.pop().unwrap().shutdown().await.unwrap();
-    tamper(dir.path(), 2, "k0007");
+    let mut servers = start_and_diverge(dir.path(), comparing).await;
     let wrong = Server::start(comparing(2)).await.unwrap();
     let (client, id) = (servers[0].client(), wrong.member_id());
-    let mut watch = wrong.client().watch(WatchCreateRequest { key: "w".into(), ..Default::default() }).unwrap();
+    let mut watch = wrong.client().watch(build::watch("w", "", 0)).unwrap();
     if is_leader {
         for _ in 0..600 {
             let leader = servers.iter().chain([&wrong]).find(|server| server.member_id() == server.client().last_status().leader);
@@ -426,7 +404,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     assert!(mismatches >= 1);
     // The diverged member refuses every kind of request.
     let refused = |err: Error| assert!(matches!(err, Error::Apply(ApplyError::Corrupt)), "{err}");
-    until_async("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
+    until("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
     let own = RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
     refused(wrong.client().range(own).await.unwrap_err());
     refused(wrong.client().get("x").await.unwrap_err());
@@ -458,20 +436,10 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     let back = Server::start(comparing(2)).await.unwrap();
     assert_eq!(metric(&back, "quorate_state_rebuilds_total"), 1);
     assert_eq!(insist("disarming", || client.alarm_disarm(expected[0])).await, expected);
-    until_async("the member serves clients", async || back.client().get("w").await.is_ok()).await;
+    until("the member serves clients", async || back.client().get("w").await.is_ok()).await;
     assert_consistent(&[&servers[0], &servers[1], &back]).await;
     servers.push(back);
     stop_all(servers).await;
-}
-
-async fn until_async(what: &str, condition: impl AsyncFn() -> bool) {
-    for _ in 0..1200 {
-        if condition().await {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    panic!("{what}: timed out");
 }
 
 /// The member bootstraps its cluster again while its peers are down; when the peers are back, they refuse the member.

@@ -3,6 +3,7 @@
 
 mod backup;
 mod basics;
+mod common;
 mod corruption;
 mod members;
 mod objects;

@@ -10,7 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::in_process::{member_config, put};
+use harness::nodes::get;
 use harness::ports::free_port;
+use harness::trio::url;
 use harness::{TIMEOUT, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -25,6 +28,8 @@ use quorate::proto::health::health_client::HealthClient;
 use quorate::{Client, Config, Error, Server};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
+
+use crate::common::channel;
 
 /// The errors of etcd 3.7. etcd 3.5 differs: it returns `Unavailable` to a learner's clients.
 mod etcd {
@@ -44,19 +49,9 @@ mod etcd {
     pub const REMOVED: &str = "the member has been permanently removed from the cluster";
 }
 
-fn url(port: u16) -> String {
-    format!("http://127.0.0.1:{port}")
-}
-
-fn config(dir: &Path, name: &str, port: u16, cluster: &[(&str, u16)], state: ClusterState) -> Config {
-    let mut config = Config::default();
-    config.name = name.into();
-    config.data_dir = Some(dir.to_owned());
-    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
-    config.listen_peer_urls = vec![url(port).parse().unwrap()];
-    config.initial_advertise_peer_urls = config.listen_peer_urls.clone();
-    config.initial_cluster = cluster.iter().map(|(name, port)| format!("{name}={}", url(*port))).collect::<Vec<_>>().join(",");
-    config.initial_cluster_state = state;
+fn joining_config(dir: &Path, name: &str, port: u16, cluster: &[(&str, u16)]) -> Config {
+    let mut config = member_config(dir, name, port, cluster);
+    config.initial_cluster_state = ClusterState::Existing;
     config
 }
 
@@ -73,8 +68,7 @@ impl TestMember {
         let (name, dir) = (config.name.clone(), config.data_dir.clone().unwrap());
         let port = config.listen_peer_urls[0].to_string().rsplit(':').next().unwrap().parse().unwrap();
         let server = Server::start(config).await?;
-        let channel = Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy();
-        Ok(TestMember { server, name, port, dir, channel })
+        Ok(TestMember { channel: channel(&server), server, name, port, dir })
     }
 
     fn id(&self) -> u64 {
@@ -132,7 +126,7 @@ async fn three(dir: &Path) -> Vec<TestMember> {
     let cluster = [("a", free_port()), ("b", free_port()), ("c", free_port())];
     let mut members = Vec::new();
     for (name, port) in cluster {
-        members.push(TestMember::start(config(&dir.join(name), name, port, &cluster, ClusterState::New)).await.unwrap());
+        members.push(TestMember::start(member_config(&dir.join(name), name, port, &cluster)).await.unwrap());
     }
     published(&members).await;
     members
@@ -196,6 +190,13 @@ async fn settled_remove(by: &TestMember, id: u64) -> Vec<Member> {
     }
 }
 
+/// Removes the member with this peer port, if there is one.
+async fn remove_if_listed(by: &TestMember, port: u16) {
+    if let Some(listed) = by.list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
+        settled_remove(by, listed.id).await;
+    }
+}
+
 /// Makes a learner a voter, and returns all members.
 async fn settled_promote(by: &TestMember, id: u64) -> Vec<Member> {
     match settled_change("promoting", &[etcd::NOT_LEARNER], async || by.promote(id).await).await {
@@ -238,35 +239,24 @@ async fn leader(members: &[TestMember]) -> usize {
     agreed.get().unwrap()
 }
 
-async fn put(client: &Client, key: &str, value: &str) {
-    let began = Instant::now();
-    while let Err(err) = client.put(key.to_owned(), value.to_owned()).await {
-        assert!(began.elapsed() < TIMEOUT, "failed to put {key}: {err}");
-        assert!(matches!(err, Error::Timeout | Error::Apply(_)), "{err}");
-    }
-}
-
-async fn value(client: &Client, key: &str) -> Option<String> {
-    let began = Instant::now();
-    loop {
-        match client.get(key.to_owned()).await {
-            Ok(kv) => return kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()),
-            Err(err) => assert!(began.elapsed() < TIMEOUT, "failed to get {key}: {err}"),
-        }
-    }
-}
-
 async fn stop(members: Vec<TestMember>) {
     for member in members {
         member.server.shutdown().await.unwrap();
     }
 }
 
+/// Waits until the member stops because it was removed, and releases its resources.
+async fn until_removed(server: Server) {
+    let stopped = tokio::time::timeout(TIMEOUT, server.stopped()).await.unwrap();
+    assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
+    let _ = server.shutdown().await;
+}
+
 /// Starts a joining member, with the member list of the existing members.
 async fn join(dir: &Path, name: &str, port: u16, members: &[TestMember]) -> Result<TestMember, Error> {
     let mut cluster: Vec<(&str, u16)> = members.iter().map(|member| (member.name.as_str(), member.port)).collect();
     cluster.push((name, port));
-    TestMember::start(config(dir, name, port, &cluster, ClusterState::Existing)).await
+    TestMember::start(joining_config(dir, name, port, &cluster)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -297,7 +287,7 @@ async fn wiped_member_does_not_bootstrap_again() {
     let (id, port, path) = (gone.id(), gone.port, gone.dir.clone());
     gone.server.shutdown().await.unwrap();
     std::fs::remove_dir_all(&path).unwrap();
-    let again = || config(&path, "c", port, &cluster, ClusterState::New);
+    let again = || member_config(&path, "c", port, &cluster);
     let refusal = Server::start(again()).await.unwrap_err().to_string();
     assert!(refusal.contains(&format!("member {id:x} has already been bootstrapped")), "{refusal}");
     // The wiped member is also refused after it was removed from the cluster.
@@ -372,9 +362,7 @@ async fn invalid_changes_fail_as_in_etcd() {
     until("the leader considers the member dead", async || {
         let added = members[leads].add(port, false).await;
         // An attempt without a response may have added the member, too.
-        if let Some(listed) = members[leads].list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
-            settled_remove(&members[leads], listed.id).await;
-        }
+        remove_if_listed(&members[leads], port).await;
         added.is_err_and(|err| (err.code(), err.message()) == etcd::UNHEALTHY)
     })
     .await;
@@ -403,9 +391,9 @@ async fn learner_joins_and_is_promoted() {
     assert!(err.to_string().contains("member count is unequal"), "{err}");
     let id = settled_add(&members[1], port, true).await;
     let mut wrong: Vec<(&str, u16)> = members.iter().map(|member| (member.name.as_str(), member.port)).collect();
-    wrong[2].1 = self::free_port();
+    wrong[2].1 = free_port();
     wrong.push(("d", port));
-    let err = TestMember::start(config(&dir.path().join("d"), "d", port, &wrong, ClusterState::Existing)).await.err().unwrap();
+    let err = TestMember::start(joining_config(&dir.path().join("d"), "d", port, &wrong)).await.err().unwrap();
     assert!(err.to_string().contains("no match found for existing member"), "{err}");
 
     let learner = join(&dir.path().join("d"), "d", port, &members).await.unwrap();
@@ -419,7 +407,7 @@ async fn learner_joins_and_is_promoted() {
     assert_refused!(kv.range(RangeRequest { serializable: false, ..own() }).await, etcd::LEARNER);
     assert_refused!(kv.put(PutRequest::default()).await, etcd::LEARNER);
     assert_refused!(kv.txn(TxnRequest::default()).await, etcd::LEARNER);
-    assert_refused!(learner.add(self::free_port(), false).await, etcd::LEARNER);
+    assert_refused!(learner.add(free_port(), false).await, etcd::LEARNER);
     assert_refused!(learner.cluster().member_list(MemberListRequest::default()).await, etcd::LEARNER);
     let mut maintenance = MaintenanceClient::new(learner.channel.clone());
     assert!(maintenance.status(StatusRequest {}).await.unwrap().into_inner().is_learner);
@@ -446,7 +434,7 @@ async fn learner_joins_and_is_promoted() {
     assert_eq!(health.check(HealthCheckRequest::default()).await.unwrap().into_inner().status(), ServingStatus::Serving);
     published(&members).await;
     put(&members[3].client(), "from", "d").await;
-    assert_eq!(value(&members[0].client(), "from").await.as_deref(), Some("d"));
+    assert_eq!(get(&members[0].client(), "from").await.as_deref(), Some("d"));
     for member in &members {
         assert_refused!(member.promote(id).await, etcd::NOT_LEARNER);
     }
@@ -457,7 +445,7 @@ async fn learner_joins_and_is_promoted() {
 async fn one_member_becomes_three() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b, c) = (free_port(), free_port(), free_port());
-    let mut members = vec![TestMember::start(config(&dir.path().join("a"), "a", a, &[("a", a)], ClusterState::New)).await.unwrap()];
+    let mut members = vec![TestMember::start(member_config(&dir.path().join("a"), "a", a, &[("a", a)])).await.unwrap()];
     put(&members[0].client(), "alone", "1").await;
     for (name, port) in [("b", b), ("c", c)] {
         let id = settled_add(&members[0], port, false).await;
@@ -467,21 +455,21 @@ async fn one_member_becomes_three() {
         assert_eq!(joined.id(), id);
         members.push(joined);
         published(&members).await;
-        assert_eq!(value(&members.last().unwrap().client(), "meanwhile").await.as_deref(), Some(name));
+        assert_eq!(get(&members.last().unwrap().client(), "meanwhile").await.as_deref(), Some(name));
     }
     // All three members have published their URLs, so all three vote and any one of them may stop.
     let first = members.remove(0);
     first.server.shutdown().await.unwrap();
     put(&members[0].client(), "without", "a").await;
-    assert_eq!(value(&members[1].client(), "alone").await.as_deref(), Some("1"));
+    assert_eq!(get(&members[1].client(), "alone").await.as_deref(), Some("1"));
     // Joined members restart from their own data.
     let dirs: Vec<_> = members.iter().map(|member| (member.name.clone(), member.port, member.dir.clone())).collect();
     stop(members).await;
     let mut members = Vec::new();
     for (name, port, dir) in &dirs {
-        members.push(TestMember::start(config(dir, name, *port, &[], ClusterState::New)).await.unwrap());
+        members.push(TestMember::start(member_config(dir, name, *port, &[])).await.unwrap());
     }
-    assert_eq!(value(&members[0].client(), "without").await.as_deref(), Some("a"));
+    assert_eq!(get(&members[0].client(), "without").await.as_deref(), Some("a"));
     stop(members).await;
 }
 
@@ -501,10 +489,8 @@ async fn removed_member_stops_permanently() {
             _ = settled_change("removing", &[etcd::NOT_FOUND], async || members[at].remove(id).await) => {}
         }
         let gone = members.swap_remove(at);
-        let stopped = tokio::time::timeout(TIMEOUT, gone.server.stopped()).await.unwrap();
-        assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
-        let _ = gone.server.shutdown().await;
-        let again = TestMember::start(config(&gone.dir, &gone.name, gone.port, &[], ClusterState::New)).await;
+        until_removed(gone.server).await;
+        let again = TestMember::start(member_config(&gone.dir, &gone.name, gone.port, &[])).await;
         assert_eq!(again.err().unwrap().to_string(), etcd::REMOVED);
         put(&members[0].client(), "still", "there").await;
         assert_eq!(members[0].list().await.len(), members.len());
@@ -521,14 +507,12 @@ async fn member_removed_while_down_stops_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;
     let away = members.swap_remove((leader(&members).await + 1) % 3);
-    let (id, name, port, dir) = (away.id(), away.name.clone(), away.port, away.dir.clone());
+    let (id, again) = (away.id(), member_config(&away.dir, &away.name, away.port, &[]));
     away.server.shutdown().await.unwrap();
     settled_remove(&members[0], id).await;
-    let back = TestMember::start(config(&dir, &name, port, &[], ClusterState::New)).await.unwrap();
-    let stopped = tokio::time::timeout(TIMEOUT, back.server.stopped()).await.unwrap();
-    assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
-    let _ = back.server.shutdown().await;
-    assert!(matches!(TestMember::start(config(&dir, &name, port, &[], ClusterState::New)).await, Err(Error::Removed)));
+    let back = TestMember::start(again.clone()).await.unwrap();
+    until_removed(back.server).await;
+    assert!(matches!(TestMember::start(again).await, Err(Error::Removed)));
     stop(members).await;
 }
 
@@ -545,8 +529,8 @@ async fn member_moves_to_a_new_peer_url() {
     let (name, dir) = (moved.name.clone(), moved.dir.clone());
     moved.server.shutdown().await.unwrap();
     put(&members[0].client(), "moved", &name).await;
-    let moved = TestMember::start(config(&dir, &name, to, &[], ClusterState::New)).await.unwrap();
-    assert_eq!(value(&moved.client(), "moved").await.as_deref(), Some(name.as_str()));
+    let moved = TestMember::start(member_config(&dir, &name, to, &[])).await.unwrap();
+    assert_eq!(get(&moved.client(), "moved").await.as_deref(), Some(name.as_str()));
     members.push(moved);
     stop(members).await;
 }
@@ -580,9 +564,7 @@ async fn all_members_are_replaced_under_load() {
         });
         let writers: Vec<_> = writers.collect();
         settled_remove(&members[1], gone.id()).await;
-        let stopped = tokio::time::timeout(TIMEOUT, gone.server.stopped()).await.unwrap();
-        assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
-        let _ = gone.server.shutdown().await;
+        until_removed(gone.server).await;
         std::fs::remove_dir_all(&gone.dir).unwrap();
         let id = settled_add(&members[0], gone.port, true).await;
         let joined = join(&gone.dir, &gone.name, gone.port, &members).await.unwrap();
@@ -601,13 +583,13 @@ async fn all_members_are_replaced_under_load() {
     for member in &members {
         let client = member.client();
         for key in &acknowledged {
-            assert_eq!(value(&client, key).await.as_deref(), Some("x"), "{key} at {}", member.name);
+            assert_eq!(get(&client, key).await.as_deref(), Some("x"), "{key} at {}", member.name);
         }
     }
     let mut hashes = Vec::new();
     let revision = members[0].client().revision();
     for member in &members {
-        value(&member.client(), "round").await;
+        get(&member.client(), "round").await;
         hashes.push(member.client().hash_kv(revision).await.unwrap().hash);
     }
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
@@ -618,10 +600,9 @@ async fn all_members_are_replaced_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_sees_and_changes_the_whole_cluster() {
-    let reference = std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR to a directory with etcdctl");
-    let etcdctl = PathBuf::from(reference).join("etcdctl");
+    let etcdctl = harness::reference().etcdctl;
     let dir = tempfile::tempdir().unwrap();
-    let mut members = three(dir.path()).await;
+    let members = three(dir.path()).await;
     let at = |member: &TestMember| format!("http://{}", member.server.client_addrs()[0]);
     // Returns whether the command succeeded, its stdout and its stderr.
     let run = |member: &TestMember, words: &str| {
@@ -688,9 +669,7 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
         }
         assert!(began.elapsed() < TIMEOUT, "{add}: {stderr}");
         // An attempt without a response may have added the member. Remove it, so that the next attempt prints the full output.
-        if let Some(listed) = members[0].list().await.iter().find(|listed| listed.peer_urls == [url(port)]) {
-            settled_remove(&members[0], listed.id).await;
-        }
+        remove_if_listed(&members[0], port).await;
     };
     assert!(added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
     let learner = join(&dir.path().join("d"), "d", port, &members).await.unwrap();
@@ -699,13 +678,11 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     let promote = format!("member promote {:x}", learner.id());
     until("promoted", async || run(&members[1], &promote).0 || refused(&members[1], &promote, etcd::NOT_LEARNER.1)).await;
     until("no learner any more", async || refused(&members[1], &promote, etcd::NOT_LEARNER.1)).await;
-    let update = format!("member update {:x} --peer-urls={},http://127.0.0.1:{}", learner.id(), url(port), self::free_port());
+    let update = format!("member update {:x} --peer-urls={},http://127.0.0.1:{}", learner.id(), url(port), free_port());
     until("updated", async || run(&members[2], &update).0).await;
     let remove = format!("member remove {:x}", learner.id());
     until("removed", async || run(&members[0], &remove).0 || refused(&members[0], &remove, etcd::NOT_FOUND.1)).await;
     assert_eq!(works(&members[1], "member list").lines().count(), 3);
-    let stopped = tokio::time::timeout(TIMEOUT, learner.server.stopped()).await.unwrap();
-    assert_eq!(stopped.unwrap_err().to_string(), etcd::REMOVED);
-    let _ = learner.server.shutdown().await;
-    stop(std::mem::take(&mut members)).await;
+    until_removed(learner.server).await;
+    stop(members).await;
 }

@@ -6,25 +6,20 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use harness::in_process::single_member_config;
 use harness::pb::{HashKvRequest, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest};
 use harness::ports::free_port;
 use harness::trio::{NAMES, Trio, url};
 use harness::{Kind, Standalone, nodes};
 use quorate::backup::{BUMP_REVISION, InspectOptions, RestoreOptions, inspect, restore};
 use quorate::embed::{EmbedConfig, Node};
-use quorate::{Config, Error, Server};
-
-fn config(data_dir: &Path, wal_dir: Option<&Path>) -> Config {
-    let mut config = Config::default();
-    (config.data_dir, config.wal_dir) = (Some(data_dir.into()), wal_dir.map(Into::into));
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
-    config
-}
+use quorate::{Error, Server};
 
 /// Starts a member, writes once, and stops it. Returns how many calls to `visit` the member's data has recorded.
 async fn visit(data_dir: &Path, wal_dir: Option<&Path>) -> Result<i64, String> {
-    let server = Server::start(config(data_dir, wal_dir)).await.map_err(|error| error.to_string())?;
+    let mut config = single_member_config(data_dir);
+    config.wal_dir = wal_dir.map(Into::into);
+    let server = Server::start(config).await.map_err(|error| error.to_string())?;
     server.client().put("visits", "").await.unwrap();
     let visits = server.client().get("visits").await.unwrap().unwrap().version;
     server.shutdown().await.unwrap();
@@ -304,12 +299,9 @@ async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
 /// Embedded nodes have no `--force-new-cluster`, so the survivor's data is saved as a backup and restored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn surviving_node_is_saved_and_restored() {
-    let (dir, places) = (tempfile::tempdir().unwrap(), nodes::places(3));
-    let configs: Vec<_> = (0..3).map(|at| nodes::config(dir.path(), at, places[at], nodes::join(&places))).collect();
-    let mut running = nodes::start_all(&configs).await;
-    for node in &running {
-        nodes::until_access(node, quorate::embed::Access::ReadWrite).await;
-    }
+    let dir = tempfile::tempdir().unwrap();
+    let configs = nodes::configs(dir.path(), 3);
+    let mut running = nodes::start_writable(&configs).await;
     // With the second node down, no write is acknowledged before the third node has it on disk.
     running.remove(1).shutdown().await.unwrap();
     for number in 0..20 {

@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::in_process::{insist, ports, start_all, stop_all};
-use harness::{TIMEOUT, in_process, until};
+use harness::{TIMEOUT, build, in_process, until};
 use quorate::client::WatchMessage;
-use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, RangeRequest, WatchCreateRequest};
+use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
 use quorate::proto::internal::{LogId, Vote};
 use quorate::proto::peer::install_snapshot_response::Outcome;
-use quorate::proto::peer::peer_client::PeerClient;
 use quorate::proto::peer::{AppendRequest, GetSnapshotRequest, InstallSnapshotRequest, LogEntry, PutSnapshotRequest, append_response};
 use quorate::storage::wal;
 use quorate::{Client, Config, Server};
 use tokio::io::AsyncReadExt;
-use tonic::transport::Channel;
+
+use crate::common::{connect_peer, files, metric, to};
 
 /// The number of concurrent puts. It is high enough that puts are batched into entries, and low enough to produce more entries than the log
 /// retains.
@@ -41,13 +41,6 @@ async fn write(client: &Client, prefix: &str, keys: usize) {
         });
         futures_util::future::join_all(puts).await;
     }
-}
-
-/// The value of a metric.
-fn metric(server: &Server, name: &str) -> u64 {
-    let text = server.metrics().text();
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
 }
 
 /// Waits until the first two members have purged the log entries that the third member, which is stopped, would need next.
@@ -101,7 +94,7 @@ async fn member_behind_the_log_gets_a_snapshot() {
     // The changes that the member misses: keys, deletions, leases, an alarm, a compaction.
     write(&client, "late/", 2000).await;
     let lease = insist("a lease", || client.lease_grant(77, 1000)).await.id;
-    let put = quorate::proto::etcdserverpb::PutRequest { key: "leased".into(), value: "x".into(), lease, ..Default::default() };
+    let put = PutRequest { key: "leased".into(), value: "x".into(), lease, ..Default::default() };
     insist("a put with a lease", || client.put_with(put.clone())).await;
     for key in 0..50 {
         insist("a deletion", || client.delete(format!("early/{key:06}"))).await;
@@ -117,12 +110,8 @@ async fn member_behind_the_log_gets_a_snapshot() {
     let back = Server::start(config(dir.path(), &ports, 2)).await.unwrap();
     let late = back.client();
     // Watches that are open before the snapshot arrives: one from a revision that was compacted meanwhile, and one from a future revision.
-    let mut old = late
-        .watch(WatchCreateRequest { key: "early/".into(), range_end: "early0".into(), start_revision: 3, ..Default::default() })
-        .unwrap();
-    let mut new = late
-        .watch(WatchCreateRequest { key: "early/".into(), range_end: "early0".into(), start_revision: compacted, ..Default::default() })
-        .unwrap();
+    let mut old = late.watch(build::watch("early/", "early0", 3)).unwrap();
+    let mut new = late.watch(build::watch("early/", "early0", compacted)).unwrap();
     until("a snapshot is installed", async || metric(&back, "quorate_snapshots_received_total") > 0).await;
     until("it has caught up", async || late.revision() >= last).await;
     assert_eq!(late.last_alarms().len(), 1);
@@ -155,7 +144,7 @@ async fn member_behind_the_log_gets_a_snapshot() {
     let left = insist("a lease's TTL", || late.lease_time_to_live(lease)).await.unwrap();
     assert!(left.remaining > 500 && left.keys.len() == 1, "{left:?}");
     insist("a put here", || late.put("here", "too")).await;
-    let mut watch = late.watch(WatchCreateRequest { key: "after".into(), ..Default::default() }).unwrap();
+    let mut watch = late.watch(build::watch("after", "", 0)).unwrap();
     insist("a put there", || client.put("after", "it")).await;
     assert!(matches!(watch.next().await.unwrap().unwrap(), WatchMessage::Events(events) if events.len() == 1));
 
@@ -164,8 +153,8 @@ async fn member_behind_the_log_gets_a_snapshot() {
     let again = Server::start(config(dir.path(), &ports, 2)).await.unwrap();
     assert!(again.client().revision() >= last);
     let member = dir.path().join("c/member");
-    assert!(std::fs::read_dir(&member).unwrap().all(|entry| !entry.unwrap().file_name().to_string_lossy().starts_with("incoming")));
-    assert_eq!(std::fs::read_dir(member.join("state")).unwrap().count(), 2, "CURRENT and one generation");
+    assert!(files(&member).iter().all(|name| !name.starts_with("incoming")));
+    assert_eq!(files(&member.join("state")).len(), 2, "CURRENT and one generation");
     servers.push(again);
     assert_equal(&servers.iter().collect::<Vec<_>>()).await;
     assert_eq!(metric(&servers[2], "quorate_snapshots_received_total"), 0);
@@ -232,38 +221,24 @@ async fn broken_connection_resumes_the_snapshot() {
     stop_all(servers).await;
 }
 
-async fn connect(port: u16) -> PeerClient<Channel> {
-    PeerClient::new(Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap().connect().await.unwrap())
-}
-
-/// Wraps `message` in a peer request that is addressed to `member` of `cluster`.
-fn to<T>(message: T, cluster: u64, member: u64) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    for (name, id) in [("quorate-cluster", cluster), ("quorate-from", 1), ("quorate-to", member)] {
-        request.metadata_mut().insert(name, format!("{id:016x}").parse().unwrap());
-    }
-    request
-}
-
 /// Checks a member's responses to chunks that are repeated, damaged, out of order or from an old leader, and to invalid data.
 #[tokio::test(flavor = "multi_thread")]
 async fn chunks_are_accepted_once_and_in_order() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut config = config(dir.path(), &ports, 0);
     config.initial_cluster = String::new();
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config.clone()).await.unwrap();
     server.client().put("key", "value").await.unwrap();
-    let (cluster, member) = (server.cluster_id(), server.member_id());
     let put = async |id: u64, term: u64, offset: u64, bytes: &'static [u8], crc32c: u32| {
         let request = PutSnapshotRequest { id, term, offset, bytes: bytes.into(), crc32c };
-        let answer = connect(ports[0]).await.put_snapshot(to(request, cluster, member)).await.unwrap().into_inner();
+        let answer = connect_peer(ports[0]).await.put_snapshot(to(&server, request)).await.unwrap().into_inner();
         (answer.have, !answer.refused.is_empty())
     };
     let install = async |id: u64, size: u64| {
         loop {
             let vote = Some(Vote { term: 9, node: 1, committed: true });
             let request = InstallSnapshotRequest { id, size, vote, last: Some(LogId { term: 9, index: 1000 }) };
-            match connect(ports[0]).await.install_snapshot(to(request, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
+            match connect_peer(ports[0]).await.install_snapshot(to(&server, request)).await.unwrap().into_inner().outcome.unwrap() {
                 Outcome::Refused(reason) => return reason,
                 Outcome::Vote(vote) => panic!("{vote:?}"),
                 Outcome::Pending(_) => {}
@@ -286,14 +261,9 @@ async fn chunks_are_accepted_once_and_in_order() {
     assert_eq!(server.client().get("key").await.unwrap().unwrap().value, "value");
     server.shutdown().await.unwrap();
     // A shutdown removes the file of an unfinished transfer. If a crash leaves the file behind, the next start removes it.
-    let incoming = || {
-        let names = std::fs::read_dir(dir.path().join("a/member")).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
-        names.filter(|name| name.starts_with("incoming")).count()
-    };
+    let incoming = || files(&dir.path().join("a/member")).iter().filter(|name| name.starts_with("incoming")).count();
     assert_eq!(incoming(), 0);
     std::fs::write(dir.path().join("a/member/incoming-0000000000000007"), b"new").unwrap();
-    let mut config = self::config(dir.path(), &ports, 0);
-    config.initial_cluster = String::new();
     let server = Server::start(config).await.unwrap();
     assert_eq!(incoming(), 0);
     server.shutdown().await.unwrap();
@@ -305,12 +275,12 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| in_process::config(dir.path(), &ports, at)).await;
     servers.pop().unwrap().shutdown().await.unwrap();
-    let (client, mut peer) = (servers[0].client(), connect(ports[0]).await);
-    let (cluster, leader) = (servers[0].cluster_id(), servers[0].member_id());
+    let (client, mut peer) = (servers[0].client(), connect_peer(ports[0]).await);
+    let leader = servers[0].member_id();
     insist("a put", || client.put("key", "in the snapshot")).await;
     let (mut chunks, mut size, mut last) = (Vec::new(), 0, None);
     while last.is_none() {
-        let chunk = peer.get_snapshot(to(GetSnapshotRequest { id: 1, offset: size }, cluster, leader)).await.unwrap().into_inner();
+        let chunk = peer.get_snapshot(to(&servers[0], GetSnapshotRequest { id: 1, offset: size })).await.unwrap().into_inner();
         assert_eq!(chunk.refused, "");
         chunks.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: chunk.bytes.clone(), crc32c: chunk.crc32c });
         (size, last) = (size + chunk.bytes.len() as u64, chunk.last.filter(|_| chunk.end));
@@ -323,23 +293,23 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
 
     // The third member starts alone, and this test acts as its leader.
     let server = Server::start(in_process::config(dir.path(), &ports, 2)).await.unwrap();
-    let (member, mut peer) = (server.member_id(), connect(ports[2]).await);
+    let mut peer = connect_peer(ports[2]).await;
     let (vote, newest) = (Some(Vote { term: 99, node: leader, committed: true }), entries.last().unwrap().id);
     let append = AppendRequest { vote, previous: entries[0].id, entries: entries[1..].to_vec(), committed: None };
-    let appended = peer.append(to(append, cluster, member)).await.unwrap().into_inner().outcome;
+    let appended = peer.append(to(&server, append)).await.unwrap().into_inner().outcome;
     assert!(matches!(appended, Some(append_response::Outcome::Success(_))), "{appended:?}");
     for chunk in chunks {
-        peer.put_snapshot(to(chunk, cluster, member)).await.unwrap();
+        peer.put_snapshot(to(&server, chunk)).await.unwrap();
     }
     let install = InstallSnapshotRequest { id: 1, size, vote, last };
     loop {
-        match peer.install_snapshot(to(install, cluster, member)).await.unwrap().into_inner().outcome.unwrap() {
+        match peer.install_snapshot(to(&server, install)).await.unwrap().into_inner().outcome.unwrap() {
             Outcome::Refused(reason) => panic!("{reason}"),
             Outcome::Vote(answer) => break assert_eq!(Some(answer), vote),
             Outcome::Pending(_) => {}
         }
     }
-    peer.append(to(AppendRequest { vote, previous: newest, entries: Vec::new(), committed: newest }, cluster, member)).await.unwrap();
+    peer.append(to(&server, AppendRequest { vote, previous: newest, entries: Vec::new(), committed: newest })).await.unwrap();
     until("the last entry is applied", async || metric(&server, "etcd_server_proposals_applied_total") == newest.unwrap().index).await;
     assert_eq!(local_pairs(&server.client(), 0).await[0].1, b"after it");
     server.shutdown().await.unwrap();

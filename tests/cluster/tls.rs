@@ -1,6 +1,6 @@
 //! Tests TLS on client and peer ports, also with etcdctl. The members run in one process, over loopback, with generated certificates.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use harness::certificates::{Ca, Signed, replace};
 use harness::in_process::{insist, ports, start_all, stop_all};
-use harness::{in_process, ports};
+use harness::secure::Pki;
+use harness::{in_process, ports, until_within};
 use hyper_util::rt::TokioIo;
 use quorate::config::TransportSecurity;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
-use quorate::{Client, Config, Server};
+use quorate::{Config, Server};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -86,44 +87,9 @@ impl tonic::codegen::Service<http::Uri> for TlsClient {
     }
 }
 
-/// A CA, and the files of a server certificate that it has issued.
-struct Pki {
-    dir: tempfile::TempDir,
-    ca: Ca,
-    ca_file: PathBuf,
-    cert: PathBuf,
-    key: PathBuf,
-}
-
-impl Pki {
-    fn new() -> Pki {
-        let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("the CA"));
-        let ca_file = dir.path().join("ca.crt");
-        replace(&ca_file, &ca.pem);
-        let (cert, key) = ca.sign("a server", &["localhost", "127.0.0.1"]).write(dir.path(), "server");
-        Pki { dir, ca, ca_file, cert, key }
-    }
-
-    fn fill(&self, files: &mut TransportSecurity) {
-        files.cert_file = Some(self.cert.clone());
-        files.key_file = Some(self.key.clone());
-        files.trusted_ca_file = Some(self.ca_file.clone());
-        files.client_cert_auth = true;
-    }
-
-    /// A single member that requires client certificates.
-    fn config(&self) -> Config {
-        let mut config = Config::default();
-        config.data_dir = Some(self.dir.path().join("data"));
-        config.listen_client_urls = vec!["https://127.0.0.1:0".parse().unwrap()];
-        config.listen_peer_urls.clear();
-        self.fill(&mut config.client_transport_security);
-        config
-    }
-
-    fn path(&self) -> &Path {
-        self.dir.path()
-    }
+/// A single member that requires client certificates, with its data beside the certificates.
+fn single_member(pki: &Pki) -> Config {
+    pki.server(pki.dir.path())
 }
 
 /// Puts a key, retrying on timeouts, because on a busy disk a put may exceed the request timeout.
@@ -146,7 +112,7 @@ async fn refused(tls_client: &TlsClient) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_certificates_are_verified() {
     let pki = Pki::new();
-    let server = Server::start(pki.config()).await.unwrap();
+    let server = Server::start(single_member(&pki)).await.unwrap();
     let addr = server.client_addrs()[0];
     let good = pki.ca.sign("a client", &[]);
     let tls_client = |identity: Option<&Signed>, protocol| TlsClient::new(addr, &pki.ca, identity, protocol);
@@ -184,7 +150,7 @@ async fn client_certificates_are_verified() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_address_serves_with_and_without_tls() {
     let (pki, [port, ..]) = (Pki::new(), ports());
-    let mut config = pki.config();
+    let mut config = single_member(&pki);
     config.listen_client_urls = ["http", "https"].map(|scheme| format!("{scheme}://127.0.0.1:{port}").parse().unwrap()).to_vec();
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
@@ -207,7 +173,7 @@ async fn one_address_serves_with_and_without_tls() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_allowed_names_are_accepted() {
     let pki = Pki::new();
-    let mut config = pki.config();
+    let mut config = single_member(&pki);
     config.client_transport_security.allowed_cn = vec!["alice".into(), "bob".into()];
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
@@ -217,7 +183,7 @@ async fn only_allowed_names_are_accepted() {
     assert!(why.contains("BadCertificate"), "{why}");
     server.shutdown().await.unwrap();
 
-    let mut config = pki.config();
+    let mut config = single_member(&pki);
     config.client_transport_security.allowed_hostname = vec!["alice.example.org".into()];
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
@@ -232,10 +198,10 @@ async fn only_allowed_names_are_accepted() {
 async fn revoked_clients_are_refused() {
     let (pki, file) = (Pki::new(), "clients.crl");
     let (good, bad) = (pki.ca.sign("a client", &[]), pki.ca.sign("a client", &[]));
-    replace(&pki.path().join(file), &pki.ca.revoke(&[]).0);
+    replace(&pki.dir.path().join(file), &pki.ca.revoke(&[]).0);
     let port = ports::free_port();
-    let mut config = pki.config();
-    config.client_transport_security.crl_file = Some(pki.path().join(file));
+    let mut config = single_member(&pki);
+    config.client_transport_security.crl_file = Some(pki.dir.path().join(file));
     config.listen_metrics_urls = vec![format!("https://127.0.0.1:{port}").parse().unwrap()];
     let server = Server::start(config).await.unwrap();
     let tls_client = |addr, identity| TlsClient::new(addr, &pki.ca, Some(identity), "http/1.1");
@@ -243,13 +209,9 @@ async fn revoked_clients_are_refused() {
     for addr in addrs {
         assert!(tls_client(addr, &bad).health().await.unwrap().contains("true"));
     }
-    std::fs::write(pki.path().join("new"), pki.ca.revoke(&[&bad]).1).unwrap();
-    std::fs::rename(pki.path().join("new"), pki.path().join(file)).unwrap();
-    let began = Instant::now();
-    while tls_client(addrs[0], &bad).health().await.is_ok() {
-        assert!(began.elapsed() < TIMEOUT);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    std::fs::write(pki.dir.path().join("new"), pki.ca.revoke(&[&bad]).1).unwrap();
+    std::fs::rename(pki.dir.path().join("new"), pki.dir.path().join(file)).unwrap();
+    until_within("the revoked client is refused", TIMEOUT, async || tls_client(addrs[0], &bad).health().await.is_err()).await;
     for addr in addrs {
         refused(&tls_client(addr, &bad)).await;
         assert!(tls_client(addr, &good).health().await.unwrap().contains("true"));
@@ -286,7 +248,7 @@ async fn members_with_generated_certificates() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stalled_handshakes_block_no_clients() {
     let pki = Pki::new();
-    let server = Server::start(pki.config()).await.unwrap();
+    let server = Server::start(single_member(&pki)).await.unwrap();
     let addr = server.client_addrs()[0];
     let mut idle = Vec::new();
     for at in 0..700 {
@@ -309,7 +271,7 @@ async fn stalled_handshakes_block_no_clients() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_without_a_restart() {
     let pki = Pki::new();
-    let server = Server::start(pki.config()).await.unwrap();
+    let server = Server::start(single_member(&pki)).await.unwrap();
     let addr = server.client_addrs()[0];
     let good = pki.ca.sign("a client", &[]);
     let tls_client = TlsClient::new(addr, &pki.ca, Some(&good), "http/1.1");
@@ -318,28 +280,20 @@ async fn certificates_are_renewed_without_a_restart() {
     let mut open = TlsClient::new(addr, &pki.ca, Some(&good), "h2").kv().await.unwrap();
     let first = shown().await;
 
-    replace(&pki.cert, "-----BEGIN CERTIFICATE-----\nbroken\n");
+    replace(&pki.server.0, "-----BEGIN CERTIFICATE-----\nbroken\n");
     let began = Instant::now();
     while began.elapsed() < Duration::from_millis(2500) {
         assert_eq!(shown().await, first);
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
     let renewed = pki.ca.sign("a server", &["localhost"]);
-    renewed.write(pki.path(), "server");
-    let began = Instant::now();
-    while shown().await != der(&renewed) {
-        assert!(began.elapsed() < TIMEOUT);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    renewed.write(pki.dir.path(), "server");
+    until_within("the server presents the renewed certificate", TIMEOUT, async || shown().await == der(&renewed)).await;
 
     // Replace the CA for clients. New connections with certificates from the old CA are refused, but the open connection keeps working.
     let next = Ca::new("the next CA");
     replace(&pki.ca_file, &next.pem);
-    let began = Instant::now();
-    while tls_client.health().await.is_ok() {
-        assert!(began.elapsed() < TIMEOUT);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    until_within("the old CA is no longer trusted", TIMEOUT, async || tls_client.health().await.is_err()).await;
     let new = next.sign("a client", &[]);
     assert!(TlsClient::new(addr, &pki.ca, Some(&new), "http/1.1").health().await.unwrap().contains("true"));
     put(&mut open, PutRequest { key: "still".into(), value: "open".into(), ..Default::default() }).await;
@@ -351,11 +305,11 @@ async fn certificates_are_renewed_without_a_restart() {
 async fn error_names_the_invalid_file() {
     let pki = Pki::new();
     let start_error = async |change: &dyn Fn(&mut TransportSecurity)| {
-        let mut config = pki.config();
+        let mut config = single_member(&pki);
         change(&mut config.client_transport_security);
         Server::start(config).await.expect_err("the start should fail").to_string()
     };
-    let at = |name: &str| pki.path().join(name);
+    let at = |name: &str| pki.dir.path().join(name);
     let missing = start_error(&|files| files.cert_file = Some(at("none"))).await;
     assert!(missing.contains(&format!("cert-file is {}; it cannot be read: No such file", at("none").display())), "{missing}");
     std::fs::write(at("empty"), "").unwrap();
@@ -363,11 +317,11 @@ async fn error_names_the_invalid_file() {
     assert!(empty.contains(&format!("trusted-ca-file is {}; there is no certificate in it", at("empty").display())), "{empty}");
     let keyless = start_error(&|files| files.key_file = files.cert_file.clone()).await;
     assert!(keyless.contains("key-file is") && keyless.contains("there is no private key in it"), "{keyless}");
-    let (_, other) = pki.ca.sign("x", &[]).write(pki.path(), "other");
+    let (_, other) = pki.ca.sign("x", &[]).write(pki.dir.path(), "other");
     let unlike = start_error(&|files| files.key_file = Some(other.clone())).await;
     assert!(unlike.contains("server.crt; it does not match the key in key-file"), "{unlike}");
     // The failed start has changed nothing.
-    assert!(!pki.path().join("data").exists());
+    assert!(!pki.dir.path().join("data").exists());
 }
 
 /// One of three members that use TLS between each other.
@@ -387,11 +341,8 @@ fn member(pki: &Pki, dir: &Path, ports: &[u16; 3], at: usize) -> Config {
 async fn members_use_tls_between_each_other() {
     let (pki, dir, ports) = (Pki::new(), tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| member(&pki, dir.path(), &ports, at)).await;
-    let put = async |client: &Client, key: &str| {
-        insist("a put", || client.put(key.to_owned(), "x")).await;
-    };
     for (at, server) in servers.iter().enumerate() {
-        put(&server.client(), &format!("from {at}")).await;
+        in_process::put(&server.client(), &format!("from {at}"), "x").await;
     }
     // Foreign connections to a peer port: one without TLS, one without a certificate, one with a certificate from another CA.
     let peer = std::net::SocketAddr::from(([127, 0, 0, 1], ports[0]));
@@ -412,8 +363,8 @@ async fn members_use_tls_between_each_other() {
 
     // One member restarts with another certificate.
     servers.pop().unwrap().shutdown().await.unwrap();
-    put(&servers[0].client(), "without c").await;
-    pki.ca.sign("c", &["localhost", "127.0.0.1"]).write(pki.path(), "server");
+    in_process::put(&servers[0].client(), "without c", "x").await;
+    pki.ca.sign("c", &["localhost", "127.0.0.1"]).write(pki.dir.path(), "server");
     servers.push(Server::start(member(&pki, dir.path(), &ports, 2)).await.unwrap());
     let back = servers[2].client();
     assert!(insist("a get", || back.get("without c")).await.is_some());
@@ -430,10 +381,7 @@ async fn refused_or_closed(tls_client: &TlsClient) {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_with_untrusted_certificate_cannot_join() {
     let (pki, other, dir, ports) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), ports());
-    let mut servers = Vec::new();
-    for (at, pki) in [&pki, &pki, &other].into_iter().enumerate() {
-        servers.push(Server::start(member(pki, dir.path(), &ports, at)).await.unwrap());
-    }
+    let servers = start_all(|at| member([&pki, &pki, &other][at], dir.path(), &ports, at)).await;
     for client in [servers[0].client(), servers[1].client()] {
         insist("a put", || client.put("k", "v")).await;
     }
@@ -446,12 +394,11 @@ async fn member_with_untrusted_certificate_cannot_join() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_over_tls() {
-    let reference = std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR to a directory with etcdctl");
-    let etcdctl = PathBuf::from(reference).join("etcdctl");
+    let etcdctl = harness::reference().etcdctl;
     let pki = Pki::new();
-    let server = Server::start(pki.config()).await.unwrap();
+    let server = Server::start(single_member(&pki)).await.unwrap();
     let url = format!("https://{}", server.client_addrs()[0]);
-    let (cert, key) = pki.ca.sign("root", &[]).write(pki.path(), "client");
+    let (cert, key) = pki.ca.sign("root", &[]).write(pki.dir.path(), "client");
     let (cacert, cert, key) = (pki.ca_file.display().to_string(), cert.display().to_string(), key.display().to_string());
     let run = |with: &[&str], words: &str| {
         let mut command = std::process::Command::new(&etcdctl);

@@ -1,0 +1,40 @@
+//! Access to the ports, metrics and files of members in this process.
+
+use std::path::Path;
+
+use harness::trio::url;
+use quorate::Server;
+use quorate::proto::peer::peer_client::PeerClient;
+use tonic::transport::Channel;
+
+/// A channel to the member's client port. It connects with the first request.
+pub fn channel(server: &Server) -> Channel {
+    Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
+}
+
+pub async fn connect_peer(port: u16) -> PeerClient<Channel> {
+    PeerClient::new(Channel::from_shared(url(port)).unwrap().connect().await.unwrap())
+}
+
+/// Wraps `message` in a peer request that is addressed to `server`.
+pub fn to<T>(server: &Server, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    for (name, id) in [("quorate-cluster", server.cluster_id()), ("quorate-from", 1), ("quorate-to", server.member_id())] {
+        request.metadata_mut().insert(name, format!("{id:016x}").parse().unwrap());
+    }
+    request
+}
+
+/// The value of a metric.
+pub fn metric(server: &Server, name: &str) -> u64 {
+    let text = server.metrics().text();
+    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+}
+
+/// The sorted names of a directory's entries.
+pub fn files(dir: &Path) -> Vec<String> {
+    let mut files: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    files.sort();
+    files
+}
