@@ -3,21 +3,25 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::nodes::{config, join, places, start_all, stop_all, until_access};
+use harness::nodes::{
+    config, configs, configs_with, start_all, start_writable, stop_all, until_access, until_available, until_removed, until_writable,
+};
 use harness::ports::free_port;
-use harness::{Process, TIMEOUT, until};
+use harness::trio::url;
+use harness::{TIMEOUT, until};
 use quorate::Error;
-use quorate::embed::{Access, EmbedConfig, Node, Role, Token};
+use quorate::embed::{Access, Node, Role, Token};
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::{MemberRemoveRequest, RangeRequest};
 use tonic::transport::Channel;
+
+use crate::common::{refused_until, start_process};
 
 /// The scenario of the README: three of five nodes are servers. One server stops, then a second server stops, then one of them returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_nodes_form_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(5);
-    let configs: Vec<_> = (0..5).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
+    let configs = configs(dir.path(), 5);
     let mut nodes: Vec<Option<Node>> = start_all(&configs).await.into_iter().map(Some).collect();
     let of = |nodes: &[Option<Node>], role| -> Vec<usize> {
         (0..5).filter(|at| nodes[*at].as_ref().is_some_and(|node| node.role() == role)).collect()
@@ -57,11 +61,7 @@ async fn five_nodes_form_one_cluster() {
     nodes[servers[1]].take().unwrap().shutdown().await.unwrap();
     for node in nodes.iter().flatten() {
         until_access(node, Access::ReadOnly).await;
-        let mut availability = node.availability();
-        tokio::time::timeout(TIMEOUT, availability.wait_for(|now| now.kv && !now.kv_write && !now.reason.is_empty()))
-            .await
-            .unwrap()
-            .unwrap();
+        until_available(node, |now| now.kv && !now.kv_write && !now.reason.is_empty()).await;
     }
     let health = nodes[clients[0]].as_ref().unwrap().health_json();
     let status = |part: &str| health["submodules"][part]["status"].as_str().unwrap().to_owned();
@@ -72,25 +72,21 @@ async fn five_nodes_form_one_cluster() {
 
     // A server that restarts with a different JOIN list and a different number of servers keeps its role.
     let mut other = configs[servers[1]].clone();
-    other.join = vec![join(&places)[servers[1]].clone()];
+    other.join = vec![configs[0].join[servers[1]].clone()];
     let back = Node::start(other).await.unwrap();
     assert_eq!((back.role(), back.cluster_id()), (Role::Server, cluster.clone()));
     nodes[servers[1]] = Some(back);
-    for node in nodes.iter().flatten() {
-        until_access(node, Access::ReadWrite).await;
-    }
+    until_writable(nodes.iter().flatten()).await;
 
     // A node that is not in any JOIN list can join if it knows one address. A client node that restarts knows its role without contacting
     // any other node.
-    let late = config(dir.path(), 9, (free_port(), free_port()), vec![join(&places)[servers[0]].clone()]);
+    let late = config(dir.path(), 9, (free_port(), free_port()), vec![configs[0].join[servers[0]].clone()]);
     let late = Node::start(late).await.unwrap();
     assert_eq!((late.role(), late.cluster_id()), (Role::Client, cluster.clone()));
     assert_eq!(late.endpoints().borrow().len(), 3);
     until_access(&late, Access::ReadWrite).await;
     late.shutdown().await.unwrap();
-    for node in nodes.iter_mut().filter_map(Option::take) {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(nodes.into_iter().flatten().collect()).await;
     let mut alone = configs[clients[0]].clone();
     alone.start_timeout = Duration::from_secs(1);
     let alone = Node::start(alone).await.unwrap();
@@ -99,28 +95,14 @@ async fn five_nodes_form_one_cluster() {
     alone.shutdown().await.unwrap();
 }
 
-/// Retries the start until its error contains all these texts.
-async fn refused_until(config: &EmbedConfig, wanted: &[&str]) {
-    let began = Instant::now();
-    loop {
-        let why = Node::start(config.clone()).await.unwrap_err();
-        let text = why.to_string();
-        assert!(matches!(why, Error::Founding(_)), "{text}");
-        if wanted.iter().all(|part| text.contains(part)) {
-            return;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{text}, wanted {wanted:?}");
-    }
-}
-
 /// A failed start names the missing nodes, leaves nothing behind, and can be repeated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_start_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(3);
-    let mut first = config(dir.path(), 0, places[0], join(&places));
+    let configs = configs(dir.path(), 3);
+    let mut first = configs[0].clone();
     first.start_timeout = Duration::from_secs(2);
-    let missing: Vec<String> = join(&places)[1..].iter().map(|entry| format!("{entry} is missing")).collect();
+    let missing: Vec<String> = first.join[1..].iter().map(|entry| format!("{entry} is missing")).collect();
     let mut wanted: Vec<&str> = missing.iter().map(String::as_str).collect();
     wanted.push("1 of 3");
     // Start twice, to check that a failed start frees the directory and the ports.
@@ -128,7 +110,7 @@ async fn failed_start_can_be_retried() {
         refused_until(&first, &wanted).await;
     }
     // A node with a different token is not recognised, and a node with a different JOIN list does not take part in the bootstrap.
-    let mut others: Vec<_> = (1..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
+    let mut others = configs[1..].to_vec();
     others[0].token = Token::new("another");
     others[1].join.push("127.0.0.1:1".into());
     let try_others = futures_util::future::join_all(others.into_iter().map(Node::start));
@@ -137,7 +119,6 @@ async fn failed_start_can_be_retried() {
         () = refused_until(&first, &["another shared token", "JoinSetMismatch"]) => {}
     }
     // With the right token and list the bootstrap succeeds.
-    let configs: Vec<_> = (0..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
     let nodes = start_all(&configs).await;
     for node in &nodes {
         assert_eq!(node.role(), Role::Server);
@@ -163,22 +144,13 @@ async fn remove(cluster: &mut ClusterClient<Channel>, id: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn start_times_out_waiting_for_snapshot() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(3);
-    let configs = (0..3).map(|at| {
-        let mut config = config(dir.path(), at, places[at], join(&places));
-        config.server.snapshot_catchup_entries = 5;
-        config
-    });
-    let configs: Vec<_> = configs.collect();
+    let configs = configs_with(dir.path(), 3, |config| config.server.snapshot_catchup_entries = 5);
     let state = dir.path().join("node-0/server/member/state");
     let mut alone = configs[0].clone();
     alone.start_timeout = Duration::from_secs(2);
     let began = Instant::now();
     loop {
-        let nodes = start_all(&configs).await;
-        for node in &nodes {
-            until_access(node, Access::ReadWrite).await;
-        }
+        let nodes = start_writable(&configs).await;
         for key in 0..100 {
             while let Err(err) = nodes[0].client().put(format!("key {key}"), vec![b'v'; 300]).await {
                 assert!(began.elapsed() < TIMEOUT, "{err}");
@@ -186,9 +158,7 @@ async fn start_times_out_waiting_for_snapshot() {
             // The pauses add up to more than the interval between state syncs, because the log is purged only after a sync.
             tokio::time::sleep(Duration::from_millis(70)).await;
         }
-        for node in nodes {
-            node.shutdown().await.unwrap();
-        }
+        stop_all(nodes).await;
         std::fs::remove_dir_all(&state).unwrap();
         match Node::start(alone.clone()).await {
             Err(Error::Unavailable(_)) => break,
@@ -203,10 +173,7 @@ async fn start_times_out_waiting_for_snapshot() {
         let why = Node::start(alone.clone()).await;
         assert!(matches!(why, Err(Error::Unavailable(_))), "{why:?}");
     }
-    let nodes = start_all(&configs).await;
-    for node in &nodes {
-        until_access(node, Access::ReadWrite).await;
-    }
+    let nodes = start_writable(&configs).await;
     stop_all(nodes).await;
 }
 
@@ -215,39 +182,25 @@ async fn start_times_out_waiting_for_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_leaves_tombstone() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(3);
-    let configs: Vec<_> = (0..3).map(|at| config(dir.path(), at, places[at], join(&places))).collect();
-    let mut nodes = start_all(&configs).await;
-    for node in &nodes {
-        until_access(node, Access::ReadWrite).await;
-    }
+    let configs = configs(dir.path(), 3);
+    let mut nodes = start_writable(&configs).await;
     let members = nodes[0].local().unwrap().last_members();
     let gone = members.iter().find(|member| member.name == "node-2").unwrap();
-    let client_url = format!("http://127.0.0.1:{}", places[0].1);
-    let mut cluster = ClusterClient::new(tonic::transport::Endpoint::from_shared(client_url).unwrap().connect().await.unwrap());
+    let mut cluster = ClusterClient::new(Channel::from_shared(url(configs[0].client_port)).unwrap().connect().await.unwrap());
     remove(&mut cluster, gone.id).await;
     let removed = nodes.pop().unwrap();
-    let mut availability = removed.availability();
-    let reported = availability.wait_for(|now| now.access == Access::ReadOnly && now.reason.contains("removed"));
-    tokio::time::timeout(TIMEOUT, reported).await.unwrap().unwrap();
-    let why = tokio::time::timeout(TIMEOUT, removed.stopped()).await.unwrap();
-    assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-    let _ = removed.shutdown().await;
+    until_available(&removed, |now| now.access == Access::ReadOnly && now.reason.contains("removed")).await;
+    until_removed(removed).await;
     let client = Node::start(configs[2].clone()).await.unwrap();
     assert_eq!(client.role(), Role::Client);
     let id = client.health_json()["node"].as_str().unwrap().to_owned();
     until("the client is removed", async || nodes[0].remove(&id).await.is_ok()).await;
-    assert!(matches!(tokio::time::timeout(TIMEOUT, client.stopped()).await, Ok(Err(Error::Removed))));
-    let _ = client.shutdown().await;
+    until_removed(client).await;
     let again = Node::start(configs[2].clone()).await;
     assert!(matches!(again, Err(Error::Removed)), "{again:?}");
     // A removed node in its own process logs the reason and exits with code 1.
-    let mut binary = std::process::Command::new(env!("CARGO_BIN_EXE_quorate"));
-    binary.arg("embed").env_clear().env("JOIN", join(&places).join(",")).env("ADVERTISE_IP", "127.0.0.1");
-    binary.env("KV_PEER_PORT", places[1].0.to_string()).env("KV_CLIENT_PORT", places[1].1.to_string()).env("KV_TOKEN", "a secret");
-    binary.env("KV_DATA_DIR", dir.path().join("node-1")).env("HOSTNAME", "node-1");
     nodes.pop().unwrap().shutdown().await.unwrap();
-    let mut child = Process::silent(&mut binary);
+    let mut child = start_process(&configs[1]);
     until_access(&nodes[0], Access::ReadWrite).await;
     let is_gone =
         |removed| matches!(removed, Ok(()) | Err(Error::Ineligible { .. })) && nodes[0].local().unwrap().last_members().len() == 1;
@@ -258,9 +211,7 @@ async fn removed_node_leaves_tombstone() {
         let mut endpoints = node.endpoints();
         tokio::time::timeout(TIMEOUT, endpoints.wait_for(|now| now.len() == 1)).await.unwrap().unwrap();
     }
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(nodes).await;
 }
 
 /// Every test that `REQUIREMENTS.md` names must exist.

@@ -2,30 +2,27 @@
 //! node that has no cluster yet and finds two clusters joins neither.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use harness::nodes::{Place, join, places};
-use harness::{TIMEOUT, nodes};
+use harness::nodes::{Place, join, places, stop_all};
+use harness::{TIMEOUT, eventually};
 use quorate::Error;
 use quorate::embed::{EmbedConfig, Node, Role};
+use serde_json::{Value, json};
+
+use crate::common::{named_config, refused_until};
 
 fn config(dir: &Path, name: &str, place: Place, listed: &[Place]) -> EmbedConfig {
-    let mut config = nodes::config(dir, 0, place, join(listed));
-    config.hostname = name.into();
-    config.data_dir = dir.join(name);
-    config
+    named_config(dir, name, place, join(listed))
 }
 
-/// Retries the start until its error contains all these words.
-async fn refused_until(config: &EmbedConfig, words: &[&str]) {
-    let began = Instant::now();
-    loop {
-        match Node::start(config.clone()).await {
-            Err(Error::Founding(why)) if words.iter().all(|word| why.contains(word)) => return,
-            Err(Error::Founding(why)) => assert!(began.elapsed() < TIMEOUT, "{why}, wanted all of {words:?}"),
-            other => panic!("{other:?}"),
-        }
-    }
+/// Waits until the node's health lists exactly these foreign clusters.
+async fn until_reported(node: &Node, wanted: Value) {
+    eventually(&format!("the foreign clusters are {wanted}"), TIMEOUT, async || match node.health_json() {
+        health if health["foreign_clusters"] == wanted => Ok(()),
+        health => Err(health),
+    })
+    .await;
 }
 
 /// The JOIN list covers two clusters. A new node names both clusters in its error and joins neither. The nodes of each cluster report the
@@ -48,12 +45,7 @@ async fn node_joins_neither_of_two_clusters() {
     let second = Node::start(config(dir.path(), "b", places[1], &places[..2])).await.unwrap();
     assert_eq!((first.role(), second.role()), (Role::Server, Role::Server));
     for (node, cluster, port) in [(&first, &clusters[1], b), (&second, &clusters[0], a)] {
-        let began = Instant::now();
-        let wanted = serde_json::json!([{ "address": format!("http://127.0.0.1:{port}"), "cluster": cluster }]);
-        while node.health_json()["foreign_clusters"] != wanted {
-            assert!(began.elapsed() < TIMEOUT, "{}", node.health_json());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until_reported(node, json!([{ "address": format!("http://127.0.0.1:{port}"), "cluster": cluster }])).await;
     }
 
     let mut third = config(dir.path(), "c", places[2], &places);
@@ -79,14 +71,8 @@ async fn node_joins_neither_of_two_clusters() {
     for node in [&second, &third] {
         assert_eq!((node.role(), node.cluster_id().as_ref()), (Role::Client, Some(&clusters[0])));
     }
-    let began = Instant::now();
-    while first.health_json()["foreign_clusters"] != serde_json::json!([]) {
-        assert!(began.elapsed() < TIMEOUT, "{}", first.health_json());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    for node in [third, second, first] {
-        node.shutdown().await.unwrap();
-    }
+    until_reported(&first, json!([])).await;
+    stop_all(vec![third, second, first]).await;
 }
 
 /// A waiting node reports why it waits. It distinguishes a different server count from different JOIN entries, and reports when its own

@@ -3,6 +3,7 @@
 
 mod basics;
 mod bootstrap;
+mod common;
 mod foreign_clusters;
 mod members;
 mod namespaces;

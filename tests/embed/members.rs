@@ -9,17 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::nodes::{get, places, put, start, start_all, start_replaced, until_access};
+use harness::nodes::{get, places, put, start, start_all, start_replaced, stop_all, until_access, until_refused, until_removed};
 use harness::ports::free_port;
-use harness::{Process, TIMEOUT, nodes, until};
+use harness::{TIMEOUT, until};
 use quorate::embed::{Access, EmbedConfig, Node, Role, Servers};
 use quorate::{Client, Error};
 
+use crate::common::{named_config, start_process};
+
 fn config(dir: &Path, name: &str, join: &[String]) -> EmbedConfig {
-    let mut config = nodes::config(dir, 0, places(1)[0], join.to_vec());
-    config.hostname = name.into();
-    config.data_dir = dir.join(name);
-    config
+    named_config(dir, name, places(1)[0], join.to_vec())
 }
 
 fn at(config: &EmbedConfig) -> String {
@@ -37,14 +36,18 @@ fn configs(dir: &Path, servers: usize, clients: usize) -> Vec<EmbedConfig> {
     configs
 }
 
+/// Starts a node that bootstraps a cluster of its own.
+async fn start_foreign(dir: &Path) -> (EmbedConfig, Node) {
+    let mut config = config(dir, "foreign", &[]);
+    (config.join, config.servers) = (vec![at(&config)], Servers::One);
+    let node = start(&config).await.unwrap();
+    (config, node)
+}
+
 /// Stops a node in whatever state it is, and starts it again.
 async fn restart(nodes: &mut Vec<Node>, at: usize, config: &EmbedConfig) {
     let _ = nodes.remove(at).shutdown().await;
     nodes.insert(at, start(config).await.unwrap());
-}
-
-async fn until_writable(node: &Node) {
-    until_access(node, Access::ReadWrite).await;
 }
 
 async fn until_promoted(node: &Node, wanted: bool) {
@@ -70,23 +73,6 @@ async fn until_endpoints(node: &Node, configs: &[&EmbedConfig]) {
         configs.iter().map(|config| format!("http://{}:{}", config.advertise_ip.unwrap(), config.client_port)).collect();
     let endpoints = node.endpoints();
     until(&format!("{node:?} knows {wanted:?}"), async || endpoints.borrow().iter().cloned().collect::<BTreeSet<_>>() == wanted).await;
-}
-
-/// Asserts that a request is refused for this reason. Other errors are transient: during an election, while a dead server is not detected
-/// yet, or while an earlier request whose response was lost is still in progress.
-async fn refused(expected: &str, request: impl AsyncFn() -> Result<(), Error>) {
-    let began = Instant::now();
-    loop {
-        match request().await {
-            Ok(()) => panic!("the request was not refused: {expected}"),
-            Err(Error::Ineligible { reason, .. }) if reason == expected => return,
-            Err(err) => {
-                println!("{err}; waiting for {expected}");
-                assert!(began.elapsed() < TIMEOUT, "{err}; expected {expected}");
-            }
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 /// Retries a request until it succeeds. Refusals may be temporary, for example until a server is detected as dead, or as alive again.
@@ -122,21 +108,6 @@ fn memberships(config: &EmbedConfig) -> Vec<Vec<usize>> {
     let lines = std::str::from_utf8(&out).unwrap().lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     let sets = lines.filter_map(|line| line["membership"]["voters"].as_array().cloned());
     sets.map(|sets| sets.iter().map(|set| set.as_array().unwrap().len()).collect()).collect()
-}
-
-async fn shut_down(nodes: Vec<Node>) {
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
-}
-
-/// Starts a node in its own process.
-fn start_process(config: &EmbedConfig) -> Process {
-    let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    binary.arg("embed").env_clear().env("JOIN", config.join.join(",")).env("KV_TOKEN", "a secret").env("HOSTNAME", &config.hostname);
-    binary.env("ADVERTISE_IP", config.advertise_ip.unwrap().to_string()).env("KV_DATA_DIR", &config.data_dir);
-    binary.env("KV_PEER_PORT", config.peer_port.to_string()).env("KV_CLIENT_PORT", config.client_port.to_string());
-    Process::silent(&mut binary)
 }
 
 /// Runs `quorate node` with this node's address. Returns whether it succeeded, and its output.
@@ -197,15 +168,15 @@ async fn single_server_grows_to_three() {
     assert_eq!(nodes.iter().map(Node::role).collect::<Vec<_>>(), [Role::Server, Role::Client, Role::Client, Role::Client]);
     let load = Load::begin(nodes[0].client().clone(), "first");
     let (b, c) = (at(&configs[1]), at(&configs[2]));
-    refused("ServerCount", async || nodes[3].grow(&[&b]).await).await;
-    refused("SameNode", async || nodes[3].grow(&[&b, &b]).await).await;
-    refused("NotAClient", async || nodes[3].grow(&[&b, &at(&configs[0])]).await).await;
-    refused("Unreachable", async || nodes[3].grow(&[&b, "127.0.0.1:1"]).await).await;
+    until_refused("ServerCount", async || nodes[3].grow(&[&b]).await).await;
+    until_refused("SameNode", async || nodes[3].grow(&[&b, &b]).await).await;
+    until_refused("NotAClient", async || nodes[3].grow(&[&b, &at(&configs[0])]).await).await;
+    until_refused("Unreachable", async || nodes[3].grow(&[&b, "127.0.0.1:1"]).await).await;
     assert!(!*nodes[1].promoted().borrow());
     until_accepted(async || nodes[3].grow(&[&b, &c]).await).await;
     until_promoted(&nodes[1], true).await;
     until_promoted(&nodes[2], true).await;
-    refused("Busy", async || nodes[0].grow(&[&b, &c]).await).await;
+    until_refused("Busy", async || nodes[0].grow(&[&b, &c]).await).await;
 
     // One new server starts, stops, and starts again. It does not become a voter while the other new server is missing.
     for _ in 0..2 {
@@ -219,7 +190,7 @@ async fn single_server_grows_to_three() {
     load.end(nodes[0].client()).await;
     restart(&mut nodes, 0, &configs[0]).await;
     let d = at(&configs[3]);
-    refused("Busy", async || nodes[3].grow(&[&c, &d]).await).await;
+    until_refused("Busy", async || nodes[3].grow(&[&c, &d]).await).await;
     // The other new server starts, and is killed as soon as it is running, whether or not it votes by then.
     nodes.remove(2).shutdown().await.unwrap();
     let process = start_process(&configs[2]);
@@ -240,7 +211,7 @@ async fn single_server_grows_to_three() {
     assert!(seen.contains(&vec![1, 3]) && !seen.iter().any(|sets| sets.contains(&2)), "{seen:?}");
     for node in &nodes {
         until_endpoints(node, &[&configs[0], &configs[1], &configs[2]]).await;
-        until_writable(node).await;
+        until_access(node, Access::ReadWrite).await;
     }
     // A single server is no longer a quorum, and the cluster tolerates the loss of any one server.
     let gone = nodes.remove(0);
@@ -253,8 +224,8 @@ async fn single_server_grows_to_three() {
         restart(&mut nodes, at, &configs[at + 1]).await;
         assert_eq!(nodes[at].role(), Role::Server);
     }
-    until_writable(&nodes[0]).await;
-    shut_down(nodes).await;
+    until_access(&nodes[0], Access::ReadWrite).await;
+    stop_all(nodes).await;
     // The node that bootstrapped the cluster alone must not bootstrap again after losing its data.
     std::fs::remove_dir_all(configs[0].data_dir.join("server")).unwrap();
     let why = start(&configs[0]).await.unwrap_err().to_string();
@@ -270,21 +241,19 @@ async fn dead_server_is_replaced() {
     until_endpoints(&nodes[3], &[&configs[0], &configs[1], &configs[2]]).await;
     for node in &nodes[..3] {
         until_voters(node, &["n0", "n1", "n2"]).await;
-        until_writable(node).await;
+        until_access(node, Access::ReadWrite).await;
     }
     put(nodes[3].client(), "before", "1").await;
     let new = at(&configs[3]);
     // Neither nodes of other clusters nor existing servers are eligible.
     let lonely = config(dir.path(), "lonely", &["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()]);
-    let mut foreign = config(dir.path(), "foreign", &[]);
-    (foreign.join, foreign.servers) = (vec![at(&foreign)], Servers::One);
-    let foreign_node = start(&foreign).await.unwrap();
-    let refusal = async |reason: &str, server: &str, by: &str| refused(reason, async || nodes[3].replace(server, by).await).await;
+    let (foreign, foreign_node) = start_foreign(dir.path()).await;
+    let refusal = async |reason: &str, server: &str, by: &str| until_refused(reason, async || nodes[3].replace(server, by).await).await;
     refusal("StillAlive", "n2", &new).await;
     refusal("NotAServer", "n7", &new).await;
     refusal("OtherCluster", "n2", &at(&foreign)).await;
     refusal("NotAClient", "n2", &at(&configs[1])).await;
-    refused("ServerCount", async || nodes[0].grow(&[&new]).await).await;
+    until_refused("ServerCount", async || nodes[0].grow(&[&new]).await).await;
     let at_lonely = at(&lonely);
     tokio::select! {
         started = Node::start(lonely.clone()) => panic!("{started:?}"),
@@ -297,8 +266,7 @@ async fn dead_server_is_replaced() {
     nodes.pop().unwrap().shutdown().await.unwrap();
     until_accepted(async || client.replace("n2", &new).await).await;
     until_promoted(&client, true).await;
-    let remaining = std::mem::take(&mut nodes);
-    shut_down(remaining).await;
+    stop_all(nodes).await;
     nodes = start_all(&configs[..2]).await;
     nodes.push(client);
     restart(&mut nodes, 2, &configs[3]).await;
@@ -318,13 +286,10 @@ async fn dead_server_is_replaced() {
     fresh.shutdown().await.unwrap();
     let fresh = start(&configs[2]).await.unwrap();
     until_voters(&fresh, &["n0", "n1", "n2"]).await;
-    let out = nodes.pop().unwrap();
-    let why = tokio::time::timeout(TIMEOUT, out.stopped()).await.unwrap();
-    assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-    let _ = out.shutdown().await;
-    until_writable(&fresh).await;
+    until_removed(nodes.pop().unwrap()).await;
+    until_access(&fresh, Access::ReadWrite).await;
     fresh.shutdown().await.unwrap();
-    shut_down(nodes).await;
+    stop_all(nodes).await;
     let seen = memberships(&configs[0]);
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
 }
@@ -365,7 +330,7 @@ async fn promoted_node_that_never_starts_is_removed() {
         restart(&mut nodes, at, &configs[at]).await;
     }
     until_voters(&nodes[1], &["n0", "n1", "n2"]).await;
-    shut_down(nodes).await;
+    stop_all(nodes).await;
 }
 
 /// `quorate embed` restarts a promoted node automatically, so one request is enough. It still exits on SIGTERM.
@@ -388,10 +353,8 @@ async fn promoted_process_restarts_as_server() {
     until_voters(&first, &["n0", "n1", "n2"]).await;
     until_endpoints(&first, &[&configs[0], &configs[1], &configs[2]]).await;
     put(first.client(), "before", "2").await;
-    for process in &mut others[..1] {
-        process.terminate();
-        assert_eq!(process.exit_within(TIMEOUT).await.expect("the process exits").code(), Some(0));
-    }
+    others[0].terminate();
+    assert_eq!(others[0].exit_within(TIMEOUT).await.expect("the process exits").code(), Some(0));
     put(first.client(), "after", "n1 has gone").await;
     first.shutdown().await.unwrap();
 }
@@ -425,11 +388,11 @@ async fn dead_server_is_replaced_automatically() {
     let mut nodes = start_all(&long_timeouts).await;
     for node in &nodes[..3] {
         until_voters(node, &["n0", "n1", "n2"]).await;
-        until_writable(node).await;
+        until_access(node, Access::ReadWrite).await;
     }
     put(nodes[3].client(), "before", "1").await;
     restart(&mut nodes, 2, &long_timeouts[2]).await;
-    until_writable(&nodes[2]).await;
+    until_access(&nodes[2], Access::ReadWrite).await;
     put(nodes[3].client(), "before", "2").await;
     assert!(nodes.iter().all(|node| replacement(node)["begun"] == 0 && !*node.promoted().borrow()));
     assert_eq!(voters(&nodes[2]).len(), 3);
@@ -481,7 +444,7 @@ async fn dead_server_is_replaced_automatically() {
     let fresh = start_replaced(&long_timeouts[2]).await;
     assert_eq!(get(fresh.client(), "before").await.as_deref(), Some("2"));
     fresh.shutdown().await.unwrap();
-    shut_down(nodes).await;
+    stop_all(nodes).await;
     let seen = memberships(&long_timeouts[0]);
     assert!(seen.iter().all(|sets| sets.iter().all(|set| *set == 3)) && seen.contains(&vec![3, 3]), "{seen:?}");
 }
@@ -496,13 +459,13 @@ async fn server_is_removed() {
         until_voters(node, &["n0", "n1", "n2"]).await;
     }
     put(nodes[3].client(), "key", "value").await;
-    refused("NotAServer", async || nodes[3].remove("n9").await).await;
+    until_refused("NotAServer", async || nodes[3].remove("n9").await).await;
     // One server is down. Once its replacement is accepted it counts as dead, and no other server may be removed.
     nodes.remove(2).shutdown().await.unwrap();
     let client = at(&configs[3]);
     until_accepted(async || nodes[2].replace("n2", &client).await).await;
     until_promoted(&nodes[2], true).await;
-    refused("QuorumAtRisk", async || nodes[2].remove("n1").await).await;
+    until_refused("QuorumAtRisk", async || nodes[2].remove("n1").await).await;
     // That replacement is cancelled, and now the dead server may be removed. The request comes from a program that is not a node and knows
     // only a client's address.
     until_accepted(async || nodes[2].remove(&client).await).await;
@@ -520,13 +483,10 @@ async fn server_is_removed() {
     until_endpoints(&nodes[2], &[&configs[0]]).await;
     restart(&mut nodes, 2, &configs[3]).await;
     until_promoted(&nodes[2], false).await;
-    let removed = nodes.remove(1);
-    let why = tokio::time::timeout(TIMEOUT, removed.stopped()).await.unwrap();
-    assert!(matches!(why, Err(Error::Removed)), "{why:?}");
-    let _ = removed.shutdown().await;
-    refused("QuorumAtRisk", async || nodes[0].remove("n0").await).await;
+    until_removed(nodes.remove(1)).await;
+    until_refused("QuorumAtRisk", async || nodes[0].remove("n0").await).await;
     assert_eq!(get(nodes[1].client(), "key").await.as_deref(), Some("value"));
-    shut_down(nodes).await;
+    stop_all(nodes).await;
 }
 
 /// One server changes its address, then all servers change at once, then all change again with one common address in JOIN. The clients find
@@ -556,12 +516,10 @@ async fn servers_change_addresses() {
     put(nodes[4].client(), "key", "1").await;
 
     // The JOIN list also contains the address of a node from another cluster.
-    let mut foreign = config(dir.path(), "foreign", &[]);
-    (foreign.join, foreign.servers) = (vec![at(&foreign)], Servers::One);
-    let foreign_node = start(&foreign).await.unwrap();
+    let (foreign, foreign_node) = start_foreign(dir.path()).await;
     for round in 2..4 {
         let clients = nodes.split_off(3);
-        shut_down(nodes).await;
+        stop_all(nodes).await;
         for (n, config) in configs[..3].iter_mut().enumerate() {
             place(config, [127, 0, round, 1 + n as u8]);
         }
@@ -583,5 +541,5 @@ async fn servers_change_addresses() {
         put(nodes[3].client(), "key", &round.to_string()).await;
     }
     foreign_node.shutdown().await.unwrap();
-    shut_down(nodes).await;
+    stop_all(nodes).await;
 }

@@ -14,22 +14,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::{Process, TIMEOUT};
+use harness::{Process, TIMEOUT, setting};
+
+use crate::common::Random;
 
 const NODES: usize = 5;
-
-/// SplitMix64.
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % limit
-    }
-}
 
 fn ip(args: &str) -> bool {
     let run = Command::new("ip").args(args.split_whitespace()).stdout(Stdio::null()).stderr(Stdio::null()).status();
@@ -138,9 +127,7 @@ fn round(net: &Net, number: u64, dir: &Path) -> String {
     let mut random = Random(number);
     let mut nodes = Nodes { net, dir: dir.to_owned(), running: [const { None }; NODES] };
     let mut order: Vec<usize> = (0..NODES).collect();
-    for at in (1..NODES).rev() {
-        order.swap(at, random.below(at as u64 + 1) as usize);
-    }
+    random.shuffle(&mut order);
     let (mut cuts, mut kills) = (0, 0);
     // The faults last about as long as a bootstrap.
     let steps = 8 + random.below(16);
@@ -199,10 +186,9 @@ fn round(net: &Net, number: u64, dir: &Path) -> String {
 #[ignore = "needs root for network namespaces"]
 fn five_processes_bootstrap_one_cluster() {
     let net = Net::new().expect("network namespaces need root and `ip`");
-    let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
-    let rounds = match number("FOUNDING_ROUND") {
+    let rounds = match setting("FOUNDING_ROUND") {
         Some(one) => one..one + 1,
-        None => 0..number("FOUNDING_ROUNDS").unwrap_or(2),
+        None => 0..setting("FOUNDING_ROUNDS").unwrap_or(2),
     };
     for at in rounds {
         let dir = tempfile::tempdir().unwrap();

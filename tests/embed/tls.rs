@@ -5,10 +5,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use harness::certificates::{Ca, replace};
-use harness::nodes::{Place, config, get, join, places, put, start, start_all, start_replaced, stop_all, until_available};
+use harness::nodes::{
+    Place, config, get, join, places, put, start, start_all, start_replaced, stop_all, until_access, until_available, until_writable,
+};
 use harness::ports::free_port;
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone, TIMEOUT};
+use harness::{Kind, Standalone, TIMEOUT, until};
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error, ErrorKind};
@@ -35,10 +37,6 @@ fn secure(pki: &Pki, dir: &Path, at: usize, places: &[Place]) -> EmbedConfig {
     let mut config = plain(dir, at, places);
     config.tls = files(pki);
     config
-}
-
-fn can_write(now: &Availability) -> bool {
-    now.access == Access::ReadWrite
 }
 
 /// Retries the start until its error about the missing nodes contains one text from each row of `wanted`.
@@ -107,7 +105,7 @@ async fn five_nodes_bootstrap_with_tls() {
         assert_eq!(node.cluster_id(), cluster);
         let endpoints = node.endpoints().borrow().clone();
         assert!(endpoints.len() == 3 && endpoints.iter().all(|url| url.starts_with("https://127.0.0.1:")), "{endpoints:?}");
-        until_available(node, can_write).await;
+        until_access(node, Access::ReadWrite).await;
         put(node.client(), &format!("nodes/{at}"), "x").await;
     }
     let local = nodes[servers[0]].local().unwrap();
@@ -149,7 +147,7 @@ async fn five_nodes_bootstrap_with_tls() {
     assert_eq!((local.revision(), local.last_members().len()), (revision, 3));
     for (at, node) in nodes.iter().enumerate() {
         assert_eq!((node.cluster_id(), node.endpoints().borrow().len()), (cluster.clone(), 3));
-        until_available(node, can_write).await;
+        until_access(node, Access::ReadWrite).await;
         put(node.client(), &format!("again/{at}"), "x").await;
     }
     stop_all(nodes).await;
@@ -179,7 +177,7 @@ async fn bootstrap_error_reports_tls_mismatch() {
     let nodes = start_all(&[0, 1, 2].map(|at| secure(&pki, dir.path(), at, &places))).await;
     for node in &nodes {
         assert_eq!(node.role(), Role::Server);
-        until_available(node, can_write).await;
+        until_access(node, Access::ReadWrite).await;
     }
     stop_all(nodes).await;
 }
@@ -197,18 +195,14 @@ async fn node_certificates_are_reloaded_without_restart() {
     let starting = tokio::spawn(async move { start_all(&configs).await });
     // Once a node listens, it has already read its certificate files.
     for (peer, _) in initial_servers {
-        let began = Instant::now();
-        while TcpStream::connect(("127.0.0.1", *peer)).await.is_err() {
-            assert!(began.elapsed() < TIMEOUT);
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        until("the node listens", async || TcpStream::connect(("127.0.0.1", *peer)).await.is_ok()).await;
     }
     assert!(!starting.is_finished());
     pki.ca.sign("a node", &hosts).write(pki.dir.path(), "server");
     let mut nodes = tokio::time::timeout(TIMEOUT, starting).await.expect("the nodes bootstrap the cluster").unwrap();
     for node in &nodes {
         assert_eq!(node.role(), Role::Server);
-        until_available(node, can_write).await;
+        until_access(node, Access::ReadWrite).await;
     }
     put(nodes[0].client(), "before", "x").await;
 
@@ -222,20 +216,18 @@ async fn node_certificates_are_reloaded_without_restart() {
     late.join.truncate(3);
     let late = Node::start(late).await.unwrap();
     assert_eq!((late.role(), late.cluster_id()), (Role::Client, nodes[0].cluster_id()));
-    until_available(&late, can_write).await;
+    until_access(&late, Access::ReadWrite).await;
     put(late.client(), "with new ones", "x").await;
     nodes.pop().unwrap().shutdown().await.unwrap();
     nodes.extend(start_all(&[config(2)]).await);
-    until_available(&nodes[2], can_write).await;
+    until_access(&nodes[2], Access::ReadWrite).await;
     put(nodes[2].client(), "and again", "x").await;
     // Certificates of the old CA are refused now.
     let old_files = TlsFiles { ca: Some(pki.ca_file.clone()), ..old };
     for port in [places[0].0, places[0].1, places[3].0] {
         refused(&format!("https://127.0.0.1:{port}"), with(old_files.clone()), CERTIFICATE).await;
     }
-    for node in &nodes {
-        until_available(node, can_write).await;
-    }
+    until_writable(&nodes).await;
     nodes.push(late);
     stop_all(nodes).await;
 }
@@ -255,7 +247,7 @@ async fn clients_are_promoted_with_tls() {
     let place = |at: usize| format!("127.0.0.1:{}", places[at].0);
     let mut nodes = start_all(&[0, 1, 2, 3].map(config)).await;
     assert_eq!(nodes.iter().filter(|node| node.role() == Role::Server).count(), 1);
-    until_available(&nodes[0], can_write).await;
+    until_access(&nodes[0], Access::ReadWrite).await;
     put(nodes[3].client(), "before", "1").await;
     let endpoints = async |node: &Node, servers: &[usize]| {
         let mut wanted: Vec<String> = servers.iter().map(|at| format!("https://127.0.0.1:{}", places[*at].1)).collect();
@@ -294,7 +286,7 @@ async fn clients_are_promoted_with_tls() {
     restart_as_server(&mut nodes, 2, config(2)).await;
     for node in &nodes {
         endpoints(node, &[0, 1, 2]).await;
-        until_available(node, can_write).await;
+        until_access(node, Access::ReadWrite).await;
     }
     put(nodes[3].client(), "with three", "1").await;
 
@@ -304,7 +296,7 @@ async fn clients_are_promoted_with_tls() {
     restart_as_server(&mut nodes, 2, config(3)).await;
     for node in &nodes {
         endpoints(node, &[0, 2, 3]).await;
-        until_available(node, can_write).await;
+        until_access(node, Access::ReadWrite).await;
     }
     for key in ["before", "with three"] {
         assert!(get(nodes[2].local().unwrap(), key).await.is_some(), "{key}");
@@ -327,7 +319,7 @@ async fn tls_mode_cannot_change_after_bootstrap() {
         let message = Node::start(second).await.unwrap_err().to_string();
         assert!(message.contains(wanted), "{message}");
         let node = Node::start(first).await.unwrap();
-        until_available(&node, can_write).await;
+        until_access(&node, Access::ReadWrite).await;
         node.shutdown().await.unwrap();
     }
 }
@@ -393,7 +385,7 @@ async fn node_authenticates_to_external_etcd() {
     let refused = |now: &Availability| now.access == Access::ReadOnly && !now.kv && now.reason.contains("authentication failed");
     let node = start("hunter2").await;
     assert_eq!((node.role(), node.endpoints().borrow().clone()), (Role::Client, vec![url.clone()]));
-    until_available(&node, can_write).await;
+    until_access(&node, Access::ReadWrite).await;
     put(node.client(), "a", "x").await;
 
     let wrong = start("hunter3").await;
@@ -409,7 +401,7 @@ async fn node_authenticates_to_external_etcd() {
     users.change_password("storage", "hunter4").await;
     until_available(&node, refused).await;
     users.change_password("storage", "hunter2").await;
-    until_available(&node, can_write).await;
+    until_access(&node, Access::ReadWrite).await;
     put(node.client(), "c", "x").await;
     assert_eq!(node.client().list("").await.unwrap().kvs.len(), 3);
     node.shutdown().await.unwrap();

@@ -2,54 +2,34 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::nodes::{config, get, join, places, put, until_access};
+use harness::build::{self, IntoOp};
+use harness::nodes::{configs, configs_with, get, put, start_writable, stop_all, until_access, until_writable};
 use harness::ports::free_port;
 use harness::{TIMEOUT, nodes, until};
 use quorate::backup::BUMP_REVISION;
 use quorate::embed::{Access, BackupConfig, EmbedConfig, Node, Role, Servers};
-use quorate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest, request_op};
+use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::{Error, ErrorKind};
+
+use crate::common::node_command;
 
 /// Starts a node, which must succeed.
 async fn start(config: &EmbedConfig) -> Node {
     nodes::start(config).await.unwrap()
 }
 
-async fn start_all(configs: &[EmbedConfig]) -> Vec<Node> {
-    let nodes = nodes::start_all(configs).await;
-    for node in &nodes {
-        until_access(node, Access::ReadWrite).await;
-    }
-    nodes
-}
-
-/// A node whose JOIN list contains only its own address.
-fn single_node_config(dir: &Path) -> EmbedConfig {
-    let place = places(1)[0];
-    config(dir, 0, place, join(&[place]))
-}
-
 /// Three servers and a client share a backup directory; all data is lost; one node is restored, and the others join it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_is_restored_from_backup() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(4);
-    let store = dir.path().join("backups");
-    let configs = (0..4).map(|at| {
-        let mut config = config(dir.path(), at, places[at], join(&places));
-        config.servers = Servers::Three;
-        let mut backup = BackupConfig::new(&store);
-        backup.schedule = Some("* * * * * *".into());
-        (backup.jitter, backup.keep) = (Duration::ZERO, 3);
-        config.backup = Some(backup);
-        config
-    });
-    let configs: Vec<_> = configs.collect();
-    let nodes = start_all(&configs).await;
+    let mut backup = BackupConfig::new(dir.path().join("backups"));
+    backup.schedule = Some("* * * * * *".into());
+    (backup.jitter, backup.keep) = (Duration::ZERO, 3);
+    let configs = configs_with(dir.path(), 4, |config| (config.servers, config.backup) = (Servers::Three, Some(backup.clone())));
+    let nodes = start_writable(&configs).await;
     let client = nodes.iter().find(|node| node.role() == Role::Client).unwrap();
     put(client.client(), "volumes/a", "3 replicas").await;
 
@@ -84,16 +64,10 @@ async fn cluster_is_restored_from_backup() {
     let config = &configs[servers[0]];
     let running = quorate::embed::restore(&kept, config, BUMP_REVISION);
     assert!(matches!(running, Err(Error::Locked { .. })), "{running:?}");
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(nodes).await;
 
     // Restore with the binary, using that node's variables.
-    let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    binary.args(["restore", kept.to_str().unwrap(), "--node"]).env_clear().stdin(Stdio::null());
-    binary.env("JOIN", config.join.join(",")).env("ADVERTISE_IP", "127.0.0.1").env("HOSTNAME", &config.hostname);
-    binary.env("KV_PEER_PORT", config.peer_port.to_string()).env("KV_CLIENT_PORT", config.client_port.to_string());
-    let output = binary.env("KV_DATA_DIR", &config.data_dir).output().unwrap();
+    let output = node_command(config).args(["restore", kept.to_str().unwrap(), "--node"]).stdin(Stdio::null()).output().unwrap();
     let stdout = String::from_utf8(output.stdout).unwrap();
     let why = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{stdout}{why}");
@@ -144,7 +118,7 @@ async fn cluster_is_restored_from_backup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partial_restore_is_not_served() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = single_node_config(dir.path());
+    let mut config = configs(dir.path(), 1).remove(0);
     config.backup = Some(BackupConfig::new(dir.path().join("backups")));
     let node = start(&config).await;
     until_access(&node, Access::ReadWrite).await;
@@ -161,7 +135,7 @@ async fn unreachable_backup_store_affects_only_backups() {
     let dir = tempfile::tempdir().unwrap();
     let away = dir.path().join("away");
     std::fs::write(&away, "").unwrap();
-    let mut config = single_node_config(dir.path());
+    let mut config = configs(dir.path(), 1).remove(0);
     assert!(start(&config).await.backups().await.is_err_and(|err| err.to_string().contains("KV_BACKUP_STORE")));
     let mut backup = BackupConfig::new(away.join("backups"));
     (backup.schedule, backup.jitter) = (Some("* * * * * *".into()), Duration::ZERO);
@@ -204,14 +178,8 @@ async fn known_leader(nodes: &[Node]) -> (usize, u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(3);
-    let configs = (0..3).map(|at| {
-        let mut config = config(dir.path(), at, places[at], join(&places));
-        config.server.election_timeout_ms = 10_000;
-        config
-    });
-    let configs: Vec<_> = configs.collect();
-    let mut nodes: Vec<Node> = start_all(&configs).await;
+    let configs = configs_with(dir.path(), 3, |config| config.server.election_timeout_ms = 10_000);
+    let mut nodes: Vec<Node> = start_writable(&configs).await;
     // On a very busy machine a transfer may fail once.
     for round in 0.. {
         assert!(round < 5, "no leadership was transferred");
@@ -229,9 +197,7 @@ async fn shutdown_transfers_leadership() {
     for node in &nodes {
         put(node.client(), "volumes/a", "goes on").await;
     }
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(nodes).await;
 }
 
 /// Whether `config` belongs to `node`, judging by the node's member name.
@@ -244,7 +210,7 @@ fn is_config_of(config: &EmbedConfig, node: &Node) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_respects_deadline() {
     let dir = tempfile::tempdir().unwrap();
-    let config = single_node_config(dir.path());
+    let config = configs(dir.path(), 1).remove(0);
     for round in 0..3 {
         let node = start(&config).await;
         until_access(&node, Access::ReadWrite).await;
@@ -265,42 +231,27 @@ async fn shutdown_respects_deadline() {
 
     // A leader that has no time to transfer its leadership reports that, and the other servers elect a new leader. The long election
     // timeout ensures that the node is still the leader at shutdown.
-    let places = places(3);
-    let configs = (1..4).map(|at| {
-        let mut config = self::config(dir.path(), at, places[at - 1], join(&places));
-        config.server.election_timeout_ms = 10_000;
-        config
-    });
-    let configs: Vec<_> = configs.collect();
-    let mut nodes = start_all(&configs).await;
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs_with(dir.path(), 3, |config| config.server.election_timeout_ms = 10_000);
+    let mut nodes = start_writable(&configs).await;
     let (at, _) = known_leader(&nodes).await;
     let why = nodes.remove(at).shutdown_within(Duration::ZERO).await;
     assert!(matches!(&why, Err(Error::CutOff(what)) if what.contains("the transfer of leadership")), "{why:?}");
     put(nodes[0].client(), "volumes/a", "goes on").await;
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(nodes).await;
 }
 
 /// Without a quorum a write fails within the request timeout, and immediately while the node is read-only; reads continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_fail_fast_without_quorum() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(4);
-    let configs = (0..4).map(|at| {
-        let mut config = config(dir.path(), at, places[at], join(&places));
-        config.servers = Servers::Three;
-        config
-    });
-    let configs: Vec<_> = configs.collect();
-    let mut nodes = start_all(&configs).await;
+    let configs = configs_with(dir.path(), 4, |config| config.servers = Servers::Three);
+    let mut nodes = start_writable(&configs).await;
     put(nodes[0].client(), "volumes/a", "3 replicas").await;
     nodes.sort_by_key(|node| node.role() == Role::Client);
     let client = nodes.pop().unwrap();
     let config = configs.iter().find(|config| is_config_of(config, &nodes[2])).unwrap();
-    for node in nodes.drain(1..) {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(nodes.split_off(1)).await;
     let survivor = nodes.pop().unwrap();
 
     // The request timeout is seven seconds at a server, and ten at a remote client; the limit here is far higher.
@@ -318,7 +269,7 @@ async fn writes_fail_fast_without_quorum() {
         let here = node.client();
         for _ in 0..50 {
             let put = here.put("volumes/a", "lost").await.map(drop);
-            let deleted = here.delete_with(DeleteRangeRequest { key: "volumes/a".into(), ..Default::default() }).await.map(drop);
+            let deleted = here.delete_with(build::delete("volumes/a", "")).await.map(drop);
             for outcome in [put, deleted] {
                 let why = outcome.unwrap_err();
                 assert!(why.kind() == ErrorKind::Unavailable && why.to_string().contains("read-only"), "{why}");
@@ -327,8 +278,7 @@ async fn writes_fail_fast_without_quorum() {
         assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
         let read = RangeRequest { key: "volumes/a".into(), serializable: true, ..RangeRequest::default() };
         until("a read", async || here.range(read.clone()).await.is_ok_and(|answer| answer.count == 1)).await;
-        let reads = RequestOp { request: Some(request_op::Request::RequestRange(read)) };
-        let reads = TxnRequest { success: vec![reads], ..TxnRequest::default() };
+        let reads = build::txn([read.op()]);
         until("a read-only Txn", async || here.txn(reads.clone()).await.is_ok_and(|answer| answer.responses.len() == 1)).await;
     }
 
@@ -337,9 +287,7 @@ async fn writes_fail_fast_without_quorum() {
         put(node.client(), "volumes/a", "2 replicas").await;
         until_access(node, Access::ReadWrite).await;
     }
-    for node in [survivor, client, back] {
-        node.shutdown().await.unwrap();
-    }
+    stop_all(vec![survivor, client, back]).await;
 }
 
 /// Status and body of a response; None if the port is closed.
@@ -361,14 +309,8 @@ async fn http_get(port: u16, path: &'static str) -> (u16, String) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_serves_health_endpoints() {
     let dir = tempfile::tempdir().unwrap();
-    let places = places(2);
-    let ports = [free_port(), free_port()];
-    let configs = (0..2).map(|at| {
-        let mut config = config(dir.path(), at, places[at], join(&places));
-        config.health_port = Some(ports[at]);
-        config
-    });
-    let configs: Vec<_> = configs.collect();
+    let configs = configs_with(dir.path(), 2, |config| config.health_port = Some(free_port()));
+    let ports = [0, 1].map(|at| configs[at].health_port.unwrap());
     // While a node waits for another node, it is live but not ready.
     let early = tokio::spawn(Node::start(configs[0].clone()));
     until("the node is live", async || http_get(ports[0], "/livez").await == (200, "ok\n".into())).await;
@@ -378,9 +320,7 @@ async fn every_node_serves_health_endpoints() {
     let late = start(&configs[1]).await;
     let early = early.await.unwrap().unwrap();
 
-    for node in [&early, &late] {
-        until_access(node, Access::ReadWrite).await;
-    }
+    until_writable([&early, &late]).await;
     let mut nodes = [(early, ports[0]), (late, ports[1])];
     nodes.sort_by_key(|(node, _)| node.role() == Role::Client);
     let [(server, server_port), (client, client_port)] = nodes;

@@ -105,9 +105,8 @@ async fn check_spans_of_global_subscriber() {
     let (seen, dir) = (HostLayer::default(), tempfile::tempdir().unwrap());
     let wanted = Targets::new().with_target(quorate::spans::TARGET, Level::DEBUG).with_target("host", Level::INFO);
     tracing::subscriber::set_global_default(Registry::default().with(seen.clone()).with(wanted)).unwrap();
-    let mut config = quorate::Config::default();
-    config.data_dir = Some(dir.path().into());
-    (config.listen_client_urls, config.listen_peer_urls) = (vec!["http://127.0.0.1:0".parse().unwrap()], Vec::new());
+    let mut config = harness::in_process::single_member_config(dir.path());
+    config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
     let server = quorate::Server::start(config).await.unwrap();
     server.client().put("key", "value").instrument(tracing::info_span!(target: "host", "attach_volume")).await.unwrap();
     Clients::connect(&format!("http://{}", server.client_addrs()[0])).await.kv.put(put("key", "")).await.unwrap();

@@ -1,15 +1,15 @@
 //! Tests the status page of real nodes in each state. With `QUORATE_SCREENSHOTS=DIR`, `browser.py` also opens each page in Chromium.
 
 use std::io::{Read, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use harness::nodes::{config, join, places, put, start, start_all, stop_all};
+use harness::nodes::{configs_with, put, start, start_all, stop_all};
 use harness::raw::http_get;
 use harness::trio::{Trio, url};
 use harness::users::User;
-use harness::{Kind, Standalone, TIMEOUT, reference, until};
+use harness::{Kind, Standalone, TIMEOUT, reference, retry, until};
 use quorate::backup::BackupConfig;
 use quorate::embed::{Backend, EmbedConfig, Role};
 use quorate::proto::etcdserverpb::AuthenticateRequest;
@@ -20,13 +20,10 @@ use crate::observability::ports::free_port;
 use crate::observability::quorate;
 
 fn configs(dir: &tempfile::TempDir, count: usize) -> Vec<EmbedConfig> {
-    let places = places(count);
-    let with_page = |at| {
-        let mut config = config(dir.path(), at, places[at], join(&places[..count.min(3)]));
+    configs_with(dir.path(), count, |config| {
+        config.join.truncate(3);
         config.health_port = Some(free_port());
-        config
-    };
-    (0..count).map(with_page).collect()
+    })
 }
 
 fn page_of(config: &EmbedConfig) -> String {
@@ -40,15 +37,11 @@ fn column<'a>(list: &'a Value, key: &str) -> Vec<&'a str> {
 
 /// Waits for a status that has exactly these problems and satisfies `holds`.
 async fn until_status(at: &str, problems: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
-    let began = Instant::now();
-    loop {
+    let read = async || {
         let status: Value = serde_json::from_str(&http_get(at, "/status.json").unwrap_or_default()).unwrap_or_default();
-        if status.is_object() && column(&status["problems"], "id") == problems && holds(&status) {
-            return status;
-        }
-        assert!(began.elapsed() < TIMEOUT, "expected {problems:?}: {status:#}");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
+        if status.is_object() && column(&status["problems"], "id") == problems && holds(&status) { Ok(status) } else { Err(status) }
+    };
+    retry(TIMEOUT, Duration::from_millis(200), read).await.unwrap_or_else(|status| panic!("expected {problems:?}: {status:#}"))
 }
 
 /// Waits for a page with this text.

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use harness::{eventually, nodes};
-use quorate::Error;
 use quorate::embed::admin::{Admin, NodeSummary};
 use quorate::embed::{EmbedConfig, Node, Role, TlsMode, Token};
 use tempfile::TempDir;
@@ -78,16 +77,6 @@ pub async fn until_servers(config: &EmbedConfig, names: &[&str]) {
     until_listed(config, &format!("{names:?} are the servers"), |nodes| {
         let servers = || nodes.iter().filter(|node| node.role == Role::Server);
         servers().all(|server| server.votes) && servers().map(|server| &server.name).eq(names)
-    })
-    .await;
-}
-
-/// Repeats a request until it is refused for this reason.
-pub async fn until_refused(expected: &str, request: impl AsyncFn() -> Result<(), Error>) {
-    eventually(&format!("a refusal for {expected}"), TIMEOUT, async || match request().await {
-        Ok(()) => panic!("the request was not refused for {expected}"),
-        Err(Error::Ineligible { reason, .. }) if reason == expected => Ok(()),
-        Err(err) => Err(err),
     })
     .await;
 }

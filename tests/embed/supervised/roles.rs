@@ -1,6 +1,6 @@
 //! Tests of role changes, as seen by the host program.
 
-use harness::nodes::{get, put, stop_all, until_access};
+use harness::nodes::{get, put, stop_all, until_access, until_refused};
 use harness::ports::free_port;
 use harness::{eventually, until};
 use quorate::Error;
@@ -9,7 +9,7 @@ use quorate::client::WatchMessage;
 use quorate::embed::{Access, Backend, BackupConfig, EmbedConfig, Node, Role, restore_with};
 use quorate::proto::etcdserverpb::WatchCreateRequest;
 
-use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_refused, until_role, until_servers};
+use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_role, until_servers};
 
 fn copies_aside(config: &EmbedConfig) -> usize {
     let entries = std::fs::read_dir(&config.data_dir).unwrap().map(Result::unwrap);
