@@ -11,8 +11,9 @@
 //! | `full.rs` | the disk, or the space quota, is full | once | |
 //!
 //! `tests/faults/member.rs` runs the processes, `wire.rs` is their client, `load.rs` generates the load and records every response,
-//! `model.rs` knows the expected effect of each request, and `ledger.rs` compares the stored data with the record. Where a reference etcd
-//! is available (`QUORATE_REFERENCE_DIR`) it gets the same requests in the same order, and HashKV must be equal.
+//! `model.rs` knows the expected effect of each request, and `ledger.rs` compares the stored data with the record. `trial.rs` has
+//! the steps that the tests share. Where a reference etcd is available (`QUORATE_REFERENCE_DIR`) it gets the same requests in the same
+//! order, and HashKV must be equal.
 //!
 //! `power.rs` and `full.rs` mount file systems, which needs root, and `sync.rs` needs strace. Those tests, and the test that only compares
 //! with etcd, run only with `-- --include-ignored`. `QUORATE_CRASH_SEED` repeats a run's random choices (not its timing),
@@ -32,6 +33,7 @@ mod load;
 mod model;
 mod power;
 mod sync;
+mod trial;
 mod wire;
 
 use std::sync::OnceLock;
@@ -56,9 +58,4 @@ fn random() -> StdRng {
         *SEED.get_or_init(|| setting("QUORATE_CRASH_SEED", rand::rng().random_range(0..1_000_000), rand::rng().random_range(0..1_000_000)));
     println!("QUORATE_CRASH_SEED={seed}");
     StdRng::seed_from_u64(seed)
-}
-
-/// Runs a test's future on its own runtime.
-fn run(test: impl Future<Output = ()>) {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(test);
 }

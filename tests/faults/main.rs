@@ -6,3 +6,4 @@ mod checkers;
 mod crash;
 mod member;
 mod random;
+mod wire;

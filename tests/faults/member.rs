@@ -1,17 +1,15 @@
 //! A member as a separate process: started with real flags, and stopped in every possible way.
 //!
-//! Each member has its own loopback address (all of 127.0.0.0/8 belongs to the machine), so that no other test can take its ports between
-//! two starts, and its client URL does not change.
+//! Each member has its own loopback address from [`free_addresses`], so that no other test can take its ports between two starts, and its
+//! client URL does not change.
 
-use std::collections::BTreeSet;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use harness::{Kind, Process, log_tail, read_log, serves};
+use harness::{Kind, Process, free_addresses, log_tail, read_log, serves};
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
@@ -21,30 +19,25 @@ pub const LIMIT: Duration = Duration::from_secs(60);
 /// Request timeout, after which the outcome is unknown. It exceeds the member's own timeout of 7 seconds.
 pub const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 
-const CLIENT_PORT: u16 = 12379;
-const PEER_PORT: u16 = 12380;
-
 /// A temporary directory, which is kept when the test fails and `QUORATE_CRASH_KEEP` is set.
-pub struct Home(Option<TempDir>);
+pub struct Home(TempDir);
 
 impl Home {
     pub fn new(name: &str) -> Home {
         let dir = tempfile::Builder::new().prefix(&format!("quorate-crash-{name}-")).tempdir();
-        Home(Some(dir.expect("a temporary directory")))
+        Home(dir.expect("a temporary directory"))
     }
 
     pub fn path(&self) -> &Path {
-        self.0.as_ref().expect("it is taken only on drop").path()
+        self.0.path()
     }
 }
 
 impl Drop for Home {
     fn drop(&mut self) {
-        if let Some(dir) = self.0.take()
-            && std::thread::panicking()
-            && std::env::var_os("QUORATE_CRASH_KEEP").is_some()
-        {
-            eprintln!("kept: {}", dir.keep().display());
+        if std::thread::panicking() && std::env::var_os("QUORATE_CRASH_KEEP").is_some() {
+            self.0.disable_cleanup(true);
+            eprintln!("kept: {}", self.path().display());
         }
     }
 }
@@ -57,37 +50,12 @@ pub struct Refusal {
     pub log: String,
 }
 
-/// The last octet of a member's address, unique among the live members of this process. Octets are reused because some tests create
-/// hundreds of members, one after another.
-#[derive(Debug)]
-struct Place(u8);
-
-static PLACES: Mutex<BTreeSet<u8>> = Mutex::new(BTreeSet::new());
-
-impl Place {
-    fn take() -> Place {
-        // The counter rotates, so that the most recently released octet is not reused immediately.
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let mut taken = PLACES.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = || 1 + (NEXT.fetch_add(1, Ordering::Relaxed) % 250) as u8;
-        let free = (0..250).map(|_| next()).find(|place| !taken.contains(place)).expect("fewer than 250 members at a time");
-        taken.insert(free);
-        Place(free)
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        PLACES.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
-    }
-}
-
 /// A member, running or not. Its process is killed on drop.
 pub struct Member {
     pub program: Kind,
     pub data: PathBuf,
-    address: Ipv4Addr,
-    _place: Place,
+    pub peer_address: SocketAddr,
+    client_address: SocketAddr,
     flags: Vec<String>,
     /// The log file of the latest start. `earlier` holds the output of previous starts.
     log: PathBuf,
@@ -100,14 +68,13 @@ impl Member {
     pub fn new(program: &Kind, home: &Path, data: &Path, flags: &[&str]) -> Member {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let place = Place::take();
-        let [_, _, high, low] = std::process::id().to_be_bytes();
+        let addresses = free_addresses(2);
         let flags = flags.iter().map(|flag| flag.to_string()).collect();
         Member {
             program: program.clone(),
             data: data.to_owned(),
-            address: Ipv4Addr::new(127, place.0, high, low),
-            _place: place,
+            peer_address: addresses[0],
+            client_address: addresses[1],
             flags,
             log: home.join(format!("log-{number}")),
             earlier: String::new(),
@@ -121,12 +88,7 @@ impl Member {
     }
 
     pub fn client_url(&self) -> String {
-        format!("http://{}:{CLIENT_PORT}", self.address)
-    }
-
-    /// The address for peers.
-    pub fn peer_address(&self) -> SocketAddrV4 {
-        SocketAddrV4::new(self.address, PEER_PORT)
+        format!("http://{}", self.client_address)
     }
 
     /// Starts the process without waiting for it.
@@ -138,7 +100,7 @@ impl Member {
         }
         self.earlier += &log;
         std::fs::write(&self.log, "").expect("the log file is writable");
-        let (client, peer) = (self.client_url(), format!("http://{}", self.peer_address()));
+        let (client, peer) = (self.client_url(), format!("http://{}", self.peer_address));
         let mut command = Command::new(self.program.program());
         command.env_clear().arg("--data-dir").arg(&self.data);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);

@@ -43,7 +43,7 @@ use harness::checkers::history::{Op, Outcome};
 use harness::checkers::log::{Log, check_hashes};
 use harness::checkers::watch::{self, Scope, Told};
 use harness::checkers::{kv, log};
-use harness::{Kind, checkers, setting};
+use harness::{Kind, checkers, retry, setting};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
@@ -53,7 +53,7 @@ use links::MEMBERS;
 use load::{Load, Record, WITNESSES};
 use order::Order;
 
-/// Timeout of every wait; generous enough for a busy machine.
+/// Timeout of every wait; generous enough for a busy machine. After it the cluster counts as stuck.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The largest number of faults in one round, one after the other.
@@ -369,13 +369,11 @@ impl Run {
     async fn gather(&mut self, plan: Plan, rng: &mut StdRng, seen: &mut Seen) -> Result<(), String> {
         let began = Instant::now();
         let mut client = self.cluster.client(rng.random_range(0..MEMBERS));
-        let end = loop {
-            match tokio::time::timeout(TIMEOUT, client.send(&checkers::history::Request::get("a"))).await {
-                Ok(Ok(answer)) => break answer.revision,
-                other if began.elapsed() > TIMEOUT => return Err(format!("no read after the round: {other:?}")),
-                _ => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
+        let read = async || match tokio::time::timeout(TIMEOUT, client.send(&checkers::history::Request::get("a"))).await {
+            Ok(Ok(answer)) => Ok(answer.revision),
+            other => Err(format!("no read after the round: {other:?}")),
         };
+        let end = retry(TIMEOUT, Duration::from_millis(50), read).await?;
         for at in 0..WITNESSES {
             while watch::next_revision(&self.record.told(at), self.base + 1) <= end {
                 if began.elapsed() > TIMEOUT {
@@ -406,10 +404,8 @@ impl Run {
             let mut hashes = Vec::new();
             for at in 0..MEMBERS {
                 let hash = tokio::time::timeout(TIMEOUT, self.cluster.client(at).hash(end)).await;
-                hashes.push((
-                    at,
-                    hash.map_err(|_| format!("no hash from member {at}"))?.map_err(|err| format!("hash of member {at}: {err}"))?,
-                ));
+                let hash = hash.map_err(|_| format!("no hash from member {at}"))?;
+                hashes.push((at, hash.map_err(|err| format!("hash of member {at}: {err}"))?));
             }
             // Members may be at different points of a compaction.
             let are_equal = hashes.windows(2).all(|pair| pair[0].1.compacted == pair[1].1.compacted);

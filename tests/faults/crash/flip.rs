@@ -12,8 +12,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use harness::{Kind, log_tail};
+use harness::{Kind, log_tail, until_within};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
@@ -21,7 +22,7 @@ use crate::crash::ledger::{Ledger, read_all, replay};
 use crate::crash::load::{Load, Shape};
 use crate::crash::model::{Event, Item, Op, Text};
 use crate::crash::wire::Found;
-use crate::crash::{random, run, setting};
+use crate::crash::{random, setting};
 use crate::member::{Home, Member};
 
 /// All data that a member serves.
@@ -134,11 +135,8 @@ fn is_marked(segment: &Path) -> Option<bool> {
 
 /// Waits until a sync mark follows the log's last frame, which records that the last write is on disk.
 async fn await_mark(wal: &Path) {
-    let begun = std::time::Instant::now();
-    while files(wal).into_iter().rev().find_map(|file| is_marked(&wal.join(file))) != Some(true) {
-        assert!(begun.elapsed().as_secs() < 60, "the log's last write is not marked");
-        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    }
+    let is_last_marked = async || files(wal).into_iter().rev().find_map(|file| is_marked(&wal.join(file))) == Some(true);
+    until_within("the log's last write is marked", Duration::from_secs(60), is_last_marked).await;
 }
 
 /// Creates a data directory with some history, and returns it with the data that its member serves.
@@ -158,7 +156,7 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
         let load = Load::start(&member, &ledger, shape, rng).await;
         while load.acknowledged() < 600 {
             assert!(member.exited().is_none(), "the member has exited:\n{}", log_tail(&member.log()));
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
         let round = load.finish().await;
         ledger.settle(&member, round, rng).await;
@@ -207,14 +205,14 @@ async fn start_damaged(program: &Kind, home: &Home, data: &Path, file: &Path, ex
     }
 }
 
-#[test]
-fn flipped_byte_is_detected_or_harmless() {
-    run(flips(false));
+#[tokio::test]
+async fn flipped_byte_is_detected_or_harmless() {
+    flips(false).await;
 }
 
-#[test]
-fn flipped_byte_is_detected_or_harmless_after_kill() {
-    run(flips(true));
+#[tokio::test]
+async fn flipped_byte_is_detected_or_harmless_after_kill() {
+    flips(true).await;
 }
 
 async fn flips(killed: bool) {

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use harness::Kind;
+use harness::{Kind, Reference};
 use quorate::proto::etcdserverpb::ResponseHeader;
 use rand::prelude::*;
 use rand::rngs::StdRng;
@@ -343,12 +343,13 @@ pub struct Mirror {
 }
 
 impl Mirror {
-    pub async fn start(program: &Kind, home: &Path) -> Mirror {
+    /// Starts the reference etcd, if there is one.
+    pub async fn start(reference: Option<Reference>, home: &Path) -> Option<Mirror> {
         // Syncing is disabled only for speed; this member will not crash.
         let flags = ["--unsafe-no-fsync", "--quota-backend-bytes=8589934592"];
-        let mut member = Member::new(program, home, &home.join("mirror"), &flags);
+        let mut member = Member::new(&Kind::Etcd(reference?.etcd), home, &home.join("mirror"), &flags);
         member.start().await;
-        Mirror { member }
+        Some(Mirror { member })
     }
 
     /// Sends the ledger's new requests to the reference, and compares the hashes of both histories.

@@ -3,36 +3,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate::proto::EncodedKv;
-use quorate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use quorate::proto::etcdserverpb::kv_client::KvClient;
-use quorate::proto::etcdserverpb::lease_client::LeaseClient;
-use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::request_op::Request;
-use quorate::proto::etcdserverpb::watch_client::WatchClient;
-use quorate::proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::proto::etcdserverpb::*;
+use harness::Clients;
+use harness::build::{self, IntoOp};
+use harness::checkers::requests::revision;
+use harness::pb::compare::{CompareResult, CompareTarget, TargetUnion};
+use harness::pb::*;
 use quorate::proto::mvccpb::event::EventType;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::crash::model::{Answer, Event, Item, Op, Text};
 use crate::member::Member;
+use crate::wire::{Watch, connect};
 
 /// Timeout for a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Start and end of the range of all keys.
-const ALL: &[u8] = b"\0";
-
 /// A client with its own connection.
 #[derive(Clone)]
-pub struct Client {
-    kv: KvClient<Channel>,
-    watch: WatchClient<Channel>,
-    lease: LeaseClient<Channel>,
-    maintenance: MaintenanceClient<Channel>,
-}
+pub struct Client(Clients);
 
 /// The header of a response, and all keys of a range with their values and metadata.
 pub struct Found {
@@ -41,32 +29,20 @@ pub struct Found {
 }
 
 impl Member {
-    /// A client with its own connection.
+    /// A client with its own connection, which is opened by the first request.
     pub fn client(&self) -> Client {
-        Client::new(&self.client_url())
+        Client(connect(&self.client_url(), CONNECT_TIMEOUT))
     }
 }
 
 impl Client {
-    /// Creates a client that connects lazily.
-    pub fn new(url: &str) -> Client {
-        let endpoint = Endpoint::from_shared(url.to_owned()).expect("a valid URL");
-        let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy();
-        Client {
-            kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-            watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-            lease: LeaseClient::new(channel.clone()),
-            maintenance: MaintenanceClient::new(channel),
-        }
-    }
-
     /// Sends a request that changes something.
     pub async fn send(&mut self, op: &Op) -> Result<Answer, Status> {
         let (mut deleted, mut succeeded) = (0, true);
         let header = match op {
-            Op::Put { key, value, lease } => self.kv.put(put(key, value, *lease)).await?.into_inner().header,
+            Op::Put { key, value, lease } => self.0.kv.put(put(key, value, *lease)).await?.into_inner().header,
             Op::Delete { key, end } => {
-                let answer = self.kv.delete_range(delete(key, end)).await?.into_inner();
+                let answer = self.0.kv.delete_range(delete(key, end)).await?.into_inner();
                 deleted = answer.deleted;
                 answer.header
             }
@@ -80,54 +56,40 @@ impl Client {
                 };
                 let branch = |ops: &[Op]| ops.iter().map(txn_op).collect();
                 let request = TxnRequest { compare: vec![compare], success: branch(then), failure: branch(otherwise) };
-                let answer = self.kv.txn(request).await?.into_inner();
+                let answer = self.0.kv.txn(request).await?.into_inner();
                 succeeded = answer.succeeded;
                 answer.header
             }
-            Op::Grant { id, ttl } => self.lease.lease_grant(LeaseGrantRequest { id: *id, ttl: *ttl }).await?.into_inner().header,
-            Op::Revoke { id } => self.lease.lease_revoke(LeaseRevokeRequest { id: *id }).await?.into_inner().header,
+            Op::Grant { id, ttl } => self.0.lease.lease_grant(LeaseGrantRequest { id: *id, ttl: *ttl }).await?.into_inner().header,
+            Op::Revoke { id } => self.0.lease.lease_revoke(LeaseRevokeRequest { id: *id }).await?.into_inner().header,
             Op::Compact { revision } => {
-                self.kv.compact(CompactionRequest { revision: *revision, physical: false }).await?.into_inner().header
+                self.0.kv.compact(CompactionRequest { revision: *revision, physical: false }).await?.into_inner().header
             }
         };
-        let revision = header.map_or(0, |header| header.revision);
-        Ok(Answer { revision, deleted, succeeded })
+        Ok(Answer { revision: revision(header), deleted, succeeded })
     }
 
     /// The keys with this prefix, or all keys if it is empty, at a revision (0: now).
     pub async fn read(&mut self, prefix: &str, revision: i64) -> Result<Found, Status> {
-        let mut request = RangeRequest { key: prefix.to_owned().into(), revision, ..Default::default() };
-        if prefix.is_empty() {
-            (request.key, request.range_end) = (ALL.into(), ALL.into());
-        } else {
-            let mut end = prefix.as_bytes().to_vec();
-            *end.last_mut().expect("not empty") += 1;
-            request.range_end = end.into();
-        }
-        let answer = self.kv.range(request).await?.into_inner();
+        let answer = self.0.kv.range(RangeRequest { revision, ..RangeRequest::prefix(prefix) }).await?.into_inner();
         assert_eq!(answer.count, answer.kvs.len() as i64, "the count of {prefix:?} at revision {revision}");
         Ok(Found { header: answer.header.unwrap_or_default(), items: answer.kvs.iter().map(item).collect() })
     }
 
     /// All events from this revision on.
     pub async fn watch(&mut self, start_revision: i64) -> Result<Watching, Status> {
-        let request = WatchCreateRequest { key: ALL.into(), range_end: ALL.into(), start_revision, ..Default::default() };
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
-        let (requests, receiver) = tokio::sync::mpsc::channel(1);
-        requests.send(request).await.expect("the channel has capacity");
-        let answers = self.watch.watch(tokio_stream::wrappers::ReceiverStream::new(receiver)).await?.into_inner();
-        Ok(Watching { answers, _requests: requests })
+        Watch::open(&mut self.0, build::watch("\0", "\0", start_revision)).await.map(Watching)
     }
 
     /// Revision, compacted revision (0: none) and hash of the history.
     pub async fn hash(&mut self) -> Result<(i64, i64, u32), Status> {
-        let answer = self.maintenance.hash_kv(HashKvRequest { revision: 0 }).await?.into_inner();
-        Ok((answer.header.map_or(0, |header| header.revision), answer.compact_revision.max(0), answer.hash))
+        let answer = self.0.maintenance.hash_kv(HashKvRequest { revision: 0 }).await?.into_inner();
+        Ok((revision(answer.header), answer.compact_revision.max(0), answer.hash))
     }
 
     /// The ids of all leases, in order.
     pub async fn leases(&mut self) -> Result<Vec<i64>, Status> {
-        let answer = self.lease.lease_leases(LeaseLeasesRequest {}).await?.into_inner();
+        let answer = self.0.lease.lease_leases(LeaseLeasesRequest {}).await?.into_inner();
         let mut ids: Vec<i64> = answer.leases.iter().map(|lease| lease.id).collect();
         ids.sort_unstable();
         Ok(ids)
@@ -135,7 +97,7 @@ impl Client {
 
     /// A lease's remaining time, its granted TTL, and its keys in order.
     pub async fn lease(&mut self, id: i64) -> Result<(i64, i64, Vec<Text>), Status> {
-        let answer = self.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
+        let answer = self.0.lease.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await?.into_inner();
         let mut keys: Vec<Text> = answer.keys.into_iter().map(Text).collect();
         keys.sort();
         Ok((answer.ttl, answer.granted_ttl, keys))
@@ -143,26 +105,22 @@ impl Client {
 
     /// Whether the NOSPACE alarm is active.
     pub async fn has_alarm(&mut self) -> Result<bool, Status> {
-        let answer = self.maintenance.alarm(AlarmRequest::default()).await?.into_inner();
+        let answer = self.0.maintenance.alarm(AlarmRequest::default()).await?.into_inner();
         Ok(answer.alarms.iter().any(|alarm| alarm.alarm == AlarmType::Nospace as i32))
     }
 
     pub async fn defragment(&mut self) -> Result<(), Status> {
-        self.maintenance.defragment(DefragmentRequest {}).await.map(|_| ())
+        self.0.maintenance.defragment(DefragmentRequest {}).await.map(|_| ())
     }
 }
 
 /// An open watch.
-pub struct Watching {
-    answers: Streaming<WatchResponse>,
-    /// Dropping this would close the watch.
-    _requests: tokio::sync::mpsc::Sender<WatchRequest>,
-}
+pub struct Watching(Watch);
 
 impl Watching {
     /// The next events by revision; `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Vec<(i64, Vec<Event>)>>, Status> {
-        let Some(answer) = self.answers.message().await? else { return Ok(None) };
+        let Some(answer) = self.0.answers.message().await? else { return Ok(None) };
         assert!(!answer.canceled, "the watch was cancelled: {}, compacted at {}", answer.cancel_reason, answer.compact_revision);
         let mut revisions: Vec<(i64, Vec<Event>)> = Vec::new();
         for event in &answer.events {
@@ -178,8 +136,8 @@ impl Watching {
     }
 }
 
-fn item(kv: &EncodedKv) -> (Text, Item) {
-    let kv = kv.decode().expect("a member sends well-formed pairs");
+fn item(pair: &WireKv) -> (Text, Item) {
+    let kv = kv(pair);
     let item =
         Item { created: kv.create_revision, modified: kv.mod_revision, version: kv.version, lease: kv.lease, value: Text::new(kv.value) };
     (Text::new(kv.key), item)
@@ -194,10 +152,9 @@ fn delete(key: &Text, end: &Text) -> DeleteRangeRequest {
 }
 
 fn txn_op(op: &Op) -> RequestOp {
-    let request = match op {
-        Op::Put { key, value, lease } => Request::RequestPut(put(key, value, *lease)),
-        Op::Delete { key, end } => Request::RequestDeleteRange(delete(key, end)),
+    match op {
+        Op::Put { key, value, lease } => put(key, value, *lease).op(),
+        Op::Delete { key, end } => delete(key, end).op(),
         other => panic!("{other:?} in a Txn"),
-    };
-    RequestOp { request: Some(request) }
+    }
 }

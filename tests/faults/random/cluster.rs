@@ -6,25 +6,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use harness::Kind;
 use harness::checkers::history::Request;
 use harness::disk::PowerDisk;
+use harness::raw::http_get;
+use harness::trio::NAMES;
+use harness::{Kind, retry};
 use quorate::storage::wal;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::member::{Home, Member};
+use crate::random::TIMEOUT;
 use crate::random::links::{Links, MEMBERS};
 use crate::random::load::Record;
 use crate::random::wire::Client;
 
-/// Timeout for the cluster to reach an expected state, generous enough for a busy machine. After it the cluster counts as stuck.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
 /// Timeout of one request in a retry loop.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Interval of status requests while waiting for a leader.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The number of reads sent to a paused leader shortly before it resumes.
 const READS: usize = 8;
@@ -111,13 +113,12 @@ impl Cluster {
             Vec::new()
         });
         let data = |at: usize, name: &str| disks.get(at).map_or_else(|| home.path().join(name), |disk| disk.mount.path.join("data"));
-        let name = |at: usize| ["a", "b", "c"][at];
         let urls: Vec<String> = links.addresses.iter().map(|address| format!("http://{address}")).collect();
-        let all = urls.iter().enumerate().map(|(at, url)| format!("{}={url}", name(at))).collect::<Vec<_>>().join(",");
+        let all = urls.iter().enumerate().map(|(at, url)| format!("{}={url}", NAMES[at])).collect::<Vec<_>>().join(",");
         let members: Vec<Member> = (0..MEMBERS)
             .map(|at| {
                 let own = [
-                    format!("--name={}", name(at)),
+                    format!("--name={}", NAMES[at]),
                     format!("--initial-advertise-peer-urls={}", urls[at]),
                     format!("--experimental-snapshot-catchup-entries={catchup_entries}"),
                 ];
@@ -126,10 +127,10 @@ impl Cluster {
                 flags.extend(FLAGS);
                 let threads = format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or([1, 2, 8][at]));
                 flags.extend((!program.is_etcd()).then_some(&*threads));
-                Member::new(program, home.path(), &data(at, name(at)), &flags)
+                Member::new(program, home.path(), &data(at, NAMES[at]), &flags)
             })
             .collect();
-        links.serve(std::array::from_fn(|at| members[at].peer_address()));
+        links.serve(std::array::from_fn(|at| members[at].peer_address));
         let mut cluster = Cluster { home, members, disks, links, record: record.clone(), deferred_error: None };
         (0..MEMBERS).for_each(|at| cluster.spawn(at));
         cluster
@@ -170,8 +171,7 @@ impl Cluster {
         let mut ids = [0; MEMBERS];
         let mut leaders = Vec::new();
         for at in (0..MEMBERS).filter(|at| Some(*at) != without) {
-            let mut client = self.client(at);
-            if let Ok(Ok((id, leader))) = tokio::time::timeout(ATTEMPT_TIMEOUT, client.leader()).await {
+            if let Some((id, leader)) = attempt(self.client(at).leader()).await {
                 ids[at] = id;
                 leaders.push(leader);
             }
@@ -243,7 +243,7 @@ impl Cluster {
             }
             Fault::Replace => self.replace(any).await?,
             Fault::Isolate => {
-                self.links.change(|from, to, link| link.is_cut = from == leader || to == leader);
+                self.links.isolate(leader);
                 pause().await;
             }
             Fault::OneWay => {
@@ -266,7 +266,7 @@ impl Cluster {
                 pause().await;
             }
             Fault::IsolateAndKill => {
-                self.links.change(|from, to, link| link.is_cut = from == leader || to == leader);
+                self.links.isolate(leader);
                 let other = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
                 pause().await;
                 self.kill(other);
@@ -274,7 +274,7 @@ impl Cluster {
                 if rng.random() {
                     // The disconnected member and the restarted member are the quorum now.
                     let third = MEMBERS - leader - other;
-                    self.links.change(|from, to, link| link.is_cut = from == third || to == third);
+                    self.links.isolate(third);
                 }
                 self.restart_with_crash(other, rng).await;
                 tokio::time::sleep(Duration::from_millis(rng.random_range(0..2 * ELECTION_MS))).await;
@@ -331,9 +331,8 @@ impl Cluster {
             let (mut client, defragmented) = (self.client(at), defragmented.clone());
             busy.push(tokio::spawn(async move {
                 loop {
-                    let done = tokio::time::timeout(ATTEMPT_TIMEOUT, client.defragment()).await;
-                    defragmented.fetch_add(u32::from(done.is_ok_and(|done| done.is_ok())), SeqCst);
-                    let _ = tokio::time::timeout(ATTEMPT_TIMEOUT, client.compact(compact_at)).await;
+                    defragmented.fetch_add(u32::from(attempt(client.defragment()).await.is_some()), SeqCst);
+                    attempt(client.compact(compact_at)).await;
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }));
@@ -342,7 +341,7 @@ impl Cluster {
         for _ in 0..3 {
             // Waits for a successful defragmentation, so that the kill can interrupt the next one.
             let before = defragmented.load(SeqCst);
-            outcome = outcome.and(self.wait_for("a defragmentation", async || defragmented.load(SeqCst) > before).await);
+            outcome = outcome.and(wait_for("a defragmentation", async || defragmented.load(SeqCst) > before).await);
             tokio::time::sleep(Duration::from_millis(rng.random_range(300..1_000))).await;
             self.kill_all(rng).await;
             for at in 0..MEMBERS {
@@ -356,7 +355,7 @@ impl Cluster {
     /// Disconnects a member until the others have purged the log entries that it lacks, and waits until it has received a snapshot.
     pub async fn cut_off_past_the_log(&mut self, at: usize) -> Result<(), String> {
         self.record.note(&format!("member {at} is cut off until it needs a snapshot"));
-        self.links.change(|from, to, link| link.is_cut = from == at || to == at);
+        self.links.isolate(at);
         if self.members[at].program.is_etcd() {
             tokio::time::sleep(Duration::from_secs(20)).await;
             self.links.heal(true);
@@ -368,22 +367,16 @@ impl Cluster {
         let others: Vec<usize> = (0..MEMBERS).filter(|other| *other != at).collect();
         // Reading a log may fail while one of its files is being removed; that counts as not purged yet.
         let behind = async || others.iter().all(|other| log(*other).is_ok_and(|log| log.first > end));
-        self.wait_for("log purge", behind).await?;
+        wait_for("log purge", behind).await?;
         self.links.heal(true);
         self.record.note(&format!("the logs begin after entry {end}, and member {at} is back"));
-        self.wait_for("a snapshot", async || self.received_snapshots(at).await.is_some_and(|received| received > 0)).await
+        wait_for("a snapshot", async || self.received_snapshots(at).await.is_some_and(|received| received > 0)).await
     }
 
     /// The number of snapshots that a member has received since its start.
     async fn received_snapshots(&self, at: usize) -> Option<u64> {
-        let address = self.members[at].client_url().strip_prefix("http://")?.to_owned();
-        let mut text = String::new();
-        let read = async {
-            let mut stream = tokio::net::TcpStream::connect(&address).await?;
-            stream.write_all(format!("GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
-            stream.read_to_string(&mut text).await
-        };
-        tokio::time::timeout(ATTEMPT_TIMEOUT, read).await.ok()?.ok()?;
+        let url = self.members[at].client_url();
+        let text = attempt(tokio::task::spawn_blocking(move || http_get(&url, "/metrics"))).await?.ok()?;
         text.lines().find_map(|line| line.strip_prefix("quorate_snapshots_received_total "))?.trim().parse().ok()
     }
 
@@ -406,17 +399,15 @@ impl Cluster {
     pub async fn replace(&mut self, at: usize) -> Result<(), String> {
         let mut client = self.client((at + 1) % MEMBERS);
         let url = format!("http://{}", self.links.addresses[at]);
-        let members = async |client: &mut Client| match tokio::time::timeout(ATTEMPT_TIMEOUT, client.members()).await {
-            Ok(Ok(members)) => Some(members.into_iter().find(|(_, theirs, _)| *theirs == url).map(|(id, _, learner)| (id, learner))),
-            _ => None,
+        let members = async |client: &mut Client| {
+            let members = attempt(client.members()).await?;
+            Some(members.into_iter().find(|(_, theirs, _)| *theirs == url).map(|(id, _, learner)| (id, learner)))
         };
         // An attempt that returns an error may still take effect, so each retry checks the member list first.
         self.record.note(&format!("member {at} is removed"));
-        self.wait_for("removing a member", async || match members(&mut client).await {
+        wait_for("removing a member", async || match members(&mut client).await {
             Some(None) => true,
-            Some(Some((id, _))) => {
-                tokio::time::timeout(ATTEMPT_TIMEOUT, client.remove_member(id)).await.is_ok_and(|removed| removed.is_ok())
-            }
+            Some(Some((id, _))) => attempt(client.remove_member(id)).await.is_some(),
             None => false,
         })
         .await?;
@@ -427,35 +418,22 @@ impl Cluster {
         }
         self.links.set_pid(at, 0);
         std::fs::remove_dir_all(&self.members[at].data).map_err(|err| err.to_string())?;
-        self.wait_for("adding a learner", async || match members(&mut client).await {
+        wait_for("adding a learner", async || match members(&mut client).await {
             Some(Some(_)) => true,
-            Some(None) => tokio::time::timeout(ATTEMPT_TIMEOUT, client.add_learner(&url)).await.is_ok_and(|added| added.is_ok()),
+            Some(None) => attempt(client.add_learner(&url)).await.is_some(),
             None => false,
         })
         .await?;
         self.members[at].add_flag("--initial-cluster-state=existing");
         self.spawn(at);
-        self.wait_for("promoting the learner", async || match members(&mut client).await {
+        wait_for("promoting the learner", async || match members(&mut client).await {
             Some(Some((_, false))) => true,
-            Some(Some((id, true))) => {
-                tokio::time::timeout(ATTEMPT_TIMEOUT, client.promote_member(id)).await.is_ok_and(|promoted| promoted.is_ok())
-            }
+            Some(Some((id, true))) => attempt(client.promote_member(id)).await.is_some(),
             _ => false,
         })
         .await?;
         self.record.note(&format!("member {at} votes again"));
         self.answers(at).await
-    }
-
-    async fn wait_for(&self, condition: &str, mut is_done: impl AsyncFnMut() -> bool) -> Result<(), String> {
-        let began = Instant::now();
-        while !is_done().await {
-            if began.elapsed() > TIMEOUT {
-                return Err(format!("timed out after {TIMEOUT:?}: {condition}"));
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-        Ok(())
     }
 
     /// Cuts the power of these members at the same time. Data that they had not synced is lost.
@@ -496,37 +474,24 @@ impl Cluster {
         let still = disk.stand_still()?;
         let began = Instant::now();
         self.record.note(&format!("the disk of member {at} is stalled"));
-        let mut led = Ok(());
         // With etcd the leader does not change.
-        while !self.members[at].program.is_etcd() && self.leader(Some(at)).await.is_none_or(|leader| leader == at) {
-            if began.elapsed() > TIMEOUT {
-                led = Err(format!("member {at} is still the leader although its disk is stalled"));
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let is_replaced = async || self.members[at].program.is_etcd() || self.leader(Some(at)).await.is_some_and(|leader| leader != at);
+        let led = retry(TIMEOUT, LEADER_POLL_INTERVAL, async || is_replaced().await.then_some(()).ok_or(())).await;
         let took = began.elapsed();
         tokio::time::sleep(at_least.saturating_sub(took)).await;
         drop(still);
         self.record.note("the disk resumes");
-        led.map(|()| Some(took))
+        led.map(|()| Some(took)).map_err(|()| format!("member {at} is still the leader although its disk is stalled"))
     }
 
-    /// Waits until any member names a leader that responds. The other members may not agree yet.
-    async fn known_leader(&self) -> Result<usize, String> {
-        let began = Instant::now();
-        loop {
-            match self.leader(None).await {
-                Some(leader) => return Ok(leader),
-                None if began.elapsed() > TIMEOUT => return Err("there is no leader".into()),
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
+    /// Waits until any member except `without` names a leader that responds. The other members may not agree yet.
+    async fn known_leader(&self, without: Option<usize>) -> Result<usize, &'static str> {
+        retry(TIMEOUT, LEADER_POLL_INTERVAL, async || self.leader(without).await.ok_or("there is no leader")).await
     }
 
     /// Stalls the leader's disk.
     pub async fn stall_leader_disk(&self) -> Result<(), String> {
-        let leader = self.known_leader().await?;
+        let leader = self.known_leader(None).await?;
         if let Some(took) = self.stall_disk(leader, Duration::from_millis(3 * ELECTION_MS)).await? {
             println!("the disk of the leader, member {leader}, stalled; another member became leader after {took:.1?}");
         }
@@ -549,21 +514,15 @@ impl Cluster {
     /// the old leader, and wait in its sockets until it resumes. Its responses must include that write. Returns the number of reads that it
     /// served.
     pub async fn pause_leader(&mut self) -> Result<usize, String> {
-        let leader = self.known_leader().await?;
+        let leader = self.known_leader(None).await?;
         let mut warm = self.client(leader);
         let (number, record) = (self.record.client(), self.record.clone());
         record.send(number, leader, &mut warm, Request::get("a"), ATTEMPT_TIMEOUT).await;
         self.signal(leader, Signal::STOP);
         let began = Instant::now();
-        let other = loop {
-            match self.leader(Some(leader)).await {
-                Some(other) => break other,
-                None if began.elapsed() > TIMEOUT => {
-                    self.signal(leader, Signal::CONT);
-                    return Err(format!("no new leader while member {leader} is paused"));
-                }
-                None => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
+        let Ok(other) = self.known_leader(Some(leader)).await else {
+            self.signal(leader, Signal::CONT);
+            return Err(format!("no new leader while member {leader} is paused"));
         };
         let mut client = self.client(other);
         let mut is_written = false;
@@ -631,4 +590,14 @@ impl Cluster {
     pub fn client(&self, at: usize) -> Client {
         Client::new(&self.members[at].client_url())
     }
+}
+
+/// The result of a request that succeeds within [`ATTEMPT_TIMEOUT`].
+async fn attempt<T, E>(request: impl Future<Output = Result<T, E>>) -> Option<T> {
+    tokio::time::timeout(ATTEMPT_TIMEOUT, request).await.ok()?.ok()
+}
+
+async fn wait_for(condition: &str, mut is_done: impl AsyncFnMut() -> bool) -> Result<(), String> {
+    let waited = retry(TIMEOUT, Duration::from_millis(50), async || is_done().await.then_some(()).ok_or(())).await;
+    waited.map_err(|()| format!("timed out after {TIMEOUT:?}: {condition}"))
 }

@@ -79,7 +79,7 @@ impl Links {
     }
 
     /// Starts to forward to the members' listeners.
-    pub fn serve(&mut self, targets: [SocketAddrV4; MEMBERS]) {
+    pub fn serve(&mut self, targets: [SocketAddr; MEMBERS]) {
         for (to, listener) in self.listeners.drain(..).enumerate() {
             let shared = self.shared.clone();
             self.tasks.push(tokio::spawn(async move {
@@ -107,6 +107,11 @@ impl Links {
         });
     }
 
+    /// Cuts all links of this member, and no others.
+    pub fn isolate(&self, member: usize) {
+        self.change(|from, to, link| link.is_cut = from == member || to == member);
+    }
+
     /// Heals all links. With `reset` it closes all connections, which drops the delayed data.
     pub fn heal(&self, reset: bool) {
         self.change(|_, _, link| *link = Link::default());
@@ -120,7 +125,7 @@ impl Drop for Links {
     }
 }
 
-async fn forward(shared: Arc<Shared>, inward: TcpStream, to: usize, target: SocketAddrV4) {
+async fn forward(shared: Arc<Shared>, inward: TcpStream, to: usize, target: SocketAddr) {
     let mut table = shared.table.subscribe();
     let resets = table.borrow_and_update().resets;
     // The other end may have closed the connection meanwhile.

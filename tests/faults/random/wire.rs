@@ -2,161 +2,136 @@
 
 use std::time::Duration;
 
+use harness::Clients;
 use harness::checkers::history::{Answer, Change, Item, Request};
 use harness::checkers::log::Hash;
 use harness::checkers::requests::{answer_of, answer_of_read, delete, put, read, revision, txn, watch};
 use harness::checkers::watch::{Event, Scope, Told};
 use quorate::proto::EncodedKv;
-use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate::proto::etcdserverpb::kv_client::KvClient;
-use quorate::proto::etcdserverpb::lease_client::LeaseClient;
-use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::*;
 use quorate::proto::mvccpb::event::EventType;
-use tokio::sync::mpsc;
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Status, Streaming};
+use tonic::Status;
+
+use crate::wire::{Watch, connect};
 
 /// Time limit of a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
-pub struct Client {
-    kv: KvClient<Channel>,
-    watch: WatchClient<Channel>,
-    lease: LeaseClient<Channel>,
-    cluster: ClusterClient<Channel>,
-    maintenance: MaintenanceClient<Channel>,
-}
+pub struct Client(Clients);
 
 impl Client {
     /// Connects with the first request, and again after a connection has broken.
     pub fn new(url: &str) -> Client {
-        let endpoint = Endpoint::from_shared(url.to_owned()).expect("a valid URL");
-        let channel = endpoint.connect_timeout(CONNECT_LIMIT).connect_lazy();
-        Client {
-            kv: KvClient::new(channel.clone()),
-            watch: WatchClient::new(channel.clone()),
-            lease: LeaseClient::new(channel.clone()),
-            cluster: ClusterClient::new(channel.clone()),
-            maintenance: MaintenanceClient::new(channel),
-        }
+        Client(connect(url, CONNECT_LIMIT))
     }
 
     /// Sends a request, using the simplest etcd RPC that can express it.
     pub async fn send(&mut self, request: &Request) -> Result<Answer, Status> {
         if let Some(range) = read(request) {
-            let answer = self.kv.range(range).await?.into_inner();
+            let answer = self.0.kv.range(range).await?.into_inner();
             return Ok(answer_of_read(request, &answer, decode));
         }
         match (&request.guard, &request.writes[..], &request.reads[..]) {
             (None, [Change { key, value: Some(value) }], []) => {
-                let answer = self.kv.put(put(key, *value, request.lease)).await?.into_inner();
+                let answer = self.0.kv.put(put(key, *value, request.lease)).await?.into_inner();
                 Ok(Answer { revision: revision(answer.header), applied: true, ..Answer::default() })
             }
             (None, [Change { key, value: None }], []) => {
-                let answer = self.kv.delete_range(delete(key)).await?.into_inner();
+                let answer = self.0.kv.delete_range(delete(key)).await?.into_inner();
                 Ok(Answer { revision: revision(answer.header), applied: true, deleted: answer.deleted, ..Answer::default() })
             }
-            _ => Ok(answer_of(self.kv.txn(txn(request)).await?.into_inner(), found)),
+            _ => Ok(answer_of(self.0.kv.txn(txn(request)).await?.into_inner(), found)),
         }
     }
 
     /// Watches from this revision on, with progress notifications. Each message to the watch's channel requests another progress
     /// notification.
     pub async fn watch(&mut self, scope: Scope, start_revision: i64) -> Result<Watching, Status> {
-        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch(scope, start_revision))) };
-        let (requests, receiver) = mpsc::channel(1);
-        requests.send(request).await.expect("there is room for one");
-        let answers = self.watch.watch(tokio_stream::wrappers::ReceiverStream::new(receiver)).await?.into_inner();
-        Ok(Watching { answers, requests })
+        Watch::open(&mut self.0, watch(scope, start_revision)).await.map(Watching)
     }
 
     pub async fn compact(&mut self, revision: i64) -> Result<(), Status> {
-        self.kv.compact(CompactionRequest { revision, physical: false }).await.map(drop)
+        self.0.kv.compact(CompactionRequest { revision, physical: false }).await.map(drop)
     }
 
     pub async fn move_leader(&mut self, target_id: u64) -> Result<(), Status> {
-        self.maintenance.move_leader(MoveLeaderRequest { target_id }).await.map(drop)
+        self.0.maintenance.move_leader(MoveLeaderRequest { target_id }).await.map(drop)
     }
 
     /// Reads a snapshot to its end.
     pub async fn snapshot(&mut self) -> Result<(), Status> {
-        let mut parts = self.maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
+        let mut parts = self.0.maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
         while parts.message().await?.is_some() {}
         Ok(())
     }
 
     pub async fn defragment(&mut self) -> Result<(), Status> {
-        self.maintenance.defragment(DefragmentRequest {}).await.map(drop)
+        self.0.maintenance.defragment(DefragmentRequest {}).await.map(drop)
     }
 
     /// The hash of the history up to a revision.
     pub async fn hash(&mut self, at: i64) -> Result<Hash, Status> {
-        let answer = self.maintenance.hash_kv(HashKvRequest { revision: at }).await?.into_inner();
+        let answer = self.0.maintenance.hash_kv(HashKvRequest { revision: at }).await?.into_inner();
         Ok(Hash { revision: at, compacted: answer.compact_revision, hash: answer.hash })
     }
 
     /// The active alarms.
     pub async fn alarms(&mut self) -> Result<Vec<AlarmMember>, Status> {
         let request = AlarmRequest { action: alarm_request::AlarmAction::Get as i32, ..Default::default() };
-        Ok(self.maintenance.alarm(request).await?.into_inner().alarms)
+        Ok(self.0.maintenance.alarm(request).await?.into_inner().alarms)
     }
 
     /// Grants a lease, and returns its TTL in seconds.
     pub async fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, Status> {
-        Ok(self.lease.lease_grant(LeaseGrantRequest { id, ttl }).await?.into_inner().ttl)
+        Ok(self.0.lease.lease_grant(LeaseGrantRequest { id, ttl }).await?.into_inner().ttl)
     }
 
     pub async fn revoke(&mut self, id: i64) -> Result<(), Status> {
-        self.lease.lease_revoke(LeaseRevokeRequest { id }).await.map(drop)
+        self.0.lease.lease_revoke(LeaseRevokeRequest { id }).await.map(drop)
     }
 
     /// Renews a lease once, and returns its TTL in seconds, or 0 if there is no such lease.
     pub async fn renew(&mut self, id: i64) -> Result<i64, Status> {
         let requests = tokio_stream::once(LeaseKeepAliveRequest { id });
-        let mut answers = self.lease.lease_keep_alive(requests).await?.into_inner();
+        let mut answers = self.0.lease.lease_keep_alive(requests).await?.into_inner();
         answers.message().await?.map(|answer| answer.ttl).ok_or_else(|| Status::aborted("the stream ended"))
     }
 
     /// All members: id, peer URL, and whether it is a learner.
     pub async fn members(&mut self) -> Result<Vec<(u64, String, bool)>, Status> {
-        let answer = self.cluster.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
+        let answer = self.0.cluster.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
         Ok(answer.members.into_iter().map(|member| (member.id, member.peer_urls.concat(), member.is_learner)).collect())
     }
 
     pub async fn remove_member(&mut self, id: u64) -> Result<(), Status> {
-        self.cluster.member_remove(MemberRemoveRequest { id }).await.map(drop)
+        self.0.cluster.member_remove(MemberRemoveRequest { id }).await.map(drop)
     }
 
     pub async fn add_learner(&mut self, peer_url: &str) -> Result<(), Status> {
-        self.cluster.member_add(MemberAddRequest { peer_urls: vec![peer_url.to_owned()], is_learner: true }).await.map(drop)
+        self.0.cluster.member_add(MemberAddRequest { peer_urls: vec![peer_url.to_owned()], is_learner: true }).await.map(drop)
     }
 
     pub async fn promote_member(&mut self, id: u64) -> Result<(), Status> {
-        self.cluster.member_promote(MemberPromoteRequest { id }).await.map(drop)
+        self.0.cluster.member_promote(MemberPromoteRequest { id }).await.map(drop)
     }
 
     /// The member's own id, and the leader's (0: none).
     pub async fn leader(&mut self) -> Result<(u64, u64), Status> {
-        let answer = self.maintenance.status(StatusRequest {}).await?.into_inner();
+        let answer = self.0.maintenance.status(StatusRequest {}).await?.into_inner();
         Ok((answer.header.map_or(0, |header| header.member_id), answer.leader))
     }
 }
 
 /// An open watch.
-pub struct Watching {
-    answers: Streaming<WatchResponse>,
-    requests: mpsc::Sender<WatchRequest>,
-}
+pub struct Watching(Watch);
 
 impl Watching {
     /// The next step of the watcher's history; None at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Told>, Status> {
         loop {
-            let Some(answer) = self.answers.message().await? else { return Ok(None) };
+            let Some(answer) = self.0.answers.message().await? else { return Ok(None) };
             if answer.canceled {
                 return Err(Status::aborted(format!("cancelled: {} (compacted at {})", answer.cancel_reason, answer.compact_revision)));
             }
@@ -180,7 +155,7 @@ impl Watching {
 
     /// Requests a progress notification, unless the previous request is still queued.
     pub fn ask_for_progress(&self) {
-        let _ = self.requests.try_send(WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) });
+        let _ = self.0.requests.try_send(WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) });
     }
 }
 
