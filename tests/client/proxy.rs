@@ -1,7 +1,7 @@
 //! The standalone proxy, and the services that it shares with a node's endpoint.
 
 use harness::eventually;
-use quorate::cli::ProxyCommand;
+use quorate::cli::{Invocation, parse_invocation};
 use quorate::client::{ListUpdate, WatchMessage};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::watch_client::WatchClient;
@@ -28,11 +28,18 @@ struct Running {
     _dir: TempDir,
 }
 
+/// Parses the arguments after `grpc-proxy`.
+fn parse(args: &[&str]) -> quorate::Result<quorate::proxy::ProxyConfig> {
+    let invocation = parse_invocation(["grpc-proxy"].iter().chain(args).map(Into::into), [], |_| unreachable!())?;
+    let Invocation::Proxy(command) = invocation else { panic!("{args:?} starts no proxy") };
+    Ok(command.config)
+}
+
 async fn start(cluster: &TestCluster, flags: &[&str]) -> Running {
     let (dir, endpoints) =
         (tempfile::tempdir().unwrap(), cluster.endpoints().iter().map(ToString::to_string).collect::<Vec<_>>().join(","));
     let args = ["start", "--listen-addr=127.0.0.1:0", "--endpoints", &endpoints, "--data-dir", dir.path().to_str().unwrap()];
-    let proxy = GrpcProxy::start(ProxyCommand::parse(args.iter().chain(flags).map(Into::into)).unwrap().unwrap().config).await.unwrap();
+    let proxy = GrpcProxy::start(parse(&[&args, flags].concat()).unwrap()).await.unwrap();
     let address = url(proxy.client_addrs()[0]);
     Running { proxy, url: address.to_string(), client: remote(&[address]), _dir: dir }
 }
@@ -72,7 +79,7 @@ async fn dropped_proxy_releases_its_directory() {
     let Running { proxy, _dir: dir, .. } = start(&server, &["--mirror=all"]).await;
     drop(proxy);
     let args = ["start", "--listen-addr=127.0.0.1:0", "--mirror=all", "--endpoints", &server.endpoints()[0].to_string(), "--data-dir"];
-    let config = ProxyCommand::parse(args.iter().map(Into::into).chain([dir.path().into()])).unwrap().unwrap().config;
+    let config = parse(&[&args[..], &[dir.path().to_str().unwrap()]].concat()).unwrap();
     eventually("another proxy starts", TIMEOUT, async || GrpcProxy::start(config.clone()).await).await.shutdown().await;
 }
 
@@ -246,9 +253,9 @@ fn invalid_flags_are_named() {
         (&["start", "--listen-addr=a b"], "--listen-addr"),
         (&["start", "--trusted-ca-file=ca.crt"], "cert"),
         (&["start", "--endpoints="], "endpoints"),
-        (&["stop"], "grpc-proxy start"),
+        (&["stop"], "possible values: start"),
     ] {
-        let error = ProxyCommand::parse(flags.iter().map(Into::into)).unwrap_err().to_string();
+        let error = parse(flags).unwrap_err().to_string();
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
 }
