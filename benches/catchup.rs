@@ -26,15 +26,6 @@ use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
-const USAGE: &str = "\
-usage: cargo bench --bench catchup -- --run [options]
-
-  --keys N          keys that the member lacks [1000000]
-  --value BYTES     bytes of each value [100]
-  --quorate PATH    use this binary instead of this package's own
-  --dir DIR         where the members keep their data; not a tmpfs [below target]
-";
-
 /// Writers at each of the running members.
 const WRITERS: usize = 4;
 
@@ -47,44 +38,31 @@ const SETTLE: Duration = Duration::from_secs(20);
 /// Time limit for the member to catch up.
 const LIMIT: Duration = Duration::from_secs(900);
 
+/// Measures a member that catches up from a snapshot.
+#[derive(clap::Parser)]
 struct Args {
-    quorate: PathBuf,
+    /// Run the benchmark
+    #[arg(long = "run", required = true)]
+    _run: bool,
+    /// Keys that the member lacks
+    #[arg(long, default_value_t = 1_000_000)]
     keys: usize,
+    /// Bytes of each value
+    #[arg(long, default_value_t = 100)]
     value: usize,
+    /// The quorate binary to measure
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
+    quorate: PathBuf,
+    /// Directory for the members' data; not a tmpfs
+    #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     dir: PathBuf,
 }
 
-impl Args {
-    /// Returns `None` if there is nothing to do. This happens because a plain `cargo bench` runs every bench target without arguments.
-    fn parse(args: impl Iterator<Item = String>) -> Result<Option<Args>> {
-        let mut quorate = option_env!("CARGO_BIN_EXE_quorate").map(PathBuf::from);
-        let (mut keys, mut value, mut run) = (1_000_000, 100, false);
-        let mut dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
-        let mut args = args.filter(|arg| arg != "--bench");
-        while let Some(arg) = args.next() {
-            if arg == "--run" {
-                run = true;
-                continue;
-            }
-            let given = args.next().ok_or_else(|| format!("{arg}: unknown, or its value is missing"))?;
-            match &*arg {
-                "--keys" => keys = given.parse()?,
-                "--value" => value = given.parse()?,
-                "--quorate" => quorate = Some(given.into()),
-                "--dir" => dir = given.into(),
-                _ => return Err(format!("{arg}: unknown").into()),
-            }
-        }
-        let quorate = quorate.ok_or("--quorate: missing")?;
-        Ok(run.then_some(Args { quorate, keys, value, dir }))
-    }
-}
-
 fn main() -> ExitCode {
-    bench::main("catchup", USAGE, Args::parse(std::env::args().skip(1)), async |args| catch_up(&args).await)
+    bench::main("catchup", catch_up)
 }
 
-async fn catch_up(args: &Args) -> Result<()> {
+async fn catch_up(args: Args) -> Result<()> {
     let builder = Cluster::builder(&args.quorate).parent_dir(&args.dir).flag("--log-level=error");
     let mut cluster = builder.flag("--quota-backend-bytes=8000000000").start().await;
     let (leader, followers) = cluster.roles().await;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use harness::{Process, eventually};
+use harness::{Process, bench, eventually};
 use quorate::embed::{Access, EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{PutRequest, TxnRequest};
 use rand::RngExt;
@@ -226,12 +226,25 @@ async fn nodes(count: usize, is_tls: bool) {
     join_all(nodes.into_iter().map(Node::shutdown)).await;
 }
 
+/// Measures the mirror of the embedded mode.
+#[derive(clap::Parser)]
+enum Args {
+    /// Reads, the delay from a commit, and a start without servers
+    Speed,
+    /// Connections and CPU time with COUNT idle client nodes, and a killed leader
+    Nodes {
+        #[arg(value_parser = bench::positive::<usize>())]
+        count: usize,
+        /// Use TLS, with the cluster's own CA
+        #[arg(value_parser = ["tls"])]
+        tls: Option<String>,
+    },
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
-    match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["speed"] => speed().await,
-        ["nodes", count, ref rest @ ..] if let Ok(count @ 1..) = count.parse() => nodes(count, rest == ["tls"]).await,
-        _ => println!("usage: cargo bench --bench mirror -- speed | nodes COUNT [tls]"),
+    match bench::args("mirror") {
+        Args::Speed => speed().await,
+        Args::Nodes { count, tls } => nodes(count, tls.is_some()).await,
     }
 }

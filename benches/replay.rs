@@ -4,6 +4,7 @@
 //! connection of its own, read everything from revision [`FROM`] on. Their events are counted but not decoded, to leave the cores to the member.
 #![forbid(unsafe_code)]
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -17,12 +18,20 @@ use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tonic::transport::Channel;
 
-const USAGE: &str = "\
-usage: cargo bench --bench replay -- --etcd PATH [options]
-
-  --quorate PATH    use this binary instead of this package's own
-  --rounds N        etcd and quorate in turn [3]
-";
+/// Measures puts while watchers catch up from an old revision. Needs at least one option.
+#[derive(clap::Parser)]
+#[group(required = true, multiple = true)]
+struct Args {
+    /// The etcd binary to compare with
+    #[arg(long)]
+    etcd: Option<PathBuf>,
+    /// The quorate binary to measure
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
+    quorate: PathBuf,
+    /// Rounds, etcd and quorate in turn
+    #[arg(long, default_value_t = 3)]
+    rounds: usize,
+}
 
 const HISTORY: usize = 75_000;
 const FROM: usize = 1000;
@@ -41,12 +50,10 @@ struct Events {
 }
 
 fn main() -> ExitCode {
-    let flags = bench::flags(&["--etcd", "--quorate", "--rounds"]).map(|flags| (!flags.is_empty()).then_some(flags));
-    bench::main("replay", USAGE, flags, async |flags| {
-        let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
+    bench::main("replay", async |args: Args| {
         println!("| server | puts alone: p50, p99 | beside the watchers | all have caught up |\n|---|---|---|---|");
-        for _ in 0..flags.get("--rounds").map_or(Ok(3), |text| text.parse())? {
-            for (name, binary) in flags.get("--etcd").map(|etcd| ("etcd", etcd.as_str())).into_iter().chain([("quorate", quorate)]) {
+        for _ in 0..args.rounds {
+            for (name, binary) in args.etcd.iter().map(|etcd| ("etcd", etcd)).chain([("quorate", &args.quorate)]) {
                 println!("| {name} | {} |", round(binary).await?);
             }
         }
@@ -55,7 +62,7 @@ fn main() -> ExitCode {
 }
 
 /// Runs one round on a new member, and returns the cells of its table row.
-async fn round(binary: &str) -> Result<String> {
+async fn round(binary: &Path) -> Result<String> {
     let cluster = Cluster::builder(binary).parent_dir(env!("CARGO_TARGET_TMPDIR")).size(1).flag("--log-level=error").start().await;
     let channel = cluster[0].client().channel();
     stream::iter(0..HISTORY).map(Ok).try_for_each_concurrent(500, |number| put(&channel, number)).await?;

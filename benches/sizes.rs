@@ -4,6 +4,7 @@
 //! CPU time per item at the large size divided by that at the usual size: a value well above 1 means superlinear cost.
 #![forbid(unsafe_code)]
 
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -18,13 +19,23 @@ use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{CompactionRequest, LeaseGrantRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-const USAGE: &str = "\
-usage: cargo bench --bench sizes -- --etcd PATH [options]
-
-  --rows NAME,...   keys, history, connections, leases, watches, range, data [all]; with it --etcd may be left out
-  --quorate PATH    use this binary instead of this package's own
-  --seconds N       timeout of each measurement [600]
-";
+/// Measures a member far beyond the usual data size. Needs at least one option.
+#[derive(clap::Parser)]
+#[group(required = true, multiple = true)]
+struct Args {
+    /// The etcd binary to compare with
+    #[arg(long)]
+    etcd: Option<PathBuf>,
+    /// Comma-separated rows [default: all]
+    #[arg(long, value_delimiter = ',', value_parser = ROWS.map(|(name, ..)| name))]
+    rows: Vec<String>,
+    /// The quorate binary to measure
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
+    quorate: PathBuf,
+    /// Timeout of each measurement
+    #[arg(long, default_value_t = 600)]
+    seconds: u64,
+}
 
 /// Each row's name, its usual number of items, and its large number of items.
 const ROWS: [(&str, usize, usize); 7] = [
@@ -44,26 +55,20 @@ const AT_ONCE: usize = 500;
 const LARGE_VALUE: usize = 10_000;
 
 fn main() -> ExitCode {
-    let flags = bench::flags(&["--etcd", "--rows", "--quorate", "--seconds"]).map(|flags| (!flags.is_empty()).then_some(flags));
-    bench::main("sizes", USAGE, flags, async |flags| {
+    bench::main("sizes", async |args: Args| {
         let files = getrlimit(Resource::Nofile);
         setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
-        let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
-        let limit = Duration::from_secs(flags.get("--seconds").map_or(Ok(600), |text| text.parse())?);
-        let names = ROWS.map(|(row, ..)| row);
-        let wanted: Vec<&str> = flags.get("--rows").map_or(names.to_vec(), |rows| rows.split(',').collect());
-        if let Some(unknown) = wanted.iter().find(|row| !names.contains(*row)) {
-            return Err(format!("--rows: {unknown:?} is none of {}", names.join(", ")).into());
-        }
+        let (quorate, limit) = (&args.quorate, Duration::from_secs(args.seconds));
         println!("| row | items | usual | large | growth | etcd, large |\n|---|---|---|---|---|---|");
         let mut failures = Vec::new();
-        for (row, usual, large) in ROWS.into_iter().filter(|(row, ..)| wanted.contains(row)) {
+        for (row, usual, large) in ROWS.into_iter().filter(|(row, ..)| args.rows.is_empty() || args.rows.iter().any(|wanted| wanted == row))
+        {
             let (small, great) = (measure(quorate, row, usual, limit).await, measure(quorate, row, large, limit).await);
             let growth = match (&small, &great) {
                 (Ok((_, small)), Ok((_, great))) => format!("{:.1}", (great.cpu_s / large as f64) / (small.cpu_s / usual as f64)),
                 _ => String::new(),
             };
-            let etcd = match flags.get("--etcd") {
+            let etcd = match &args.etcd {
                 Some(etcd) => cell(&measure(etcd, row, large, limit).await),
                 None => String::new(),
             };
@@ -84,7 +89,7 @@ fn cell(measured: &Result<(f64, Usage)>) -> String {
 }
 
 /// The seconds that a new member takes for a row, and its resource usage.
-async fn measure(binary: &str, row: &str, items: usize, limit: Duration) -> Result<(f64, Usage)> {
+async fn measure(binary: &Path, row: &str, items: usize, limit: Duration) -> Result<(f64, Usage)> {
     let builder = Cluster::builder(binary).parent_dir(env!("CARGO_TARGET_TMPDIR")).size(1).flag("--log-level=error");
     let cluster = builder.flag("--quota-backend-bytes=60000000000").start().await;
     let member = &cluster[0];

@@ -17,25 +17,25 @@ use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
 
-const USAGE: &str = "\
-usage: cargo bench --bench snapshot -- --etcd DIR [options]
-
-  --etcd DIR        the directory with etcd, etcdctl and etcdutl
-  --quorate PATH    use this binary instead of this package's own
-  --keys N          keys, with values of 256 bytes [1000000]
-  --rounds N        [5]
-";
-
 /// The time that both servers get to write the loaded data to disk.
 const SETTLE: Duration = Duration::from_secs(10);
 
 /// The interval at which a process is polled.
 const POLL: Duration = Duration::from_millis(10);
 
+/// Compares snapshot, restore and migration with etcd.
+#[derive(clap::Parser)]
 struct Args {
+    /// The directory with etcd, etcdctl and etcdutl
+    #[arg(long, value_name = "DIR")]
     etcd: PathBuf,
+    /// The quorate binary to measure
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     quorate: PathBuf,
+    /// Keys, with values of 256 bytes
+    #[arg(long, default_value_t = 1_000_000)]
     keys: usize,
+    #[arg(long, default_value_t = 5)]
     rounds: usize,
 }
 
@@ -56,13 +56,7 @@ const MOVES: [(Program, Program); 4] = [
 ];
 
 fn main() -> ExitCode {
-    let args = bench::flags(&["--etcd", "--quorate", "--keys", "--rounds"]).and_then(|flags| {
-        let Some(etcd) = flags.get("--etcd") else { return Ok(None) };
-        let number = |name: &str, default| flags.get(name).map_or(Ok(default), |text| text.parse());
-        let quorate = flags.get("--quorate").map(String::as_str).or(option_env!("CARGO_BIN_EXE_quorate")).ok_or("--quorate: missing")?;
-        Ok(Some(Args { etcd: etcd.into(), quorate: quorate.into(), keys: number("--keys", 1_000_000)?, rounds: number("--rounds", 5)? }))
-    });
-    bench::main("snapshot", USAGE, args, async |args| compare(&args).await)
+    bench::main("snapshot", async |args| compare(&args).await)
 }
 
 async fn compare(args: &Args) -> Result<()> {

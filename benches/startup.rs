@@ -13,11 +13,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::{Client, Process, TestServer, free_addresses};
+use harness::{Client, Process, TestServer, bench, free_addresses};
 
 /// Long enough for the background work after startup to finish.
 const SETTLE: Duration = Duration::from_secs(2);
 const RESETS: u32 = 20;
+
+/// Compares the start of `quorate test-server` with that of etcd.
+#[derive(clap::Parser)]
+struct Args {
+    #[arg(default_value_t = 7)]
+    rounds: usize,
+}
 
 /// The samples of each figure, by figure and program.
 #[derive(Default)]
@@ -41,7 +48,7 @@ impl Samples {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let rounds = std::env::args().find_map(|arg| arg.parse().ok()).unwrap_or(7);
+    let Args { rounds } = bench::args("startup");
     let etcd = PathBuf::from(std::env::var_os("QUORATE_REFERENCE_DIR").expect("set QUORATE_REFERENCE_DIR")).join("etcd");
     let quorate = harness::binary();
     let mut samples = Samples::default();

@@ -1,83 +1,61 @@
 //! The command line.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use harness::bench::positive;
 
 use crate::rows::{ROWS, Row};
 
-pub const USAGE: &str = "\
-usage: cargo bench --bench failover -- --etcd PATH [options]
-
-  --etcd PATH       the etcd to compare with
-  --quorate PATH    the quorate to measure [this package's binary]
-  --rows NAMES      comma-separated rows; a prefix selects all rows that start with it [all]
-  --rounds N        measurements of each row and binary [3]
-  --jobs N          concurrent clusters, for the rows that mostly wait [4]
-  --limit SECONDS   stop waiting for a write after this long [20]
-  --heartbeat MS    heartbeat interval of both [100]
-  --election MS     election timeout of both [1000]
-  --dir DIR         directory for the members' data; not a tmpfs [below target]
-
-rows:";
-
+/// Measures the longest time without an acknowledged write under each fault. Needs root.
+#[derive(clap::Parser)]
+#[command(after_help = row_list())]
 pub struct Args {
-    /// The paths of the quorate and etcd binaries, in that order.
-    pub binaries: [PathBuf; 2],
-    pub rows: Vec<&'static Row>,
+    /// The etcd binary to compare with
+    #[arg(long)]
+    pub etcd: PathBuf,
+    /// The quorate binary to measure
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
+    pub quorate: PathBuf,
+    /// Comma-separated rows; a prefix selects all rows that start with it [default: all]
+    #[arg(long, value_delimiter = ',', value_parser = row_prefix)]
+    rows: Vec<String>,
+    /// Measurements of each row and binary
+    #[arg(long, default_value_t = 3, value_parser = positive::<usize>())]
     pub rounds: usize,
+    /// Concurrent clusters, for the rows that mostly wait
+    #[arg(long, default_value_t = 4, value_parser = positive::<usize>())]
     pub jobs: usize,
+    /// Stop waiting for a write after this long
+    #[arg(long, value_name = "SECONDS", default_value = "20", value_parser = positive::<u64>().map(Duration::from_secs))]
     pub limit: Duration,
+    /// Heartbeat interval of both binaries
+    #[arg(long = "heartbeat", default_value_t = 100, value_parser = positive::<u64>())]
     pub heartbeat_ms: u64,
+    /// Election timeout of both binaries
+    #[arg(long = "election", default_value_t = 1000, value_parser = positive::<u64>())]
     pub election_ms: u64,
+    /// Directory for the members' data; not a tmpfs
+    #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     pub dir: PathBuf,
 }
 
 impl Args {
-    /// Returns `None` for `--help` and for no arguments, because a plain `cargo bench` runs every bench target.
-    pub fn parse(words: impl Iterator<Item = String>) -> Result<Option<Args>, String> {
-        let words: Vec<_> = words.filter(|word| word != "--bench").collect();
-        if words.is_empty() || words.iter().any(|word| word == "--help") {
-            return Ok(None);
-        }
-        let mut args = Args {
-            binaries: [option_env!("CARGO_BIN_EXE_quorate").unwrap_or_default().into(), PathBuf::new()],
-            rows: ROWS.iter().collect(),
-            rounds: 3,
-            jobs: 4,
-            limit: Duration::from_secs(20),
-            heartbeat_ms: 100,
-            election_ms: 1000,
-            dir: env!("CARGO_TARGET_TMPDIR").into(),
-        };
-        let mut words = words.iter().map(String::as_str);
-        while let Some(word) = words.next() {
-            let option = word.split_once('=').or_else(|| Some((word, words.next()?)));
-            let (name, value) = option.ok_or_else(|| format!("{word} is unknown or has no value"))?;
-            let number =
-                || value.parse().ok().filter(|&number: &u64| number > 0).ok_or(format!("{name}: {value} is not a positive number"));
-            match name {
-                "--quorate" => args.binaries[0] = value.into(),
-                "--etcd" => args.binaries[1] = value.into(),
-                "--rows" => args.rows = select_rows(value)?,
-                "--rounds" => args.rounds = number()? as usize,
-                "--jobs" => args.jobs = number()? as usize,
-                "--limit" => args.limit = Duration::from_secs(number()?),
-                "--heartbeat" => args.heartbeat_ms = number()?,
-                "--election" => args.election_ms = number()?,
-                "--dir" => args.dir = value.into(),
-                _ => return Err(format!("{name} is unknown")),
-            }
-        }
-        match args.binaries.iter().position(|binary| binary.as_os_str().is_empty()) {
-            Some(side) => Err(format!("{} is required", ["--quorate", "--etcd"][side])),
-            None => Ok(Some(args)),
-        }
+    pub fn binaries(&self) -> [&Path; 2] {
+        [&self.quorate, &self.etcd]
+    }
+
+    /// The selected rows, in the order of the table.
+    pub fn rows(&self) -> impl Iterator<Item = &'static Row> {
+        ROWS.iter().filter(|row| self.rows.is_empty() || self.rows.iter().any(|prefix| row.name.starts_with(prefix)))
     }
 }
 
-fn select_rows(prefixes: &str) -> Result<Vec<&'static Row>, String> {
-    if let Some(unknown) = prefixes.split(',').find(|prefix| !ROWS.iter().any(|row| row.name.starts_with(prefix))) {
-        return Err(format!("--rows: no row starts with {unknown}"));
-    }
-    Ok(ROWS.iter().filter(|row| prefixes.split(',').any(|prefix| row.name.starts_with(prefix))).collect())
+fn row_prefix(prefix: &str) -> Result<String, &'static str> {
+    ROWS.iter().any(|row| row.name.starts_with(prefix)).then(|| prefix.into()).ok_or("no row starts with this")
+}
+
+fn row_list() -> String {
+    ROWS.iter().fold("Rows:".into(), |list, row| format!("{list}\n  {:24} {}", row.name, row.description))
 }

@@ -22,7 +22,7 @@ mod rows;
 use std::process::ExitCode;
 use std::sync::Mutex;
 
-use args::{Args, USAGE};
+use args::Args;
 use harness::Version;
 use measure::Outage;
 use rows::Row;
@@ -36,23 +36,12 @@ struct Job {
 }
 
 fn main() -> ExitCode {
-    let args = match Args::parse(std::env::args().skip(1)) {
-        Ok(Some(args)) => args,
-        Ok(None) => {
-            println!("{USAGE}");
-            rows::ROWS.iter().for_each(|row| println!("  {:24} {}", row.name, row.description));
-            return ExitCode::SUCCESS;
-        }
-        Err(error) => {
-            eprintln!("failover: {error}; see --help");
-            return ExitCode::FAILURE;
-        }
-    };
-    let versions = args.binaries.each_ref().map(|binary| Version::of(binary));
+    let args: Args = harness::bench::args("failover");
+    let versions = args.binaries().map(Version::of);
 
     let mut jobs = Vec::new();
     for round in 0..args.rounds {
-        for &row in &args.rows {
+        for row in args.rows() {
             // The binaries take turns to go first.
             jobs.extend([round % 2, 1 - round % 2].map(|side| Job { row, side }));
         }
@@ -75,7 +64,7 @@ fn run(args: &Args, versions: &[Version; 2], jobs: Vec<Job>, threads: usize) -> 
     let next = || queue.lock().unwrap().next();
     let work = || {
         while let Some(job) = next() {
-            let outage = std::panic::catch_unwind(|| measure::outage(args, job.row, &args.binaries[job.side])).ok();
+            let outage = std::panic::catch_unwind(|| measure::outage(args, job.row, args.binaries()[job.side])).ok();
             let text = outage.map_or("failed".to_owned(), |outage| format!("{outage} ms"));
             eprintln!("{:24} {:16} {text:>10}", job.row.name, versions[job.side].to_string());
             results.lock().unwrap().extend(outage.map(|outage| (job, outage)));

@@ -14,7 +14,7 @@ pub fn print(args: &Args, [quorate, etcd]: &[Version; 2], results: &[(Job, Outag
     println!("Heartbeat interval {} ms, election timeout {} ms.\n", args.heartbeat_ms, args.election_ms);
     println!("| fault | {quorate} | {etcd} |");
     println!("|---|---:|---:|");
-    for row in &args.rows {
+    for row in args.rows() {
         let [quorate, etcd] = [0, 1].map(|side| {
             cell(results.iter().filter(|(job, _)| job.row.name == row.name && job.side == side).map(|&(_, outage)| outage).collect())
         });

@@ -2,9 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
-
-use crate::wire::Result;
 
 /// Returns named facts about the machine. Facts that cannot be determined are omitted.
 pub fn facts(dir: &Path) -> Vec<(&'static str, String)> {
@@ -66,16 +63,6 @@ pub fn device_written(dir: &Path) -> Option<f64> {
     // A sector always has 512 bytes here.
     let fields = stats.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).find(|fields| fields.get(2) == Some(&&*device))?;
     Some(fields.get(9)?.parse::<f64>().ok()? * 512.0)
-}
-
-/// A program's version: the first line of its output, or a later line that has the program's own name, because a program compatible with
-/// etcd prints etcd's version first.
-pub fn version(binary: &Path) -> Result<String> {
-    let output = Command::new(binary).arg("--version").output().map_err(|error| format!("{}: {error}", binary.display()))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let own = binary.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    let line = text.lines().find(|line| !own.is_empty() && line.starts_with(own)).or_else(|| text.lines().next());
-    Ok(line.unwrap_or_default().trim().to_string())
 }
 
 /// The command line, with paths shortened to their last part, because local paths mean nothing elsewhere.

@@ -79,7 +79,7 @@ use quorate::proto::etcdserverpb::{
 };
 use rustix::process::Signal;
 
-use crate::args::{Args, Growth, Side, USAGE};
+use crate::args::{Args, Side};
 use crate::delay::{Delayed, ROUND_TRIPS_MS};
 use crate::embedded::Embedded;
 use crate::floor::Relays;
@@ -136,10 +136,8 @@ fn main() -> ExitCode {
 }
 
 fn compare(words: &[String]) -> Result<()> {
-    let Some(args) = Args::parse(words.iter().cloned(), option_env!("CARGO_BIN_EXE_quorate"))? else {
-        print!("{USAGE}");
-        return Ok(());
-    };
+    let args: Args = harness::bench::args("versus");
+    args.check()?;
     fs::create_dir_all(&args.dir)?;
     let mount = machine::mount_of(&args.dir);
     if mount.is_some_and(|mount| mount.kind == "tmpfs") {
@@ -192,21 +190,18 @@ impl Run {
         Ok(run)
     }
 
-    /// The name of a side: the first line of its program's `--version`, or the version that its member reports.
+    /// The name of a side: its program and version, or the version that its member reports.
     fn name(&self, side: usize) -> Result<String> {
-        let given = &self.args.sides[side];
-        match &given.binary {
-            Some(binary) if given.endpoints.is_empty() => {
-                let text = machine::version(binary)?.replace(" Version:", "");
-                Ok(text.split_whitespace().collect::<Vec<_>>().join(" "))
-            }
-            _ => Ok(format!("{} {}", ["A", "B"][side], Cluster::join("", &given.endpoints, &[])?.version()?)),
+        let given = self.args.side(side);
+        if given.endpoints.is_empty() {
+            return Ok(harness::Version::of(&given.binary).to_string());
         }
+        Ok(format!("{} {}", ["A", "B"][side], Cluster::join("", &given.endpoints, &[])?.version()?))
     }
 
     fn all(&mut self) -> Result<()> {
-        if let Some(growth) = self.args.growth.clone() {
-            return self.growth(&growth);
+        if let Some(sizes) = self.args.growth() {
+            return self.growth(sizes);
         }
         if !self.args.server_threads.is_empty() {
             return self.scaling();
@@ -216,7 +211,7 @@ impl Run {
         }
         self.rows()?;
         // These sections start three members of their own.
-        if self.args.members == 3 && self.args.sides.iter().all(|side| side.endpoints.is_empty()) {
+        if self.args.members == 3 && !self.args.has_endpoints() {
             self.floor()?;
             self.delays()?;
             self.nodes()?;
@@ -255,13 +250,13 @@ impl Run {
     }
 
     fn fresh_side(&self, side: usize, keys: u64, versions: u64) -> Result<Cluster> {
-        self.fresh_as(&self.report.names[side], &self.args.sides[side], keys, versions)
+        self.fresh_as(&self.report.names[side], &self.args.side(side), keys, versions)
     }
 
     fn fresh_as(&self, name: &str, given: &Side, keys: u64, versions: u64) -> Result<Cluster> {
         let began = Instant::now();
         let cluster = if given.endpoints.is_empty() {
-            let binary = given.binary.clone().ok_or("neither binary nor endpoints")?;
+            let binary = given.binary.clone();
             let program =
                 Program { name: name.into(), binary, flags: given.flags.clone(), members: self.args.members, is_proxied: self.is_proxied };
             Cluster::start(&program, &self.args.dir)?
@@ -414,7 +409,7 @@ impl Run {
 
     fn users(&mut self) -> Result<()> {
         // Skip this section for an external server, because both sides would be the same server and it would keep the added users.
-        if !self.args.sides[1].endpoints.is_empty() {
+        if !self.args.side(1).endpoints.is_empty() {
             return Ok(());
         }
         for row in USER_ROWS.iter().filter(|row| self.args.wants(row.name)) {
@@ -430,7 +425,7 @@ impl Run {
     }
 
     fn memory_and_start(&mut self) -> Result<()> {
-        let keys = self.args.memory_keys;
+        let keys = if self.args.is_quick { 50_000 } else { 1_000_000 };
         self.log(&format!("memory with {} keys, and the start on them", whole(keys)));
         let mut clusters = self.fresh(keys, 1)?;
         std::thread::sleep(MEMORY_SETTLE);
@@ -489,11 +484,10 @@ impl Run {
     }
 
     fn pauses(&mut self) -> Result<()> {
-        let revisions = self.args.pause_revisions;
         let events: Vec<Event> = Event::ALL.into_iter().filter(|event| event.name().is_none_or(|name| self.args.wants(name))).collect();
         let titles: Vec<_> = events.iter().map(|event| event.title()).collect();
         self.log(&format!("pauses: {}", titles.join(", ")));
-        let window = if self.args.is_quick { self.settings.measured } else { pause::WINDOW };
+        let (revisions, window) = if self.args.is_quick { (20_000, self.settings.measured) } else { (1_000_000, pause::WINDOW) };
         let clusters = self.fresh(self.settings.keys, 1)?;
         clusters.iter().filter(|cluster| cluster.is_own()).try_for_each(users::add)?;
         for _ in 0..self.args.rounds {
@@ -513,10 +507,8 @@ impl Run {
         Ok(())
     }
 
-    fn growth(&mut self, growth: &Growth) -> Result<()> {
-        let by_keys = growth.keys.iter().map(|keys| (*keys, 1));
-        let by_versions = growth.versions.iter().filter(|versions| **versions > 1).map(|versions| (self.args.keys, *versions));
-        for (keys, versions) in by_keys.chain(by_versions).collect::<Vec<_>>() {
+    fn growth(&mut self, sizes: Vec<(u64, u64)>) -> Result<()> {
+        for (keys, versions) in sizes {
             self.settings.keys = keys;
             self.log(&format!("growth: {} keys in {versions} versions", whole(keys)));
             let clusters = self.fresh(keys, versions)?;
@@ -531,7 +523,7 @@ impl Run {
     fn scaling(&mut self) -> Result<()> {
         let mut clusters = vec![self.fresh_side(0, self.settings.keys, 1)?];
         for threads in &self.args.server_threads {
-            let mut side = self.args.sides[1].clone();
+            let mut side = self.args.side(1);
             side.flags.push(format!("--threads={threads}"));
             clusters.push(self.fresh_as(&format!("{threads} threads"), &side, self.settings.keys, 1)?);
         }
@@ -564,7 +556,7 @@ impl Run {
         }
         let text = self.report.markdown();
         let file = match &self.args {
-            Args { growth: Some(_), .. } => "growth",
+            args if args.growth().is_some() => "growth",
             args if !args.server_threads.is_empty() => "threads",
             Args { members: 3, .. } => "three",
             _ => "versus",

@@ -1,8 +1,9 @@
 //! The parts that benchmarks share: their main function, their flags, and their test data.
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use clap::Parser;
+use clap::builder::RangedU64ValueParser;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -16,14 +17,10 @@ const TXNS: usize = 8;
 
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A bench's main function: prints the usage if there is nothing to run, and returns the exit code. An interrupt cancels the work and kills
-/// all started processes.
-pub fn main<A>(name: &str, usage: &str, args: Result<Option<A>>, work: impl AsyncFnOnce(A) -> Result<()>) -> ExitCode {
+/// The main function of the benchmark `name`: runs `work` with the parsed arguments. An interrupt cancels the work.
+pub fn main<A: Parser>(name: &str, work: impl AsyncFnOnce(A) -> Result<()>) -> ExitCode {
+    let args = args(name);
     let run = async || {
-        let Some(args) = args? else {
-            print!("{usage}");
-            return Ok(());
-        };
         tokio::select! {
             done = work(args) => done,
             // Dropping the work kills its processes.
@@ -40,14 +37,26 @@ pub fn main<A>(name: &str, usage: &str, args: Result<Option<A>>, work: impl Asyn
     }
 }
 
-/// Parses the arguments as pairs of flag and value. A flag that is not in `known` is an error.
-pub fn flags(known: &[&str]) -> Result<BTreeMap<String, String>> {
-    let args: Vec<String> = std::env::args().skip(1).filter(|arg| arg != "--bench").collect();
-    let pairs = args.chunks(2).map(|pair| match pair {
-        [name, value] if known.contains(&name.as_str()) => Ok((name.clone(), value.clone())),
-        _ => Err(format!("{}: unknown, or its value is missing", pair[0]).into()),
-    });
-    pairs.collect()
+/// The arguments of this process. Exits after printing the help or an error.
+pub fn args<A: Parser>(name: &str) -> A {
+    parse(name, std::env::args().skip(1)).unwrap_or_else(|error| error.exit())
+}
+
+/// Parses the arguments of the benchmark `name`, ignoring the `--bench` that Cargo adds. A plain `cargo bench` runs every benchmark without
+/// arguments and must not fail, so a benchmark that needs arguments then shows its help.
+pub fn parse<A: Parser>(name: &str, words: impl Iterator<Item = String>) -> std::result::Result<A, clap::Error> {
+    let words: Vec<_> = words.filter(|word| word != "--bench").collect();
+    let command = || A::command().bin_name(format!("cargo bench --bench {name} --")).no_binary_name(true).args_override_self(true);
+    let matches = match command().try_get_matches_from(&words) {
+        Err(_) if words.is_empty() => command().try_get_matches_from(["--help"]),
+        matches => matches,
+    };
+    A::from_arg_matches(&matches?)
+}
+
+/// A parser for numbers from 1 up.
+pub fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
+    RangedU64ValueParser::new().range(1..)
 }
 
 /// Writes `keys` keys below `key/`.
