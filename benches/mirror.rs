@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use harness::{Process, bench, eventually};
+use harness::bench::{self, percentile};
+use harness::{Process, Usage, eventually};
 use quorate::embed::{Access, EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{PutRequest, TxnRequest};
 use rand::RngExt;
@@ -83,13 +84,7 @@ impl Servers {
 
     /// The seconds of CPU time that each running server has used.
     fn cpu_seconds(&self) -> Vec<f64> {
-        let of_thread = |thread: std::fs::DirEntry| {
-            std::fs::read_to_string(thread.path().join("schedstat")).ok()?.split_whitespace().next()?.parse::<f64>().ok()
-        };
-        let of = |process: &Process| {
-            std::fs::read_dir(format!("/proc/{}/task", process.id())).into_iter().flatten().flatten().filter_map(of_thread)
-        };
-        self.processes.iter().flatten().map(|process| of(process).sum::<f64>() / 1e9).collect()
+        self.processes.iter().flatten().map(|process| Usage::thread_cpu_s(&[process.id()]).values().sum()).collect()
     }
 }
 
@@ -99,11 +94,6 @@ async fn until_writable(node: &Node) {
 
 fn key(number: usize) -> String {
     format!("volumes/{:016x}", (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))
-}
-
-fn percentile(mut samples: Vec<f64>, percent: usize) -> f64 {
-    samples.sort_by(f64::total_cmp);
-    samples[(samples.len() - 1) * percent / 100]
 }
 
 async fn speed() {
@@ -126,7 +116,7 @@ async fn speed() {
         random.iter().for_each(|key| assert!(black_box(mirror.get(key)).unwrap().value.is_some()));
         began.elapsed().as_secs_f64() * 1e6 / random.len() as f64
     };
-    println!("a read of a random key among {KEYS}: {:.2} us", percentile((0..ROUNDS).map(round).collect(), 50));
+    println!("a read of a random key among {KEYS}: {:.2} us", percentile(&(0..ROUNDS).map(round).collect::<Vec<_>>(), 50));
 
     // A commit cannot be timed from outside. It lies between the request and the response, so both are reported.
     let mut changes = mirror.changes();
@@ -151,11 +141,8 @@ async fn speed() {
         writes.iter().map(|write| (*seen.range(write.1..).next().unwrap().1 - start(write)).as_secs_f64() * 1e3).collect::<Vec<_>>()
     };
     for (name, delays) in [("request", delays(|write| write.0)), ("response", delays(|write| write.2))] {
-        println!(
-            "from the {name} to the mirror, 1000 writes a second: p50 {:.2} ms, p99 {:.2} ms",
-            percentile(delays.clone(), 50),
-            percentile(delays, 99)
-        );
+        let (p50, p99) = (percentile(&delays, 50), percentile(&delays, 99));
+        println!("from the {name} to the mirror, 1000 writes a second: p50 {p50:.2} ms, p99 {p99:.2} ms");
     }
 
     servers.processes.clear();
@@ -168,7 +155,7 @@ async fn speed() {
         starts.push(began.elapsed().as_secs_f64());
         node.shutdown().await.unwrap();
     }
-    println!("start to first read, {KEYS} keys, no server: {:.3} s", percentile(starts, 50));
+    println!("start to first read, {KEYS} keys, no server: {:.3} s", percentile(&starts, 50));
 }
 
 /// The established TCP connections of this process.
@@ -189,12 +176,8 @@ async fn nodes(count: usize, is_tls: bool) {
     let all_see = async |value: &'static str| {
         let write = async || nodes[0].client().put("volumes/a", value).await;
         let revision = eventually("a write", TIMEOUT, write).await.header.unwrap().revision;
-        join_all(
-            nodes
-                .iter()
-                .map(|node| async move { tokio::join!(until_writable(node), node.mirror().unwrap().wait_for(revision)).1.unwrap() }),
-        )
-        .await;
+        let sees = async |node: &Node| tokio::join!(until_writable(node), node.mirror().unwrap().wait_for(revision)).1.unwrap();
+        join_all(nodes.iter().map(&sees)).await;
     };
     all_see("before").await;
     sleep(SETTLE).await;
@@ -205,7 +188,7 @@ async fn nodes(count: usize, is_tls: bool) {
     }
     let share = |(now, before): (f64, f64)| format!("{:.1} %", 100.0 * (now - before) / began.elapsed().as_secs_f64());
     let shares: Vec<String> = servers.cpu_seconds().into_iter().zip(before).map(share).collect();
-    let (median, most) = (percentile(counts.clone(), 50), percentile(counts, 100));
+    let (median, most) = (percentile(&counts, 50), percentile(&counts, 100));
     println!("{count} idle client nodes: {median:.2} connections each (at most {most:.2}); CPU of the servers: {}", shares.join(", "));
 
     let client = nodes[0].client();

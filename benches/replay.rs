@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use harness::Cluster;
-use harness::bench::{self, Result, key};
+use harness::bench::{self, Result, key, percentile};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
@@ -94,8 +94,7 @@ async fn time_puts(channel: &Channel, keep_going: impl Fn() -> bool) -> Result<S
         put(channel, times.len()).await?;
         times.push(began.elapsed());
     }
-    times.sort();
-    Ok(format!("{:.2?}, {:.2?}", times[times.len() / 2], times[times.len() * 99 / 100]))
+    Ok(format!("{:.2?}, {:.2?}", percentile(&times, 50), percentile(&times, 99)))
 }
 
 /// Watches all keys until the whole history has arrived.

@@ -98,8 +98,7 @@ async fn measure(binary: &Path, row: &str, items: usize, limit: Duration) -> Res
     let pid = member.pid();
     let (before, began) = (Usage::of(pid)?, Instant::now());
     tokio::time::timeout(limit, work(member, row, items)).await.map_err(|_| format!("not within {limit:?}"))??;
-    let used = Usage::of(pid)?;
-    Ok((began.elapsed().as_secs_f64(), Usage { cpu_s: used.cpu_s - before.cpu_s, ..used }))
+    Ok((began.elapsed().as_secs_f64(), Usage::of(pid)?.since(before)))
 }
 
 async fn work(member: &Member, row: &str, items: usize) -> Result<()> {

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use harness::bench::{self, Result, fill};
+use harness::bench::{self, Result, fill, percentile, retry};
 use harness::build::put;
 use harness::ports::free_port;
+use harness::trio::url;
 use harness::{Process, TIMEOUT, Usage};
 use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
@@ -82,10 +83,7 @@ async fn compare(args: &Args) -> Result<()> {
     }
     println!("| | etcd | quorate | ratio | etcd to a node | quorate to etcd |\n|---|---:|---:|---:|---:|---:|");
     for ((_, name), columns) in table {
-        let [etcd, quorate, into, back] = columns.map(|mut figures| {
-            figures.sort_by(f64::total_cmp);
-            figures[figures.len() / 2]
-        });
+        let [etcd, quorate, into, back] = columns.map(|figures| percentile(&figures, 50));
         let digits = if name.ends_with("MB") { 0 } else { 2 };
         let ratio = if etcd > 0.0 { format!("{:.2}", quorate / etcd) } else { String::new() };
         println!("| {name} | {etcd:.digits$} | {quorate:.digits$} | {ratio} | {into:.digits$} | {back:.digits$} |");
@@ -178,7 +176,7 @@ impl<'a> Single<'a> {
 
     /// Starts the member, and returns once it has acknowledged a write.
     async fn start(&self) -> Result<(Process, Channel)> {
-        let (client, peer, began) = (url(self.client), url(self.peer), Instant::now());
+        let (client, peer) = (url(self.client), url(self.peer));
         let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
         let mut command = match self.program {
             Program::Etcd => self.command(&self.args.etcd.join("etcd"), &listen),
@@ -186,18 +184,11 @@ impl<'a> Single<'a> {
             Program::Node => self.command(&self.args.quorate, &["embed"]),
         };
         let process = Process::silent(&mut command);
-        while began.elapsed() < TIMEOUT {
-            if let Ok(channel) = Channel::from_shared(client.clone())?.timeout(TIMEOUT).connect().await
-                && KvClient::new(channel.clone()).put(put("ready", "")).await.is_ok()
-            {
-                return Ok((process, channel));
-            }
-            tokio::time::sleep(POLL).await;
-        }
-        Err(format!("{command:?} does not respond").into())
+        let write = async || {
+            let channel = Channel::from_shared(client.clone())?.timeout(TIMEOUT).connect().await?;
+            KvClient::new(channel.clone()).put(put("ready", "")).await?;
+            Ok(channel)
+        };
+        Ok((process, retry(POLL, TIMEOUT, write).await.map_err(|error| format!("{command:?} does not respond: {error}"))?))
     }
-}
-
-fn url(port: u16) -> String {
-    format!("http://127.0.0.1:{port}")
 }

@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::{Client, Process, TestServer, bench, free_addresses};
+use harness::bench::{self, percentile, retry};
+use harness::{Client, Process, TestServer, Usage, free_addresses};
 
 /// Long enough for the background work after startup to finish.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -38,11 +39,11 @@ impl Samples {
     /// Records a start that has just completed, and the processes' usage once they are idle.
     async fn add_start(&mut self, program: &'static str, members: usize, began: Instant, pids: &[u32]) {
         self.add(format!("{members}: start to first write, ms"), program, began.elapsed().as_secs_f64() * 1e3);
-        self.add(format!("{members}: CPU until then, ms"), program, pids.iter().map(|pid| cpu_ms(*pid)).sum());
+        self.add(format!("{members}: CPU until then, ms"), program, Usage::thread_cpu_s(pids).values().sum::<f64>() * 1e3);
         tokio::time::sleep(SETTLE).await;
-        let total = |file, field| pids.iter().map(|pid| field_of(*pid, file, field)).sum::<f64>();
-        self.add(format!("{members}: resident when idle, MB"), program, total("status", "VmRSS:") * 1024.0 / 1e6);
-        self.add(format!("{members}: written to disk, MB"), program, total("io", "write_bytes:") / 1e6);
+        let usage = Usage::of_all(pids).expect("the processes run");
+        self.add(format!("{members}: resident when idle, MB"), program, usage.resident_mb);
+        self.add(format!("{members}: written to disk, MB"), program, usage.written_mb);
     }
 }
 
@@ -58,13 +59,12 @@ async fn main() {
         measure_members(&mut samples, "ordinary", &quorate, members, &[]).await;
     }
     println!("members: figure, as the median of {rounds} rounds (range), and its ratio to etcd's");
-    for (figure, programs) in &mut samples.0 {
-        programs.values_mut().for_each(|values| values.sort_by(f64::total_cmp));
+    for (figure, programs) in &samples.0 {
         println!("{figure}");
-        for (program, values) in &*programs {
-            let (median, of_etcd) = (values[rounds / 2], programs.get("etcd").map(|values| values[rounds / 2]));
-            let ratio = of_etcd.map(|of_etcd| format!("{:.3}", median / of_etcd)).unwrap_or_default();
-            println!("    {program:12} {median:8.2} ({:.2} to {:.2})  {ratio}", values[0], values[rounds - 1]);
+        for (program, values) in programs {
+            let [min, median, max] = [0, 50, 100].map(|percent| percentile(values, percent));
+            let ratio = programs.get("etcd").map(|etcd| format!("{:.3}", median / percentile(etcd, 50))).unwrap_or_default();
+            println!("    {program:12} {median:8.2} ({min:.2} to {max:.2})  {ratio}");
         }
     }
 }
@@ -102,22 +102,7 @@ async fn measure_members(samples: &mut Samples, program: &'static str, binary: &
 }
 
 async fn first_put(address: SocketAddr) {
-    let (client, began) = (Client::at(address), Instant::now());
-    while let Err(status) = client.put("key", "value").await {
-        assert!(began.elapsed() < Duration::from_secs(60), "{status}");
-        tokio::time::sleep(Duration::from_millis(1)).await;
-    }
-}
-
-/// The CPU time of a process's live threads.
-fn cpu_ms(pid: u32) -> f64 {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("the process runs").flatten();
-    let nanos =
-        |thread: std::fs::DirEntry| std::fs::read_to_string(thread.path().join("schedstat")).ok()?.split(' ').next()?.parse::<f64>().ok();
-    threads.filter_map(nanos).sum::<f64>() / 1e6
-}
-
-fn field_of(pid: u32, file: &str, field: &str) -> f64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process runs");
-    text.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok()).expect("the field exists")
+    let client = Client::at(address);
+    let put = async || Ok(client.put("key", "value").await?);
+    retry(Duration::from_millis(1), Duration::from_secs(60), put).await.expect("the member accepts a put");
 }

@@ -1,6 +1,6 @@
 //! The Markdown table.
 
-use harness::Version;
+use harness::{Version, bench};
 
 use crate::Job;
 use crate::args::Args;
@@ -22,12 +22,11 @@ pub fn print(args: &Args, [quorate, etcd]: &[Version; 2], results: &[(Job, Outag
     }
 }
 
-fn cell(mut outages: Vec<Outage>) -> String {
+fn cell(outages: Vec<Outage>) -> String {
     if outages.is_empty() {
         return "failed".to_owned();
     }
-    outages.sort_unstable();
-    let percentile = |percent: usize| outages[((outages.len() - 1) * percent).div_ceil(100)];
+    let percentile = |percent| bench::percentile(&outages, percent);
     let p90 = if outages.len() >= SAMPLES_FOR_P90 { format!(", p90 {}", percentile(90)) } else { String::new() };
     format!("{} ({} to {}{p90})", percentile(50), percentile(0), percentile(100))
 }

@@ -1,15 +1,16 @@
-//! The parts that benchmarks share: their main function, their flags, and their test data.
+//! The parts that benchmarks share: their main function, their flags, their test data, and percentiles.
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;
-use tokio::task::JoinSet;
+use futures_util::{StreamExt, stream};
 use tonic::transport::Channel;
 
+use crate::build::{IntoOp, txn};
+use crate::pb::PutRequest;
 use crate::pb::kv_client::KvClient;
-use crate::pb::request_op::Request;
-use crate::pb::{PutRequest, RequestOp, TxnRequest};
 
 /// The number of puts per Txn, and the number of concurrent Txns, used to load the keys quickly.
 const KEYS_AT_ONCE: usize = 100;
@@ -59,29 +60,35 @@ pub fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
     RangedU64ValueParser::new().range(1..)
 }
 
+/// Repeats `attempt` until it succeeds, or returns its last error after `timeout`. Use this instead of [`crate::eventually()`] when the wait
+/// is the measurement: `interval` is its resolution.
+pub async fn retry<T>(interval: Duration, timeout: Duration, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let began = Instant::now();
+    loop {
+        match attempt().await {
+            Err(_) if began.elapsed() < timeout => tokio::time::sleep(interval).await,
+            result => return result,
+        }
+    }
+}
+
+/// An exact percentile, rounded up to the next sample. Panics without samples, or if one is NaN.
+pub fn percentile<T: Copy + PartialOrd>(samples: &[T], percent: usize) -> T {
+    let mut sorted = samples.to_vec();
+    sorted.sort_by(|a, b| a.partial_cmp(b).expect("no sample is NaN"));
+    sorted[((sorted.len() - 1) * percent).div_ceil(100)]
+}
+
 /// Writes `keys` keys below `key/`.
 pub async fn fill(channel: Channel, keys: usize, value_bytes: usize) -> Result<()> {
-    let kv = KvClient::new(channel);
-    let mut txns: JoinSet<Result<()>> = JoinSet::new();
-    for first in (0..keys).step_by(KEYS_AT_ONCE) {
-        if txns.len() >= TXNS
-            && let Some(done) = txns.join_next().await
-        {
-            done??;
-        }
+    let txns = (0..keys).step_by(KEYS_AT_ONCE).map(|first| {
         let value = bytes::Bytes::from(vec![b'v'; value_bytes]);
-        let puts = (first..keys.min(first + KEYS_AT_ONCE)).map(|number| {
-            let put = PutRequest { key: key(number), value: value.clone(), ..Default::default() };
-            RequestOp { request: Some(Request::RequestPut(put)) }
-        });
-        let txn = TxnRequest { success: puts.collect(), ..Default::default() };
-        let mut kv = kv.clone();
-        txns.spawn(async move {
-            kv.txn(txn).await?;
-            Ok(())
-        });
-    }
-    while let Some(done) = txns.join_next().await {
+        let put = |number| PutRequest { key: key(number), value: value.clone(), ..Default::default() }.op();
+        let (mut kv, request) = (KvClient::new(channel.clone()), txn((first..keys.min(first + KEYS_AT_ONCE)).map(put)));
+        tokio::spawn(async move { kv.txn(request).await })
+    });
+    let mut txns = stream::iter(txns).buffer_unordered(TXNS);
+    while let Some(done) = txns.next().await {
         done??;
     }
     Ok(())
