@@ -5,7 +5,7 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::thread;
@@ -23,20 +23,21 @@ const CHUNKS_MAX: usize = 4096;
 
 /// The proxies of one cluster. They stop accepting connections on drop.
 pub struct Proxies {
-    addresses: Vec<SocketAddr>,
+    /// The ports of 127.0.0.1 at which the proxies listen.
+    pub ports: Vec<u16>,
     delay_us: Arc<AtomicU64>,
 }
 
 impl Proxies {
-    pub fn start(targets: &[SocketAddr]) -> io::Result<Proxies> {
-        let mut proxies = Proxies { addresses: Vec::new(), delay_us: Arc::default() };
+    pub fn start(targets: &[u16]) -> io::Result<Proxies> {
+        let mut proxies = Proxies { ports: Vec::new(), delay_us: Arc::default() };
         for &target in targets {
             let (listener, delay_us) = (TcpListener::bind("127.0.0.1:0")?, Arc::downgrade(&proxies.delay_us));
-            proxies.addresses.push(listener.local_addr()?);
+            proxies.ports.push(listener.local_addr()?.port());
             thread::spawn(move || {
                 for caller in listener.incoming().flatten().take_while(|_| delay_us.strong_count() > 0) {
                     // The member may not be listening yet.
-                    let _ = TcpStream::connect(target).and_then(|member| {
+                    let _ = TcpStream::connect(("127.0.0.1", target)).and_then(|member| {
                         forward(caller.try_clone()?, member.try_clone()?, delay_us.clone())?;
                         forward(member, caller, delay_us.clone())
                     });
@@ -44,10 +45,6 @@ impl Proxies {
             });
         }
         Ok(proxies)
-    }
-
-    pub fn urls(&self) -> Vec<String> {
-        self.addresses.iter().map(|address| format!("http://{address}")).collect()
     }
 
     pub fn set_round_trip(&self, round_trip: Duration) {
@@ -59,7 +56,7 @@ impl Drop for Proxies {
     fn drop(&mut self) {
         self.delay_us = Arc::default();
         // A connection wakes each listener, which then sees that the shared delay was dropped, and exits.
-        self.addresses.iter().for_each(|address| drop(TcpStream::connect(address)));
+        self.ports.iter().for_each(|port| drop(TcpStream::connect(("127.0.0.1", *port))));
     }
 }
 
@@ -116,9 +113,9 @@ mod tests {
     #[test]
     fn proxy_delays_both_directions() {
         let (listener, round_trip) = (TcpListener::bind("127.0.0.1:0").unwrap(), Duration::from_millis(40));
-        let proxies = Proxies::start(&[listener.local_addr().unwrap()]).unwrap();
+        let proxies = Proxies::start(&[listener.local_addr().unwrap().port()]).unwrap();
         proxies.set_round_trip(round_trip);
-        let (mut caller, began, mut byte) = (TcpStream::connect(proxies.addresses[0]).unwrap(), Instant::now(), [0]);
+        let (mut caller, began, mut byte) = (TcpStream::connect(("127.0.0.1", proxies.ports[0])).unwrap(), Instant::now(), [0]);
         caller.write_all(b"a").unwrap();
         let (mut member, _) = listener.accept().unwrap();
         member.read_exact(&mut byte).unwrap();

@@ -14,7 +14,7 @@ use quorate::{Config, Server};
 use tokio::runtime::Runtime;
 
 use crate::load::Client;
-use crate::member::{Cluster, DataDir};
+use crate::member::Cluster;
 use crate::requests::{quick_key, value};
 use crate::rows::Work;
 use crate::stats::Rng;
@@ -24,13 +24,13 @@ use crate::wire::Result;
 pub struct Embedded {
     server: Option<Server>,
     runtime: Runtime,
-    _dir: DataDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Embedded {
     /// Starts a new server with its data below `parent`. The first side uses the socket, the second side calls the server directly.
     pub fn start(parent: &Path) -> Result<(Self, [Cluster; 2])> {
-        let dir = DataDir::new(parent)?;
+        let dir = tempfile::tempdir_in(parent)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut config = Config::default();
         config.data_dir = Some(dir.path().join("data"));

@@ -14,14 +14,14 @@ use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 
 use rustix::fs::OFlags;
 
 use crate::limits::{APPEND_BYTES, FILE_BYTES, serve_nothing, start_self, zeroed_file};
-use crate::member::{Cluster, DataDir, Guard};
-use crate::wire::Result;
+use crate::member::{Cluster, Guard};
+use crate::wire::{Result, lock};
 
 /// The argument that makes this program a relay. It is followed by a directory and, for the leader, the followers' peer ports.
 pub const SERVE_RELAY: &str = "serve-relay";
@@ -62,7 +62,7 @@ impl Relay {
         if let Some(leader) = self.leader.get() {
             return send(leader, if is_read { ECHO } else { REPLICATE }).and_then(|()| await_reply(leader));
         }
-        let mut followers = self.followers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followers = lock(&self.followers);
         for (follower, unread) in followers.iter_mut().take(if is_read { 1 } else { 2 }) {
             send(follower, if is_read { ECHO } else { SYNC })?;
             *unread += 1;
@@ -81,7 +81,7 @@ impl Relay {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let mut log = self.log.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log = lock(&self.log);
         log.offset = (log.offset + APPEND_BYTES) % FILE_BYTES;
         let aligned = log.buffer.as_ptr().align_offset(BLOCK);
         log.file.write_all_at(&log.buffer[aligned..aligned + BLOCK], (log.offset - log.offset % BLOCK) as u64)
@@ -115,7 +115,7 @@ pub fn serve(args: &[String]) -> Result<()> {
         let connect = || TcpStream::connect(format!("127.0.0.1:{port}"));
         let (forward, reverse) = (connect()?, connect()?);
         forward.set_nodelay(true)?;
-        relay.followers.lock().unwrap_or_else(PoisonError::into_inner).push((forward, 0));
+        lock(&relay.followers).push((forward, 0));
         send(&reverse, REVERSE)?;
         await_reply(&reverse)?;
         serve_peer(relay.clone(), reverse);
@@ -131,12 +131,12 @@ pub struct Relays {
     pub leader: Cluster,
     pub follower: Cluster,
     _processes: Vec<Guard>,
-    _dir: DataDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Relays {
     pub fn start(parent: &Path) -> Result<Relays> {
-        let (dir, mut processes) = (DataDir::new(parent)?, Vec::new());
+        let (dir, mut processes) = (tempfile::tempdir_in(parent)?, Vec::new());
         let mut start = |followers: &[&str]| -> Result<[String; 2]> {
             let path = dir.path().to_str().ok_or("the directory's name is not UTF-8")?;
             let (process, mut ports) = start_self(&[&[SERVE_RELAY, path], followers].concat())?;
@@ -145,7 +145,7 @@ impl Relays {
         };
         let ([first, follower], [second, _]) = (start(&[])?, start(&[])?);
         let [_, leader] = start(&[&first, &second])?;
-        let pids: Vec<u32> = processes.iter().map(Guard::pid).collect();
+        let pids: Vec<u32> = processes.iter().map(|process| process.0.id()).collect();
         let (leader, follower) = (Cluster::join("floor", &[leader], &pids)?, Cluster::join("floor", &[follower], &pids)?);
         Ok(Relays { leader, follower, _processes: processes, _dir: dir })
     }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use harness::Process;
 use http::{HeaderMap, Response};
 use quorate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader};
 use quorate::proto::{EncodedKv, KeyValue};
@@ -95,14 +96,14 @@ async fn answer_one(mut body: h2::RecvStream, mut respond: h2::server::SendRespo
 pub fn start_nothing() -> Result<(Cluster, Guard)> {
     let (guard, mut ports) = start_self(&[SERVE_NOTHING])?;
     let endpoint = format!("http://127.0.0.1:{}", ports.next().ok_or("no port")??);
-    Ok((Cluster::join("nothing", &[endpoint], &[guard.pid()])?, guard))
+    Ok((Cluster::join("nothing", &[endpoint], &[guard.0.id()])?, guard))
 }
 
 /// Starts this program with other arguments, and returns the lines of its output.
 pub fn start_self(args: &[&str]) -> Result<(Guard, Lines<BufReader<ChildStdout>>)> {
     let mut command = Command::new(std::env::current_exe()?);
-    let mut guard = Guard::start(command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()))?;
-    let output = BufReader::new(guard.output().ok_or("no output")?).lines();
+    let mut guard = Guard::start(|| Process::start(command.args(args).stdin(Stdio::null()).stdout(Stdio::piped())));
+    let output = BufReader::new(guard.0.child().stdout.take().ok_or("no output")?).lines();
     Ok((guard, output))
 }
 

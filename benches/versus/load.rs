@@ -22,17 +22,19 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use harness::Usage;
 use http::Request;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::embedded::Direct;
-use crate::member::{Cluster, Usage, machine_cpu_us, usage_of};
+use crate::machine;
+use crate::member::Cluster;
 use crate::requests::{Check, LOAD_BATCH, PUT, RANGE, Stamp, TXN, load_txn, value};
 use crate::rows::{FAN_SLOTS, FAN_STREAMS, MIXED_STREAMS, MIXED_WATCHES, RANGE_KEYS, Row, Work};
 use crate::stats::{Histogram, Rng};
 use crate::streams::{Fan, FanWriter, GrantRevoke, KeepAlive, Mixed, Watches};
-use crate::threads::ThreadTime;
+use crate::threads::{ThreadTime, times_since};
 use crate::wire::{Channel, Result, block_on};
 
 /// Time limit for setting up all clients, and for the last responses. When it expires, the round fails.
@@ -242,18 +244,24 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     inbox.wait("could not be set up", |inbox| row.clients - inbox.ready)?;
     phase.send_replace(Phase::Warm);
     thread::sleep(settings.warm);
-    let threads = cluster.thread_times();
-    let weighed = (Instant::now(), cluster.usage(), usage_of("self"), machine_cpu_us());
+    let threads = Usage::thread_cpu_s(&cluster.pids);
+    let own_usage = || Usage::of(std::process::id());
+    let (first_reading, server, generator, machine) = (Instant::now(), cluster.usage(), own_usage()?, machine::cpu_s());
     phase.send_replace(Phase::Measured);
     let began = Instant::now();
     thread::sleep(settings.measured);
     phase.send_replace(Phase::Last);
     round.seconds = began.elapsed().as_secs_f64();
     let answered = inbox.wait("had no answer at the end", |inbox| row.clients - inbox.finished);
-    let generator = usage_of("self");
+    let generator_s = own_usage()?.since(generator).cpu_s;
+    round.generator_cpu_us = generator_s * 1e6;
     thread::sleep(SETTLE);
-    round.weigh(weighed, cluster.usage(), generator, machine_cpu_us());
-    round.threads = cluster.thread_times().since(&threads);
+    round.server = cluster.usage().zip(server).map(|(now, then)| now.since(then));
+    if let (Some(then), Some(now), Some(server)) = (machine, machine::cpu_s(), round.server) {
+        let capacity_s = first_reading.elapsed().as_secs_f64() * thread::available_parallelism().map_or(1, usize::from) as f64;
+        round.others = Some(((now - then - server.cpu_s - generator_s) / capacity_s).max(0.0));
+    }
+    round.threads = times_since(&cluster.pids, &threads);
     if let Err(error) = answered {
         round.errors += 1;
         round.first_error = Some(error.to_string());
@@ -295,32 +303,6 @@ impl Inbox {
             }
         }
         Ok(())
-    }
-}
-
-impl Round {
-    fn weigh(
-        &mut self,
-        (since, server, generator, machine): (Instant, Option<Usage>, Option<Usage>, Option<f64>),
-        server_now: Option<Usage>,
-        generator_now: Option<Usage>,
-        machine_now: Option<f64>,
-    ) {
-        if let (Some(then), Some(now)) = (server, server_now) {
-            self.server = Some(Usage {
-                cpu_us: now.cpu_us - then.cpu_us,
-                rss_bytes: now.rss_bytes,
-                written_bytes: now.written_bytes - then.written_bytes,
-            });
-        }
-        if let (Some(then), Some(now)) = (generator, generator_now) {
-            self.generator_cpu_us = now.cpu_us - then.cpu_us;
-        }
-        if let (Some(then), Some(now), Some(server)) = (machine, machine_now, self.server) {
-            let cores = thread::available_parallelism().map_or(1, usize::from) as f64;
-            let all = since.elapsed().as_micros() as f64 * cores;
-            self.others = Some(((now - then - server.cpu_us - self.generator_cpu_us) / all).max(0.0));
-        }
     }
 }
 

@@ -65,6 +65,15 @@ pub fn device_written(dir: &Path) -> Option<f64> {
     Some(fields.get(9)?.parse::<f64>().ok()? * 512.0)
 }
 
+/// The CPU time of the whole machine since boot, excluding idle and I/O wait time.
+pub fn cpu_s() -> Option<f64> {
+    let stat = fs::read_to_string("/proc/stat").ok()?;
+    let ticks: Vec<f64> = stat.lines().next()?.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
+    // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Later fields are already included in user and nice.
+    let [user, nice, system, _, _, irq, softirq, steal, ..] = ticks[..] else { return None };
+    Some((user + nice + system + irq + softirq + steal) / rustix::param::clock_ticks_per_second() as f64)
+}
+
 /// The command line, with paths shortened to their last part, because local paths mean nothing elsewhere.
 pub fn command_line(args: &[String]) -> String {
     let shortened = args.iter().filter(|arg| *arg != "--bench").map(|arg| match arg.split_once('=') {
@@ -82,6 +91,14 @@ fn last_part(text: &str) -> &str {
 #[allow(unused)] // See main.rs.
 mod tests {
     use super::*;
+
+    #[test]
+    fn process_measures_its_own_usage() {
+        let usage = harness::Usage::of(std::process::id()).unwrap();
+        assert!(usage.resident_mb > 0.1 && usage.cpu_s >= 0.0, "{usage:?}");
+        assert!(harness::Usage::of(0).is_err());
+        assert!(cpu_s().unwrap() >= usage.cpu_s);
+    }
 
     #[test]
     fn paths_are_shortened() {

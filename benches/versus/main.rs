@@ -75,7 +75,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use quorate::proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
 };
 use rustix::process::Signal;
 
@@ -84,17 +84,17 @@ use crate::delay::{Delayed, ROUND_TRIPS_MS};
 use crate::embedded::Embedded;
 use crate::floor::Relays;
 use crate::load::{Round, Settings};
-use crate::member::{Cluster, Program};
+use crate::member::Cluster;
 use crate::nodes::Nodes;
 use crate::pause::Event;
 use crate::report::{Finding, Measured, Report, Size, count, time, whole};
-use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, PREFIX_END, RANGE, key};
+use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, PREFIX_END, RANGE, STATUS, key};
 use crate::rows::{
     At, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS, PAUSES,
     Row, SCALING_ROWS, START, THREE_ROWS, USER_ROWS,
 };
 use crate::scaling::Scaling;
-use crate::wire::{Channel, Result, block_on};
+use crate::wire::Result;
 
 /// The pause between filling the store and measuring memory, so that temporary data of the load can be freed. Go's garbage collector runs
 /// at least every two minutes, and returns pages after that.
@@ -116,9 +116,6 @@ const DELAY_SETTLE: Duration = Duration::from_secs(3);
 /// The length of the values of [`DELAY_LARGE_ROW`].
 const LARGE_VALUE_BYTES: usize = 100_000;
 
-/// Time limit of one call, for example a compaction of half of all keys.
-const TIMEOUT: Duration = Duration::from_secs(600);
-
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match args.split_first() {
@@ -136,14 +133,17 @@ fn main() -> ExitCode {
 }
 
 fn compare(words: &[String]) -> Result<()> {
-    let args: Args = harness::bench::args("versus");
+    let mut args: Args = harness::bench::args("versus");
     args.check()?;
     fs::create_dir_all(&args.dir)?;
     let mount = machine::mount_of(&args.dir);
     if mount.is_some_and(|mount| mount.kind == "tmpfs") {
         return Err(format!("{} is on a tmpfs, so disk writes would not be measured; see --dir", args.dir.display()).into());
     }
-    member::exit_on_signals()?;
+    // All data of this run is below one directory, so that the signal handler can remove it.
+    let dir = tempfile::Builder::new().prefix("versus-").tempdir_in(&args.dir)?;
+    args.dir = dir.path().into();
+    member::exit_on_signals(args.dir.clone())?;
     let mut run = Run::new(args, words)?;
     run.all()?;
     run.write()
@@ -196,7 +196,11 @@ impl Run {
         if given.endpoints.is_empty() {
             return Ok(harness::Version::of(&given.binary).to_string());
         }
-        Ok(format!("{} {}", ["A", "B"][side], Cluster::join("", &given.endpoints, &[])?.version()?))
+        Ok(format!(
+            "{} {}",
+            ["A", "B"][side],
+            Cluster::join("", &given.endpoints, &[])?.call::<StatusResponse>(STATUS, &StatusRequest {})?.version
+        ))
     }
 
     fn all(&mut self) -> Result<()> {
@@ -235,7 +239,7 @@ impl Run {
     }
 
     fn log_round(&self, row: &str, round: usize, of: usize, name: &str, measured: &Round) {
-        let cpu = measured.server.map_or(String::new(), |server| format!(", {}/op", time(measured.per_operation(server.cpu_us))));
+        let cpu = measured.server.map_or(String::new(), |server| format!(", {}/op", time(measured.per_operation(server.cpu_s * 1e6))));
         let error = measured.first_error.as_ref().map_or(String::new(), |error| format!(", {} ERRORS: {error}", measured.errors));
         let (p50, p99) = (time(measured.p50_us), time(measured.p99_us));
         let generator = time(measured.per_operation(measured.generator_cpu_us));
@@ -256,14 +260,11 @@ impl Run {
     fn fresh_as(&self, name: &str, given: &Side, keys: u64, versions: u64) -> Result<Cluster> {
         let began = Instant::now();
         let cluster = if given.endpoints.is_empty() {
-            let binary = given.binary.clone();
-            let program =
-                Program { name: name.into(), binary, flags: given.flags.clone(), members: self.args.members, is_proxied: self.is_proxied };
-            Cluster::start(&program, &self.args.dir)?
+            Cluster::start(name, given, self.args.members, self.is_proxied, &self.args.dir)?
         } else {
             let cluster = Cluster::join(name, &given.endpoints, &given.pids)?;
             let all = DeleteRangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), prev_kv: false };
-            call::<DeleteRangeResponse>(&cluster, DELETE_RANGE, &all)?;
+            cluster.call::<()>(DELETE_RANGE, &all)?;
             cluster
         };
         self.fill(&cluster, keys, versions)?;
@@ -277,7 +278,7 @@ impl Run {
             tick(&format!("{} puts", whole(puts)));
         })?;
         let range = RangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), count_only: true, ..Default::default() };
-        let counted = call::<RangeResponse>(cluster, RANGE, &range)?.count;
+        let counted = cluster.call::<RangeResponse>(RANGE, &range)?.count;
         if u64::try_from(counted)? != keys {
             return Err(format!("{} has {counted} keys after {keys} were written", cluster.name).into());
         }
@@ -429,7 +430,7 @@ impl Run {
         self.log(&format!("memory with {} keys, and the start on them", whole(keys)));
         let mut clusters = self.fresh(keys, 1)?;
         std::thread::sleep(MEMORY_SETTLE);
-        let resident = |cluster: &Cluster| cluster.usage().map(|usage| usage.rss_bytes);
+        let resident = |cluster: &Cluster| cluster.usage().map(|usage| usage.resident_mb * 1e6);
         let mut loaded: [Vec<f64>; 2] = Default::default();
         let mut restarted: [Vec<f64>; 2] = Default::default();
         let mut starts: [[Vec<f64>; 2]; 2] = Default::default();
@@ -458,9 +459,9 @@ impl Run {
         for (side, cluster) in clusters.iter().enumerate().filter(|(_, cluster)| cluster.is_own()) {
             disk[0][side].extend(cluster.disk_bytes());
             let half = DeleteRangeRequest { key: key(0).into(), range_end: key(keys / 2).into(), prev_kv: false };
-            let deleted = call::<DeleteRangeResponse>(cluster, DELETE_RANGE, &half)?;
+            let deleted = cluster.call::<DeleteRangeResponse>(DELETE_RANGE, &half)?;
             let revision = deleted.header.ok_or("no header")?.revision;
-            call::<CompactionResponse>(cluster, COMPACT, &CompactionRequest { revision, physical: true })?;
+            cluster.call::<()>(COMPACT, &CompactionRequest { revision, physical: true })?;
             std::thread::sleep(DISK_SETTLE);
             disk[1][side].extend(cluster.disk_bytes());
         }
@@ -574,13 +575,4 @@ fn tick(text: &str) {
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K        {text} ");
     }
-}
-
-/// Makes one unmeasured call to the first endpoint.
-fn call<A: prost::Message + Default>(cluster: &Cluster, method: &str, request: &impl prost::Message) -> Result<A> {
-    let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
-    block_on(async {
-        let answer = tokio::time::timeout(TIMEOUT, async { Channel::connect(endpoint).await?.call(method, request).await }).await;
-        answer.unwrap_or_else(|_| Err(format!("{method}: no response within {} s", TIMEOUT.as_secs()).into()))
-    })
 }

@@ -13,7 +13,7 @@ use quorate::embed::{Access, EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{PutRequest, TxnRequest};
 use tokio::runtime::Runtime;
 
-use crate::member::{Cluster, DataDir};
+use crate::member::Cluster;
 use crate::requests::{LOAD_BATCH, key, value};
 use crate::rows::At;
 use crate::wire::Result;
@@ -25,13 +25,13 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 pub struct Nodes {
     nodes: Vec<Node>,
     runtime: Runtime,
-    _dir: DataDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Nodes {
     /// Starts the nodes with their data below `parent`, and writes the keys.
     pub fn start(parent: &Path, keys: u64, value_bytes: usize) -> Result<Nodes> {
-        let (dir, network) = (DataDir::new(parent)?, rand::random_range(1..255_u8));
+        let (dir, network) = (tempfile::tempdir_in(parent)?, rand::random_range(1..255_u8));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
         let address = |node: usize| format!("127.{network}.0.{}", node + 1);
         let start = async |node: usize| -> Result<Node> {

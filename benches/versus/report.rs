@@ -48,7 +48,7 @@ impl Measured {
     /// file.
     fn written(&self) -> Option<[f64; 2]> {
         let mean = |rounds: &[Round]| {
-            let bytes: f64 = rounds.iter().map(|round| round.server.map(|server| server.written_bytes)).sum::<Option<f64>>()?;
+            let bytes: f64 = rounds.iter().map(|round| round.server.map(|server| server.written_mb * 1e6)).sum::<Option<f64>>()?;
             let operations: u64 = rounds.iter().map(|round| round.weighed_operations).sum();
             (operations > 0).then(|| bytes / operations as f64)
         };
@@ -85,9 +85,9 @@ fn value(round: &Round, metric: Metric) -> Option<f64> {
         Metric::Throughput => Some(round.per_second()),
         Metric::P50 => (round.operations > 0).then_some(round.p50_us),
         Metric::P99 => (round.operations > 0).then_some(round.p99_us),
-        Metric::Cpu => Some(round.per_operation(round.server?.cpu_us)),
-        Metric::Written => Some(round.per_operation(round.server?.written_bytes)),
-        Metric::Memory => Some(round.server?.rss_bytes),
+        Metric::Cpu => Some(round.per_operation(round.server?.cpu_s * 1e6)),
+        Metric::Written => Some(round.per_operation(round.server?.written_mb * 1e6)),
+        Metric::Memory => Some(round.server?.resident_mb * 1e6),
         Metric::Disk | Metric::StartTime | Metric::Pause => None,
     }
 }
@@ -633,11 +633,10 @@ fn size(bytes: f64) -> String {
 #[allow(unused)] // See main.rs.
 mod tests {
     use super::*;
-    use crate::member::Usage;
     use crate::rows::ROWS;
 
     fn round(per_second: u64, p99_us: f64) -> Round {
-        let server = Some(Usage { cpu_us: 1e6, rss_bytes: 1e8, written_bytes: 1e6 });
+        let server = Some(harness::Usage { cpu_s: 1.0, resident_mb: 100.0, peak_mb: 100.0, written_mb: 1.0 });
         Round { seconds: 1.0, operations: per_second, weighed_operations: per_second, p99_us, server, ..Round::default() }
     }
 

@@ -6,12 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
+
+use harness::Usage;
 
 /// The core counts for which the report predicts a rate.
 pub const CORES: [f64; 4] = [2.0, 4.0, 8.0, 16.0];
-
-/// The name of each thread and its CPU time so far, keyed by the thread's path in `/proc`.
-pub struct ThreadTimes(BTreeMap<String, (String, f64)>);
 
 /// A thread's CPU time during a round.
 #[derive(Clone, Debug, PartialEq)]
@@ -20,28 +20,15 @@ pub struct ThreadTime {
     pub cpu_us: f64,
 }
 
-impl ThreadTimes {
-    pub fn of(pids: &[u32]) -> Self {
-        let threads = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten());
-        // Threads that exit meanwhile do not count.
-        let times = threads.filter_map(|thread| {
-            let path = thread.path();
-            let name = fs::read_to_string(path.join("comm")).ok()?.trim().to_string();
-            // Read `schedstat` rather than `stat`, whose 10 ms ticks are too coarse for individual threads.
-            let nanoseconds: f64 = fs::read_to_string(path.join("schedstat")).ok()?.split(' ').next()?.parse().ok()?;
-            Some((path.display().to_string(), (name, nanoseconds / 1e3)))
-        });
-        Self(times.collect())
-    }
-
-    /// Each thread's CPU time since `then`, the busiest first.
-    pub fn since(self, then: &Self) -> Vec<ThreadTime> {
-        let before = |path: &String| then.0.get(path).map_or(0.0, |(_, time)| *time);
-        let mut used: Vec<_> = self.0.into_iter().map(|(path, (name, time))| ThreadTime { cpu_us: time - before(&path), name }).collect();
-        used.retain(|thread| thread.cpu_us > 0.0);
-        used.sort_by(|a, b| b.cpu_us.total_cmp(&a.cpu_us));
-        used
-    }
+/// Each thread's CPU time since the reading `then` of [`Usage::thread_cpu_s`], the busiest first. Threads that have exited do not count.
+pub fn times_since(pids: &[u32], then: &BTreeMap<PathBuf, f64>) -> Vec<ThreadTime> {
+    let times = Usage::thread_cpu_s(pids).into_iter().filter_map(|(path, now)| {
+        let name = fs::read_to_string(path.join("comm")).ok()?.trim().to_string();
+        Some(ThreadTime { name, cpu_us: (now - then.get(&path).unwrap_or(&0.0)) * 1e6 })
+    });
+    let mut used: Vec<_> = times.filter(|thread| thread.cpu_us > 0.0).collect();
+    used.sort_by(|a, b| b.cpu_us.total_cmp(&a.cpu_us));
+    used
 }
 
 /// Operations per second with `cores` cores, given an operation's CPU time in all threads and in the busiest one.
@@ -56,14 +43,14 @@ mod tests {
 
     #[test]
     fn threads_are_measured_separately() {
-        let then = ThreadTimes::of(&[std::process::id()]);
-        assert!(!then.0.is_empty());
-        let busy = std::thread::Builder::new().name("busy".into()).spawn(|| {
+        let then = Usage::thread_cpu_s(&[std::process::id()]);
+        assert!(!then.is_empty());
+        let busy = std::thread::Builder::new().name("busy".into()).spawn(move || {
             let began = std::time::Instant::now();
             while began.elapsed().as_millis() < 200 {}
-            ThreadTimes::of(&[std::process::id()])
+            times_since(&[std::process::id()], &then)
         });
-        let used = busy.unwrap().join().unwrap().since(&then);
+        let used = busy.unwrap().join().unwrap();
         assert!(used.iter().any(|thread| thread.name == "busy"), "{used:?}");
     }
 

@@ -12,22 +12,22 @@
 //!
 //! Caveats: no TLS, no compression, no deadlines; callers need their own timeouts.
 
-use std::error::Error;
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
+pub use harness::bench::Result;
 use http::header::HeaderName;
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use prost::Message;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use tokio::net::TcpStream;
 
-/// All errors: sockets, HTTP/2, a status other than OK, a wrong response. The harness treats them alike.
-pub type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
-
+/// Time limit of a [`call`], for example a compaction of half of all keys.
+const CALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Flow-control window of one stream. The server waits when the window is full, so the window must be larger than the largest response.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Flow-control window of the whole connection. The server waits when the window is full.
@@ -257,6 +257,21 @@ fn next_field<'a>(rest: &mut &'a [u8]) -> Result<Field<'a>> {
 /// Runs one future to completion on its own runtime.
 pub fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
+}
+
+/// Runs `work` for at most `limit`. The error names the `action` that timed out.
+pub async fn within<T>(limit: Duration, action: &str, work: impl Future<Output = Result<T>>) -> Result<T> {
+    tokio::time::timeout(limit, work).await.map_err(|_| format!("{action}: timed out after {limit:?}"))?
+}
+
+/// Makes one unmeasured call on a new connection. `A` may be `()` if the response is not needed.
+pub fn call<A: Message + Default>(endpoint: &str, method: &str, request: &impl Message) -> Result<A> {
+    block_on(within(CALL_TIMEOUT, method, async { Channel::connect(endpoint).await?.call(method, request).await }))
+}
+
+/// Locks a mutex even if it is poisoned, so that one panic does not cause more.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
