@@ -25,7 +25,7 @@ use crate::floor::Relay;
 use crate::member::{Cluster, Guard};
 use crate::requests::{RANGE, key, value};
 use crate::rows::RANGE_KEYS;
-use crate::stats::Histogram;
+use crate::stats::{Histogram, Latency};
 use crate::wire::{Result, frame};
 
 /// The argument that makes this program the server without a store.
@@ -121,8 +121,7 @@ pub fn zeroed_file(dir: &Path) -> Result<NamedTempFile> {
 #[derive(Clone, Copy, Debug)]
 pub struct Syncs {
     pub per_second: f64,
-    pub p50_us: f64,
-    pub p99_us: f64,
+    pub latency: Latency,
 }
 
 /// Appends and calls `fdatasync` for the given time, in a file below `dir`.
@@ -131,7 +130,7 @@ pub fn syncs(dir: &Path, time: Duration) -> Result<Syncs> {
     let file: &File = path.as_file();
     let mut record = BytesMut::new();
     record.put_bytes(b'x', APPEND_BYTES);
-    let (mut histogram, mut count, mut at) = (Histogram::new(), 0_u64, 0);
+    let (mut histogram, mut count, mut at) = (Histogram::default(), 0_u64, 0);
     let began = Instant::now();
     while began.elapsed() < time {
         let append = Instant::now();
@@ -142,7 +141,7 @@ pub fn syncs(dir: &Path, time: Duration) -> Result<Syncs> {
         at = (at + APPEND_BYTES) % (FILE_BYTES - APPEND_BYTES);
     }
     let per_second = count as f64 / began.elapsed().as_secs_f64();
-    Ok(Syncs { per_second, p50_us: histogram.quantile_us(0.5), p99_us: histogram.quantile_us(0.99) })
+    Ok(Syncs { per_second, latency: histogram.latency() })
 }
 
 #[cfg(test)]
@@ -166,7 +165,7 @@ mod tests {
                 Settings { keys: 2000, value_bytes: 256, connections: 4, threads, warm: time, measured: time, stagger: Duration::ZERO };
             for row in NULL_ROWS {
                 let round = load::run(&cluster, row, &settings).unwrap();
-                assert_eq!(round.first_error, None, "{}", row.name);
+                assert_eq!(round.errors.first, None, "{}", row.name);
                 assert!(round.operations > 0 && round.weighed_operations >= round.operations, "{}: {round:?}", row.name);
             }
         }
@@ -175,12 +174,12 @@ mod tests {
         let settings =
             Settings { keys: 2000, value_bytes: 256, connections: 4, threads: 1, warm: time, measured: time, stagger: Duration::ZERO };
         let round = load::run(&cluster, get, &settings).unwrap();
-        assert!(round.errors > 0 && round.operations == 0 && round.first_error.is_some(), "{round:?}");
+        assert!(round.errors.count > 0 && round.operations == 0 && round.errors.first.is_some(), "{round:?}");
     }
 
     #[test]
     fn disk_syncs_are_measured() {
         let syncs = syncs(Path::new(env!("CARGO_TARGET_TMPDIR")), Duration::from_millis(20)).unwrap();
-        assert!(syncs.per_second > 0.0 && syncs.p50_us <= syncs.p99_us, "{syncs:?}");
+        assert!(syncs.per_second > 0.0 && syncs.latency.p50_us <= syncs.latency.p99_us, "{syncs:?}");
     }
 }

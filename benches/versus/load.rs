@@ -17,7 +17,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -32,10 +32,10 @@ use crate::machine;
 use crate::member::Cluster;
 use crate::requests::{Check, LOAD_BATCH, PUT, RANGE, Stamp, TXN, load_txn, value};
 use crate::rows::{FAN_SLOTS, FAN_STREAMS, MIXED_STREAMS, MIXED_WATCHES, RANGE_KEYS, Row, Work};
-use crate::stats::{Histogram, Rng};
+use crate::stats::{Errors, Histogram, Latency, Rng};
 use crate::streams::{Fan, FanWriter, GrantRevoke, KeepAlive, Mixed, Watches};
 use crate::threads::{ThreadTime, times_since};
-use crate::wire::{Channel, Result, block_on};
+use crate::wire::{Channel, Result, block_on, lock};
 
 /// Time limit for setting up all clients, and for the last responses. When it expires, the round fails.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,11 +73,8 @@ pub struct Settings {
 pub struct Round {
     pub seconds: f64,
     pub operations: u64,
-    pub p50_us: f64,
-    pub p99_us: f64,
-    pub max_us: f64,
-    pub errors: u64,
-    pub first_error: Option<String>,
+    pub latency: Latency,
+    pub errors: Errors,
     /// Operations between the two readings of CPU time and bytes; slightly more than the operations in the measured time.
     pub weighed_operations: u64,
     pub server: Option<Usage>,
@@ -108,13 +105,13 @@ enum Phase {
 }
 
 /// The shared counters of a thread's clients.
+#[derive(Default)]
 struct Tally {
     histogram: Histogram,
     operations: u64,
     /// Operations that ended after the measured time.
     late: u64,
-    errors: u64,
-    first_error: Option<String>,
+    errors: Errors,
 }
 
 enum Signal {
@@ -135,19 +132,13 @@ pub struct Shared {
 }
 
 impl Shared {
-    fn tally(&self) -> MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn fail(&self, error: impl ToString) {
-        let mut tally = self.tally();
-        tally.errors += 1;
-        tally.first_error.get_or_insert_with(|| error.to_string());
+        lock(&self.tally).errors.record(error);
     }
 
     fn count(&self, operations: u64, latency: Duration) {
         let phase = *self.phase.borrow();
-        let mut tally = self.tally();
+        let mut tally = lock(&self.tally);
         match phase {
             Phase::SetUp | Phase::Warm => {}
             Phase::Measured => {
@@ -227,13 +218,8 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
             connections: settings.connections.div_ceil(threads),
         };
         let stagger = settings.stagger / u32::try_from(job.clients.len().max(1))?;
-        let shared = Shared {
-            phase: watcher.clone(),
-            tally: Mutex::new(Tally::new()),
-            signals: signals.clone(),
-            stagger,
-            started: AtomicU32::new(0),
-        };
+        let shared =
+            Shared { phase: watcher.clone(), tally: Mutex::default(), signals: signals.clone(), stagger, started: AtomicU32::new(0) };
         workers.push(thread::Builder::new().name(format!("load-{thread}")).spawn(move || job.work(Arc::new(shared)))?);
     }
     drop((signals, watcher));
@@ -263,24 +249,21 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     }
     round.threads = times_since(&cluster.pids, &threads);
     if let Err(error) = answered {
-        round.errors += 1;
-        round.first_error = Some(error.to_string());
+        round.errors.record(error);
         drop(phase);
     } else {
         phase.send_replace(Phase::Over);
     }
 
-    let mut histogram = Histogram::new();
+    let mut histogram = Histogram::default();
     for worker in workers {
         let tally = worker.join().map_err(|_| "a thread of the generator panicked")?;
         histogram.merge(&tally.histogram);
         round.operations += tally.operations;
         round.weighed_operations += tally.operations + tally.late;
-        round.errors += tally.errors;
-        round.first_error = round.first_error.or(tally.first_error);
+        round.errors.merge(tally.errors);
     }
-    (round.p50_us, round.p99_us, round.max_us) = (histogram.quantile_us(0.5), histogram.quantile_us(0.99), histogram.max_us());
-    Ok(round)
+    Ok(Round { latency: histogram.latency(), ..round })
 }
 
 /// Counts the clients' signals.
@@ -303,12 +286,6 @@ impl Inbox {
             }
         }
         Ok(())
-    }
-}
-
-impl Tally {
-    fn new() -> Self {
-        Self { histogram: Histogram::new(), operations: 0, late: 0, errors: 0, first_error: None }
     }
 }
 
@@ -340,7 +317,7 @@ impl Job {
         if let Err(error) = done {
             let _ = shared.signals.send(Signal::Failed(error.to_string()));
         }
-        std::mem::replace(&mut *shared.tally(), Tally::new())
+        std::mem::take(&mut *lock(&shared.tally))
     }
 
     async fn spawn(&self, tasks: &mut JoinSet<()>, shared: &Arc<Shared>) -> Result<()> {

@@ -240,11 +240,9 @@ impl Run {
 
     fn log_round(&self, row: &str, round: usize, of: usize, name: &str, measured: &Round) {
         let cpu = measured.server.map_or(String::new(), |server| format!(", {}/op", time(measured.per_operation(server.cpu_s * 1e6))));
-        let error = measured.first_error.as_ref().map_or(String::new(), |error| format!(", {} ERRORS: {error}", measured.errors));
-        let (p50, p99) = (time(measured.p50_us), time(measured.p99_us));
         let generator = time(measured.per_operation(measured.generator_cpu_us));
-        let speed = count(measured.per_second());
-        self.log(&format!("{row} {}/{of} {name}: {speed}/s, p50 {p50}, p99 {p99}{cpu} (generator {generator}/op){error}", round + 1));
+        let (speed, Round { latency, errors, .. }) = (count(measured.per_second()), measured);
+        self.log(&format!("{row} {}/{of} {name}: {speed}/s, {latency}{cpu} (generator {generator}/op){errors}", round + 1));
     }
 
     /// Returns both sides, loaded with `versions` versions of `keys` keys. The members are either new, or external members from which the
@@ -294,7 +292,7 @@ impl Run {
             self.report.transport.push((*row, round));
         }
         let syncs = limits::syncs(&self.args.dir, self.settings.measured)?;
-        self.log(&format!("fdatasync: {}/s, p50 {}, p99 {}", count(syncs.per_second), time(syncs.p50_us), time(syncs.p99_us)));
+        self.log(&format!("fdatasync: {}/s, {}", count(syncs.per_second), syncs.latency));
         self.report.syncs = Some(syncs);
         Ok(())
     }
@@ -497,9 +495,7 @@ impl Run {
                 let written = |revisions| tick(&format!("{} revisions", whole(revisions)));
                 pause::round(cluster, &self.settings, &events, (revisions, window), written, |phase| {
                     let (event, took) = (phase.event.title(), time(phase.took_s * 1e6));
-                    let error = phase.first_error.as_ref().map_or(String::new(), |error| format!(", {} ERRORS: {error}", phase.errors));
-                    let (p50, p99, max) = (time(phase.p50_us), time(phase.p99_us), time(phase.max_us));
-                    self.log(&format!("{} {event} ({took}): p50 {p50}, p99 {p99}, greatest {max}{error}", cluster.name));
+                    self.log(&format!("{} {event} ({took}): {}{}", cluster.name, phase.latency, phase.errors));
                 })
             };
             let both = [side(&clusters[0], &clusters[1])?, side(&clusters[1], &clusters[0])?];

@@ -30,7 +30,7 @@ use crate::load::{Settings, bulk};
 use crate::member::Cluster;
 use crate::requests::{COMPACT, Check, DEFRAGMENT, FAN_PREFIX, PUT, SNAPSHOT, Stamp};
 use crate::rows::{Bound, LOGINS, PAUSE, PAUSES};
-use crate::stats::{Histogram, Rng};
+use crate::stats::{Errors, Histogram, Latency, Rng};
 use crate::users;
 use crate::wire::{Channel, Result, block_on, frame};
 
@@ -99,9 +99,7 @@ struct Sample {
 pub struct Point {
     /// Time since the event began; negative before it.
     pub at_s: f64,
-    pub p50_us: f64,
-    pub p99_us: f64,
-    pub max_us: f64,
+    pub latency: Latency,
 }
 
 /// One event of one round.
@@ -112,11 +110,8 @@ pub struct Phase {
     pub took_s: f64,
     /// The size of the snapshot in bytes, or the number of logins.
     pub amount: u64,
-    pub p50_us: f64,
-    pub p99_us: f64,
-    pub max_us: f64,
-    pub errors: u64,
-    pub first_error: Option<String>,
+    pub latency: Latency,
+    pub errors: Errors,
     pub points: Vec<Point>,
 }
 
@@ -170,13 +165,9 @@ fn phase(endpoints: &[String], settings: &Settings, window: Duration, event: Eve
     let trace = load.stop()?;
     let amount = outcome?;
 
-    let mut histogram = Histogram::new();
-    for sample in trace.samples.iter().filter(|sample| sample.due >= began && sample.due < began + window) {
-        histogram.record(sample.latency);
-    }
-    let (p50_us, p99_us, max_us) = (histogram.quantile_us(0.5), histogram.quantile_us(0.99), histogram.max_us());
+    let latency = summarise(trace.samples.iter().filter(|sample| (began..began + window).contains(&sample.due)));
     let (took_s, points) = ((ended - began).as_secs_f64(), points(trace.samples, began));
-    Ok(Phase { event, took_s, amount, p50_us, p99_us, max_us, errors: trace.errors, first_error: trace.first_error, points })
+    Ok(Phase { event, took_s, amount, latency, errors: trace.errors, points })
 }
 
 /// Runs the event to completion. Returns its [`amount`](Phase::amount).
@@ -207,19 +198,18 @@ async fn run_event(event: Event, endpoint: String, window: Duration) -> Result<u
     }
 }
 
+fn summarise<'a>(samples: impl Iterator<Item = &'a Sample>) -> Latency {
+    let mut histogram = Histogram::default();
+    samples.for_each(|sample| histogram.record(sample.latency));
+    histogram.latency()
+}
+
 fn points(mut samples: Vec<Sample>, event: Duration) -> Vec<Point> {
     samples.sort_by_key(|sample| sample.due);
     let place = |sample: &Sample| sample.due.as_millis() / POINT.as_millis();
     let of = |group: &[Sample]| {
-        let mut histogram = Histogram::new();
-        group.iter().for_each(|sample| histogram.record(sample.latency));
         let middle = group.first().map_or(0, place) as f64 * POINT.as_secs_f64() + POINT.as_secs_f64() / 2.0;
-        Point {
-            at_s: middle - event.as_secs_f64(),
-            p50_us: histogram.quantile_us(0.5),
-            p99_us: histogram.quantile_us(0.99),
-            max_us: histogram.max_us(),
-        }
+        Point { at_s: middle - event.as_secs_f64(), latency: summarise(group.iter()) }
     };
     samples.chunk_by(|a, b| place(a) == place(b)).map(of).collect()
 }
@@ -234,8 +224,7 @@ struct Paced {
 #[derive(Default)]
 struct Trace {
     samples: Vec<Sample>,
-    errors: u64,
-    first_error: Option<String>,
+    errors: Errors,
 }
 
 impl Paced {
@@ -278,10 +267,7 @@ async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: 
                 let frame = stamp.fill(&mut buffer, rng.below(keys), 0, number);
                 match channel.unary(&method, frame).await.and_then(|answer| Check::Put.check(&answer)) {
                     Ok(()) => trace.samples.push(Sample { due, latency: began.elapsed() - due }),
-                    Err(error) => {
-                        trace.errors += 1;
-                        trace.first_error.get_or_insert(error.to_string());
-                    }
+                    Err(error) => trace.errors.record(error),
                 }
             }
             trace
@@ -291,8 +277,7 @@ async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: 
     while let Some(trace) = tasks.join_next().await {
         let trace = trace?;
         whole.samples.extend(trace.samples);
-        whole.errors += trace.errors;
-        whole.first_error = whole.first_error.or(trace.first_error);
+        whole.errors.merge(trace.errors);
     }
     Ok(whole)
 }
@@ -307,7 +292,7 @@ mod tests {
         let sample = |due_ms, latency_ms| Sample { due: Duration::from_millis(due_ms), latency: Duration::from_millis(latency_ms) };
         let points = points(vec![sample(1010, 8), sample(50, 2), sample(99, 4)], Duration::from_secs(1));
         assert_eq!(points.len(), 2);
-        assert!((points[0].at_s + 0.95).abs() < 1e-9 && (points[0].max_us - 4000.0).abs() < 1.0, "{points:?}");
+        assert!((points[0].at_s + 0.95).abs() < 1e-9 && (points[0].latency.max_us - 4000.0).abs() < 1.0, "{points:?}");
         assert!((points[1].at_s - 0.05).abs() < 1e-9, "{points:?}");
     }
 }

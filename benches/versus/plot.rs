@@ -93,7 +93,7 @@ pub fn pauses(report: &Report) -> Option<String> {
     let round = report.pauses.last()?;
     let events = Event::ALL.into_iter().map(|event| {
         let phase = |side: usize| round.get(side).and_then(|phases| phases.iter().find(|phase| phase.event == event));
-        let line = |phase: Option<&Phase>| phase.map(|phase| phase.points.iter().map(|point| (point.at_s, point.max_us)).collect());
+        let line = |phase: Option<&Phase>| phase.map(|phase| phase.points.iter().map(|point| (point.at_s, point.latency.max_us)).collect());
         let mark = |phase: Option<&Phase>| phase.filter(|_| event != Event::Quiet).map(|phase| phase.took_s);
         Panel {
             title: format!("put, {}", event.title()),
@@ -303,23 +303,14 @@ mod tests {
     use crate::pause::Point;
     use crate::report::{Measured, Size};
     use crate::rows::ROWS;
+    use crate::stats::Latency;
 
     fn report() -> Report {
-        let round = |per_second| vec![Round { seconds: 1.0, operations: per_second, p99_us: 900.0, ..Round::default() }];
+        let latency = |us| Latency { p50_us: us, p99_us: us, max_us: us };
+        let round = |per_second| vec![Round { seconds: 1.0, operations: per_second, latency: latency(900.0), ..Round::default() }];
         let rows = || ROWS.iter().map(|row| Measured { row: *row, sides: [round(1000), round(3000)] }).collect();
-        let phase = |event| Phase {
-            event,
-            took_s: 0.4,
-            amount: 0,
-            p50_us: 1.0,
-            p99_us: 1.0,
-            max_us: 1.0,
-            errors: 0,
-            first_error: None,
-            points: (-5..20)
-                .map(|at| Point { at_s: f64::from(at) / 10.0, p50_us: 1.0, p99_us: 1.0, max_us: f64::from(at + 6) * 100.0 })
-                .collect(),
-        };
+        let points = || (-5..20).map(|at| Point { at_s: f64::from(at) / 10.0, latency: latency(f64::from(at + 6) * 100.0) }).collect();
+        let phase = |event| Phase { event, took_s: 0.4, amount: 0, latency: latency(1.0), errors: Default::default(), points: points() };
         let phases = || Event::ALL.map(phase).to_vec();
         let size = |keys| Size { keys, versions: 1, rows: rows() };
         Report {

@@ -13,7 +13,7 @@ use crate::load::Round;
 use crate::pause::Phase;
 use crate::rows::{Bound, Metric, Row};
 use crate::scaling::{self, Scaling, ThreadCosts};
-use crate::stats::{Spread, median};
+use crate::stats::{Latency, Spread, median};
 use crate::threads::{CORES, ceiling};
 
 /// One row, with the rounds of both sides.
@@ -60,7 +60,7 @@ impl Measured {
     }
 
     pub fn errors(&self) -> u64 {
-        self.sides.iter().flatten().map(|round| round.errors).sum()
+        self.sides.iter().flatten().map(|round| round.errors.count).sum()
     }
 
     /// Returns one finding for each bound. A row without bounds gets a single finding for its throughput.
@@ -83,8 +83,8 @@ impl Measured {
 fn value(round: &Round, metric: Metric) -> Option<f64> {
     match metric {
         Metric::Throughput => Some(round.per_second()),
-        Metric::P50 => (round.operations > 0).then_some(round.p50_us),
-        Metric::P99 => (round.operations > 0).then_some(round.p99_us),
+        Metric::P50 => (round.operations > 0).then_some(round.latency.p50_us),
+        Metric::P99 => (round.operations > 0).then_some(round.latency.p99_us),
         Metric::Cpu => Some(round.per_operation(round.server?.cpu_s * 1e6)),
         Metric::Written => Some(round.per_operation(round.server?.written_mb * 1e6)),
         Metric::Memory => Some(round.server?.resident_mb * 1e6),
@@ -230,7 +230,7 @@ impl Report {
         use crate::pause::Event;
         let events = Event::ALL.into_iter().filter(|event| *event != Event::Quiet && !self.pauses.is_empty());
         let factor = |phases: &[Phase], event: Event| {
-            let of = |wanted: Event| phases.iter().find(|phase| phase.event == wanted).map(|phase| phase.p99_us);
+            let of = |wanted: Event| phases.iter().find(|phase| phase.event == wanted).map(|phase| phase.latency.p99_us);
             Some(of(event)? / of(Event::Quiet)?)
         };
         events
@@ -243,7 +243,7 @@ impl Report {
                     sides: [side(0), side(1)],
                     overall: None,
                     bound: Some(event.bound()),
-                    errors: errors.map(|phase| phase.errors).sum(),
+                    errors: errors.map(|phase| phase.errors.count).sum(),
                 }
             })
             .collect()
@@ -402,7 +402,7 @@ impl Report {
 
     fn errors(&self, text: &mut String, rows: &[Measured]) {
         let errors = rows.iter().flat_map(|row| row.sides.iter().flatten().map(move |round| (row.row.title, round)));
-        for (title, error) in errors.filter_map(|(title, round)| Some((title, round.first_error.as_ref()?))) {
+        for (title, error) in errors.filter_map(|(title, round)| Some((title, round.errors.first.as_ref()?))) {
             let _ = writeln!(text, "\nError in \"{title}\": {error}");
         }
     }
@@ -418,8 +418,12 @@ impl Report {
             for (side, name) in self.names.iter().enumerate() {
                 let phases = || self.pauses.iter().filter_map(|round| round.get(side)?.iter().find(|phase| phase.event == event));
                 let of = |value: fn(&Phase) -> f64| median(&phases().map(value).collect::<Vec<_>>());
-                let errors: u64 = phases().map(|phase| phase.errors).sum();
-                let (p50, p99, max) = (time(of(|phase| phase.p50_us)), time(of(|phase| phase.p99_us)), time(of(|phase| phase.max_us)));
+                let errors: u64 = phases().map(|phase| phase.errors.count).sum();
+                let (p50, p99, max) = (
+                    time(of(|phase| phase.latency.p50_us)),
+                    time(of(|phase| phase.latency.p99_us)),
+                    time(of(|phase| phase.latency.max_us)),
+                );
                 let took = match of(|phase| phase.amount as f64) {
                     0.0 => time(of(|phase| phase.took_s) * 1e6),
                     logins if event == crate::pause::Event::Logins => {
@@ -432,7 +436,7 @@ impl Report {
             }
         }
         for phase in self.pauses.iter().flatten().flatten() {
-            if let Some(error) = &phase.first_error {
+            if let Some(error) = &phase.errors.first {
                 let _ = writeln!(text, "\nError during {}: {error}", phase.event.title());
             }
         }
@@ -449,7 +453,7 @@ impl Report {
         for (row, round) in &self.transport {
             let _ = writeln!(text, "| {} | {} |", row.title, line(std::slice::from_ref(round)));
         }
-        if let Some(Syncs { per_second, p50_us, p99_us }) = self.syncs {
+        if let Some(Syncs { per_second, latency: Latency { p50_us, p99_us, .. } }) = self.syncs {
             let _ = writeln!(
                 text,
                 "| fdatasync | {} | {} | {} | | | | | | | |",
@@ -531,7 +535,7 @@ impl Report {
             }).collect::<Vec<_>>(),
             "limits": {
                 "transport": self.transport.iter().map(|(row, round)| json!({ "name": row.name, "title": row.title, "round": round_json(round) })).collect::<Vec<_>>(),
-                "fdatasync": self.syncs.map(|syncs| json!({ "per_s": syncs.per_second, "p50_us": syncs.p50_us, "p99_us": syncs.p99_us })),
+                "fdatasync": self.syncs.map(|syncs| json!({ "per_s": syncs.per_second, "p50_us": syncs.latency.p50_us, "p99_us": syncs.latency.p99_us })),
             },
             "threads": self.scaling.iter().flat_map(|row| &row.0).map(|(threads, row)| json!({ "threads": threads, "row": measured(row) })).collect::<Vec<_>>(),
             "growth": self.sizes.iter().map(|size| json!({ "keys": size.keys, "versions": size.versions, "rows": rows(&size.rows) })).collect::<Vec<_>>(),
@@ -541,8 +545,8 @@ impl Report {
 
 fn round_json(round: &Round) -> Value {
     json!({
-        "seconds": round.seconds, "operations": round.operations, "operations_per_s": round.per_second(), "p50_us": round.p50_us,
-        "p99_us": round.p99_us, "max_us": round.max_us, "errors": round.errors, "first_error": round.first_error,
+        "seconds": round.seconds, "operations": round.operations, "operations_per_s": round.per_second(), "p50_us": round.latency.p50_us,
+        "p99_us": round.latency.p99_us, "max_us": round.latency.max_us, "errors": round.errors.count, "first_error": round.errors.first,
         "server_cpu_us_per_operation": value(round, Metric::Cpu), "written_bytes_per_operation": value(round, Metric::Written),
         "resident_bytes": value(round, Metric::Memory), "generator_cpu_us_per_operation": round.per_operation(round.generator_cpu_us),
         "others_share_of_machine": round.others,
@@ -550,10 +554,10 @@ fn round_json(round: &Round) -> Value {
 }
 
 fn phase_json(phase: &Phase) -> Value {
-    let point = |point: &crate::pause::Point| json!([point.at_s, point.p50_us, point.p99_us, point.max_us]);
+    let point = |point: &crate::pause::Point| json!([point.at_s, point.latency.p50_us, point.latency.p99_us, point.latency.max_us]);
     json!({
-        "event": phase.event.title(), "took_s": phase.took_s, "amount": phase.amount, "p50_us": phase.p50_us, "p99_us": phase.p99_us,
-        "max_us": phase.max_us, "errors": phase.errors, "first_error": phase.first_error,
+        "event": phase.event.title(), "took_s": phase.took_s, "amount": phase.amount, "p50_us": phase.latency.p50_us, "p99_us": phase.latency.p99_us,
+        "max_us": phase.latency.max_us, "errors": phase.errors.count, "first_error": phase.errors.first,
         "points_s_p50_p99_max_us": phase.points.iter().map(point).collect::<Vec<_>>(),
     })
 }
@@ -570,13 +574,13 @@ pub fn line(rounds: &[Round]) -> String {
         of(Metric::Throughput),
         of(Metric::P50),
         of(Metric::P99),
-        time(middle(|round| round.max_us)),
+        time(middle(|round| round.latency.max_us)),
         of(Metric::Cpu),
         of(Metric::Memory),
         of(Metric::Written),
         time(middle(|round| round.per_operation(round.generator_cpu_us))),
         Spread::of(&others).map_or("?".into(), |others| format!("{:.0} %", others.median * 100.0)),
-        rounds.iter().map(|round| round.errors).sum::<u64>().to_string(),
+        rounds.iter().map(|round| round.errors.count).sum::<u64>().to_string(),
     ]
     .join(" | ")
 }
@@ -637,7 +641,8 @@ mod tests {
 
     fn round(per_second: u64, p99_us: f64) -> Round {
         let server = Some(harness::Usage { cpu_s: 1.0, resident_mb: 100.0, peak_mb: 100.0, written_mb: 1.0 });
-        Round { seconds: 1.0, operations: per_second, weighed_operations: per_second, p99_us, server, ..Round::default() }
+        let latency = Latency { p99_us, ..Latency::default() };
+        Round { seconds: 1.0, operations: per_second, weighed_operations: per_second, latency, server, ..Round::default() }
     }
 
     fn put_64(a: &[u64], b: &[u64]) -> Measured {
@@ -657,7 +662,7 @@ mod tests {
         assert_eq!(put_64(&[10_000], &[15_000]).findings()[0].verdict(), Verdict::Miss);
         assert_eq!(put_64(&[], &[15_000]).findings()[0].verdict(), Verdict::Unknown);
         let mut wrong = put_64(&[10_000], &[90_000]);
-        wrong.sides[1][0].errors = 1;
+        wrong.sides[1][0].errors.record("wrong response");
         assert_eq!(wrong.findings()[0].verdict(), Verdict::Errors);
     }
 
@@ -687,7 +692,7 @@ mod tests {
             rows: vec![put_64(&[10_000], &[28_000])],
             embedded: vec![put_64(&[10_000], &[15_000])],
             sizes: vec![Size { keys: 10_000, versions: 1, rows: vec![put_64(&[1], &[2])] }],
-            syncs: Some(Syncs { per_second: 1.0, p50_us: 1.0, p99_us: 1.0 }),
+            syncs: Some(Syncs { per_second: 1.0, latency: Latency::default() }),
             ..Report::default()
         };
         let text = report.markdown();

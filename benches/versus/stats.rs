@@ -1,77 +1,80 @@
-//! Statistics: latency histograms, medians and their spread.
-//!
-//! A [`Histogram`] has 128 buckets per doubling, so a quantile has an error below 0.8 %, whatever its size, and recording costs one addition.
-//!
-//! ```text
-//! 90 operations of 1 ms and 10 of 20 ms: quantile(0.5) = 1 ms, quantile(0.99) = 20 ms
-//! ```
+//! Statistics: latency histograms, error counts, medians and their spread.
 
+use std::fmt;
 use std::time::Duration;
 
-/// Buckets per doubling, as a power of two.
-const BITS: u32 = 7;
-/// Enough buckets for every `u64` of nanoseconds.
-const BUCKETS: usize = ((64 - BITS as usize) + 1) << BITS;
+use crate::report::time;
 
-/// Latencies in nanoseconds, in buckets of less than 0.8 % width.
+/// Latencies in nanoseconds. A quantile has an error below 0.8 %; the maximum is exact.
 pub struct Histogram {
-    counts: Vec<u64>,
-    total: u64,
-    max_ns: u64,
+    buckets: hdrhistogram::Histogram<u64>,
+    max: Duration,
+}
+
+/// The summary of a [`Histogram`]; all zero if it is empty.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Latency {
+    pub p50_us: f64,
+    pub p99_us: f64,
+    pub max_us: f64,
+}
+
+impl fmt::Display for Latency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "p50 {}, p99 {}, greatest {}", time(self.p50_us), time(self.p99_us), time(self.max_us))
+    }
+}
+
+impl Default for Histogram {
+    fn default() -> Self {
+        // Covers every `u64`, so that recording never allocates during a measurement.
+        Self { buckets: hdrhistogram::Histogram::new_with_max(u64::MAX, 2).expect("the bounds are valid"), max: Duration::ZERO }
+    }
 }
 
 impl Histogram {
-    pub fn new() -> Self {
-        Self { counts: vec![0; BUCKETS], total: 0, max_ns: 0 }
-    }
-
     pub fn record(&mut self, latency: Duration) {
-        let ns = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        if let Some(count) = self.counts.get_mut(bucket(ns)) {
-            *count += 1;
-        }
-        self.total += 1;
-        self.max_ns = self.max_ns.max(ns);
+        self.buckets.saturating_record(u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX));
+        self.max = self.max.max(latency);
     }
 
     pub fn merge(&mut self, other: &Self) {
-        for (mine, theirs) in self.counts.iter_mut().zip(&other.counts) {
-            *mine += theirs;
-        }
-        self.total += other.total;
-        self.max_ns = self.max_ns.max(other.max_ns);
+        self.buckets += &other.buckets;
+        self.max = self.max.max(other.max);
     }
 
-    /// The latency that this share of operations did not exceed, in microseconds; 0 if there were none.
-    pub fn quantile_us(&self, share: f64) -> f64 {
-        let rank = ((share * self.total as f64).ceil() as u64).max(1);
-        let mut seen = 0;
-        for (index, count) in self.counts.iter().enumerate() {
-            seen += count;
-            if seen >= rank && *count > 0 {
-                return (middle(index).min(self.max_ns as f64)) / 1000.0;
-            }
-        }
-        0.0
-    }
-
-    pub fn max_us(&self) -> f64 {
-        self.max_ns as f64 / 1000.0
+    pub fn latency(&self) -> Latency {
+        let max_us = self.max.as_nanos() as f64 / 1e3;
+        // hdrhistogram returns the upper end of a bucket; the middle has no bias.
+        let quantile = |share| (self.buckets.median_equivalent(self.buckets.value_at_quantile(share)) as f64 / 1e3).min(max_us);
+        Latency { p50_us: quantile(0.5), p99_us: quantile(0.99), max_us }
     }
 }
 
-/// Values below 128 have a bucket each. For larger values, the position of the highest set bit and the seven bits after it select the
-/// bucket.
-fn bucket(ns: u64) -> usize {
-    let shift = (u64::BITS - ns.leading_zeros()).saturating_sub(BITS + 1);
-    ((shift as usize) << BITS) + (ns >> shift) as usize
+/// The number of failed operations, and the first error.
+#[derive(Clone, Debug, Default)]
+pub struct Errors {
+    pub count: u64,
+    pub first: Option<String>,
 }
 
-/// The middle of a bucket's values.
-fn middle(index: usize) -> f64 {
-    let shift = (index >> BITS).saturating_sub(1);
-    let low = ((index - (shift << BITS)) as u64) << shift;
-    low as f64 + ((1_u64 << shift) - 1) as f64 / 2.0
+impl Errors {
+    pub fn record(&mut self, error: impl ToString) {
+        self.count += 1;
+        self.first.get_or_insert_with(|| error.to_string());
+    }
+
+    pub fn merge(&mut self, other: Self) {
+        self.count += other.count;
+        self.first = self.first.take().or(other.first);
+    }
+}
+
+/// The end of a log line; empty without errors.
+impl fmt::Display for Errors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.first.as_ref().map_or(Ok(()), |first| write!(f, ", {} ERRORS: {first}", self.count))
+    }
 }
 
 /// The median of the values with their minimum and maximum.
@@ -128,34 +131,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_ascend_and_hold_their_values() {
-        let mut last = 0;
-        for ns in (0..10_000_u64).chain((14..64).flat_map(|bit| [(1 << bit) - 1, 1 << bit, (1 << bit) + (1 << (bit - 3))])) {
-            let index = bucket(ns);
-            assert!(index >= last && index < BUCKETS, "{ns} ns in bucket {index} after {last}");
-            assert!((middle(index) - ns as f64).abs() <= ns as f64 / 128.0, "{ns} ns reads as {}", middle(index));
-            last = index;
-        }
-        assert!(bucket(u64::MAX) < BUCKETS);
-    }
-
-    #[test]
     fn quantiles() {
-        let mut histogram = Histogram::new();
-        assert_eq!(histogram.quantile_us(0.99), 0.0);
-        for _ in 0..90 {
-            histogram.record(Duration::from_millis(1));
-        }
-        let mut slow = Histogram::new();
-        for _ in 0..10 {
-            slow.record(Duration::from_millis(20));
-        }
+        let (mut histogram, mut slow) = (Histogram::default(), Histogram::default());
+        assert_eq!(histogram.latency().p99_us, 0.0);
+        (0..90).for_each(|_| histogram.record(Duration::from_millis(1)));
+        (0..10).for_each(|_| slow.record(Duration::from_millis(20)));
         histogram.merge(&slow);
-        for (share, ms) in [(0.5, 1.0), (0.9, 1.0), (0.91, 20.0), (0.99, 20.0), (1.0, 20.0)] {
-            let us = histogram.quantile_us(share);
-            assert!((us / 1000.0 - ms).abs() < ms * 0.01, "quantile {share} is {us} us");
-        }
-        assert_eq!(histogram.max_us(), 20_000.0);
+        let Latency { p50_us, p99_us, max_us } = histogram.latency();
+        assert!((p50_us - 1000.0).abs() < 8.0 && (p99_us - 20_000.0).abs() < 160.0, "p50 {p50_us} us, p99 {p99_us} us");
+        assert_eq!(max_us, 20_000.0);
     }
 
     #[test]
