@@ -3,7 +3,6 @@
 //! The proxies use threads, whose sleep is more exact than tokio's timers. They share the cores with the servers, and acknowledge bytes at
 //! once, so TCP's windows do not limit a transfer as they would on a real link.
 
-use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +10,7 @@ use std::sync::{Arc, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::report::{Measured, count, three_digits, time};
+use crate::report::{Measured, count, section, three_digits, time};
 use crate::rows::Metric;
 
 /// The round trips at which the rows are measured, in milliseconds.
@@ -91,18 +90,15 @@ pub struct Delayed {
 }
 
 pub fn markdown(rows: &[Delayed], [a, b]: &[String; 2]) -> String {
-    let mut text = format!(
-        "\n## Delayed links\n\nAll bytes between the members pass a proxy, also at a round trip of 0. Medians over the rounds.\n\n\
-         | workload | round trip | p50, {a} | p50, {b} | operations/s, {a} | operations/s, {b} | ratio | errors |\n\
-         |---|---|---|---|---|---|---|---|\n"
-    );
-    for Delayed { round_trip_ms, measured } in rows {
+    let intro = "All bytes between the members pass a proxy, also at a round trip of 0. Medians over the rounds.";
+    let header = format!("workload | round trip | p50, {a} | p50, {b} | operations/s, {a} | operations/s, {b} | ratio | errors");
+    let rows = rows.iter().map(|Delayed { round_trip_ms, measured }| {
         let both = |metric, show: fn(f64) -> String| [0, 1].map(|side| measured.median(side, metric).map_or("?".into(), show)).join(" | ");
         let ratio = measured.findings().first().and_then(|finding| finding.ratio()).map_or("?".into(), |ratio| three_digits(ratio.median));
         let (title, latency, rate) = (measured.row.title, both(Metric::P50, time), both(Metric::Throughput, count));
-        let _ = writeln!(text, "| {title} | {round_trip_ms} ms | {latency} | {rate} | {ratio} | {} |", measured.errors());
-    }
-    text
+        format!("{title} | {round_trip_ms} ms | {latency} | {rate} | {ratio} | {}", measured.errors())
+    });
+    section("Delayed links", intro, &header, rows)
 }
 
 #[cfg(test)]

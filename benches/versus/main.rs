@@ -501,6 +501,7 @@ impl Run {
             let both = [side(&clusters[0], &clusters[1])?, side(&clusters[1], &clusters[0])?];
             self.report.pauses.push(both);
         }
+        self.report.pause_events = events;
         Ok(())
     }
 

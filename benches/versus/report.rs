@@ -3,17 +3,15 @@
 //! A [`Finding`] is one line of the first table: one metric of one row, with one value for each round and side. Rounds are paired: the ratio is
 //! the median of the rounds' ratios, with minimum and maximum, so that anything that slows down the whole machine cancels out.
 
-use std::fmt::Write;
-
 use serde_json::{Value, json};
 
 use crate::delay::{self, Delayed};
 use crate::limits::Syncs;
 use crate::load::Round;
-use crate::pause::Phase;
+use crate::pause::{Event, PACE_PER_S, Phase, Point};
 use crate::rows::{Bound, Metric, Row};
 use crate::scaling::{self, Scaling, ThreadCosts};
-use crate::stats::{Latency, Spread, median};
+use crate::stats::{Spread, median};
 use crate::threads::{CORES, ceiling};
 
 /// One row, with the rounds of both sides.
@@ -23,25 +21,16 @@ pub struct Measured {
 }
 
 impl Measured {
-    fn values(&self, side: usize, metric: Metric) -> Vec<f64> {
-        self.sides.get(side).into_iter().flatten().filter_map(|round| value(round, metric)).collect()
-    }
-
     /// Returns both sides' values, with the same round at the same index. A round that one side could not measure is omitted for both
     /// sides, unless that side has no measurements at all.
     fn pairs(&self, metric: Metric) -> [Vec<f64>; 2] {
-        let [a, b] = self.sides.each_ref().map(|rounds| rounds.iter().map(|round| value(round, metric)).collect::<Vec<_>>());
-        if a.iter().all(Option::is_none) || b.iter().all(Option::is_none) {
-            return [self.values(0, metric), self.values(1, metric)];
+        let unpaired = self.sides.each_ref().map(|rounds| values(rounds, metric));
+        if unpaired.iter().any(Vec::is_empty) {
+            return unpaired;
         }
-        a.into_iter().zip(b).filter_map(|(a, b)| Some((a?, b?))).map(|(a, b)| [a, b]).fold(
-            Default::default(),
-            |[mut all_a, mut all_b], [a, b]| {
-                all_a.push(a);
-                all_b.push(b);
-                [all_a, all_b]
-            },
-        )
+        let [a, b] = &self.sides;
+        let (a, b) = a.iter().zip(b).filter_map(|(a, b)| value(a, metric).zip(value(b, metric))).unzip();
+        [a, b]
     }
 
     /// The bytes written per operation over all rounds. A median would miss data that a server writes only occasionally, such as a new log
@@ -56,7 +45,7 @@ impl Measured {
     }
 
     pub fn median(&self, side: usize, metric: Metric) -> Option<f64> {
-        Spread::of(&self.values(side, metric)).map(|spread| spread.median)
+        Spread::of(&values(&self.sides[side], metric)).map(|spread| spread.median)
     }
 
     pub fn errors(&self) -> u64 {
@@ -80,6 +69,10 @@ impl Measured {
     }
 }
 
+fn values(rounds: &[Round], metric: Metric) -> Vec<f64> {
+    rounds.iter().filter_map(|round| value(round, metric)).collect()
+}
+
 fn value(round: &Round, metric: Metric) -> Option<f64> {
     match metric {
         Metric::Throughput => Some(round.per_second()),
@@ -93,6 +86,7 @@ fn value(round: &Round, metric: Metric) -> Option<f64> {
 }
 
 /// One metric of both sides, and its bound.
+#[derive(Clone)]
 pub struct Finding {
     pub title: String,
     pub metric: Metric,
@@ -158,17 +152,14 @@ impl Finding {
 
     /// Title, A, B, ratio, must, aim, verdict.
     fn cells(&self) -> [String; 7] {
-        let side = |values: &[f64]| Spread::of(values).map_or("?".into(), |values| show(self.metric, values.median));
         let ratio = self.ratio().map_or("?".into(), |ratio| {
             format!("{} ({} to {})", three_digits(ratio.median), three_digits(ratio.min), three_digits(ratio.max))
         });
         let sign = if self.metric.higher_is_better() { "≥" } else { "≤" };
         let bound = |limit: fn(Bound) -> f64| self.bound.map_or(String::new(), |bound| format!("{sign} {}", limit(bound)));
         let (must, aim) = (bound(|bound| bound.must), bound(|bound| bound.aim));
-        let [a, b] = [0, 1].map(|at| match self.overall {
-            Some(overall) => show(self.metric, overall[at]),
-            None => side(&self.sides[at]),
-        });
+        let [a, b] =
+            [0, 1].map(|at| self.overall.map_or_else(|| show_median(self.metric, &self.sides[at]), |all| show(self.metric, all[at])));
         [self.title.clone(), a, b, ratio, must, aim, self.verdict().text().to_string()]
     }
 
@@ -207,6 +198,8 @@ pub struct Report {
     pub delayed: Vec<Delayed>,
     /// Findings for memory and start time, which are not measured in load rounds.
     pub findings: Vec<Finding>,
+    /// The selected events, and the baseline at rest.
+    pub pause_events: Vec<Event>,
     /// The phases of the pause measurements, for each round and side.
     pub pauses: Vec<[Vec<Phase>; 2]>,
     pub syncs: Option<Syncs>,
@@ -219,278 +212,161 @@ pub struct Report {
 
 impl Report {
     pub fn findings(&self) -> Vec<Finding> {
-        let rows = self.rows.iter().flat_map(Measured::findings);
-        let mut all: Vec<Finding> = rows.collect();
-        all.extend(self.findings.iter().map(|finding| Finding { sides: finding.sides.clone(), title: finding.title.clone(), ..*finding }));
-        all.extend(self.pause_findings());
-        all
+        let pauses = self.pause_events.iter().filter(|event| **event != Event::Quiet).map(|event| self.pause_finding(*event));
+        findings(&self.rows).chain(self.findings.iter().cloned()).chain(pauses).collect()
     }
 
-    fn pause_findings(&self) -> Vec<Finding> {
-        use crate::pause::Event;
-        let events = Event::ALL.into_iter().filter(|event| *event != Event::Quiet && !self.pauses.is_empty());
-        let factor = |phases: &[Phase], event: Event| {
-            let of = |wanted: Event| phases.iter().find(|phase| phase.event == wanted).map(|phase| phase.latency.p99_us);
-            Some(of(event)? / of(Event::Quiet)?)
-        };
-        events
-            .map(|event| {
-                let side = |side: usize| self.pauses.iter().filter_map(|round| factor(round.get(side)?, event)).collect();
-                let errors = self.pauses.iter().flatten().flatten().filter(|phase| [event, Event::Quiet].contains(&phase.event));
-                Finding {
-                    title: format!("put during {}", event.title()),
-                    metric: Metric::Pause,
-                    sides: [side(0), side(1)],
-                    overall: None,
-                    bound: Some(event.bound()),
-                    errors: errors.map(|phase| phase.errors.count).sum(),
-                }
-            })
-            .collect()
+    /// One side's phases of an event, one for each round.
+    pub fn phases(&self, side: usize, event: Event) -> impl Iterator<Item = &Phase> {
+        self.pauses.iter().flat_map(move |round| &round[side]).filter(move |phase| phase.event == event)
+    }
+
+    fn pause_finding(&self, event: Event) -> Finding {
+        let factor = |(during, at_rest): (&Phase, &Phase)| during.latency.p99_us / at_rest.latency.p99_us;
+        let phases = self.pauses.iter().flatten().flatten().filter(|phase| [event, Event::Quiet].contains(&phase.event));
+        Finding {
+            title: format!("put during {}", event.title()),
+            metric: Metric::Pause,
+            sides: [0, 1].map(|side| self.phases(side, event).zip(self.phases(side, Event::Quiet)).map(factor).collect()),
+            overall: None,
+            bound: Some(event.bound()),
+            errors: phases.map(|phase| phase.errors.count).sum(),
+        }
     }
 
     pub fn markdown(&self) -> String {
-        let mut text = String::new();
         let [a, b] = &self.names;
-        let _ = writeln!(text, "# {b} and {a}\n");
-        if self.is_quick {
-            text += "A quick run, to see that everything works. **The figures mean nothing.**\n\n";
-        }
-        for (name, fact) in &self.facts {
-            let _ = writeln!(text, "- {name}: {fact}");
-        }
-        self.comparison(&mut text);
-        self.details(&mut text);
-        self.threads(&mut text);
-        self.floor(&mut text);
-        if !self.delayed.is_empty() {
-            text += &delay::markdown(&self.delayed, &self.names);
-        }
-        self.nodes(&mut text);
-        let embedded = "In the process\n\nThe library called directly, without a socket, against the same server over gRPC.";
-        self.variants(&mut text, embedded, "over gRPC | in the process", &self.embedded);
-        let users = "Users\n\nThe second server with authentication, each request with a user's token, against the same server without.";
-        self.variants(&mut text, users, "without users | with users", &self.users);
-        self.pause_table(&mut text);
-        self.limits(&mut text);
-        self.growth(&mut text);
-        if !self.scaling.is_empty() {
-            text += &scaling::markdown(&self.scaling, &self.names);
-        }
-        for plot in &self.plots {
-            let _ = writeln!(text, "\n![{}]({plot})", plot.trim_end_matches(".svg"));
-        }
-        text
+        let warning = if self.is_quick { "A quick run, to see that everything works. **The figures mean nothing.**\n\n" } else { "" };
+        let embedded = "The library called directly, without a socket, against the same server over gRPC.";
+        let users = "The second server with authentication, each request with a user's token, against the same server without.";
+        [
+            format!("# {b} and {a}\n\n{warning}"),
+            self.facts.iter().map(|(name, fact)| format!("- {name}: {fact}\n")).collect(),
+            self.comparison(),
+            self.details(),
+            self.threads(),
+            self.floor(),
+            delay::markdown(&self.delayed, &self.names),
+            self.nodes(),
+            variants("In the process", embedded, "over gRPC | in the process", &self.embedded),
+            variants("Users", users, "without users | with users", &self.users),
+            self.pause_table(),
+            self.limits(),
+            self.growth(),
+            scaling::markdown(&self.scaling, &self.names),
+            self.plots.iter().map(|plot| format!("\n![{}]({plot})\n", plot.trim_end_matches(".svg"))).collect(),
+        ]
+        .concat()
     }
 
-    fn comparison(&self, text: &mut String) {
-        let findings = self.findings();
-        if findings.is_empty() {
-            return;
+    fn comparison(&self) -> String {
+        let ([a, b], listed) = (&self.names, self.findings());
+        if listed.is_empty() {
+            return String::new();
         }
-        let [a, b] = &self.names;
-        *text += "\n## Comparison\n\nMedians over the rounds; bytes written are those of all rounds, over their operations. The ratio is that of the second server to the first within a round, median (least to \
-                  greatest); where a server is compared with itself it is the second server's own.\n\n";
-        let _ = writeln!(text, "| workload | measure | {a} | {b} | ratio | must | aim | |\n|---|---|---|---|---|---|---|---|");
-        for finding in &findings {
-            let [title, a, b, ratio, must, aim, verdict] = finding.cells();
-            let _ = writeln!(text, "| {title} | {} | {a} | {b} | {ratio} | {must} | {aim} | {verdict} |", finding.metric.title());
-        }
-        let findings: Vec<_> = findings.into_iter().chain(self.embedded.iter().chain(&self.users).flat_map(Measured::findings)).collect();
-        let count = |verdicts: &[Verdict]| findings.iter().filter(|finding| verdicts.contains(&finding.verdict())).count();
-        let bounded = findings.len() - count(&[Verdict::None]);
-        let (held, aims) = (count(&[Verdict::Pass, Verdict::Aim]), count(&[Verdict::Aim]));
-        let _ = writeln!(
-            text,
-            "\n{held} of {bounded} bounds hold, those in the process and with users among them; {aims} with the aim reached."
-        );
+        let intro = "Medians over the rounds; bytes written are those of all rounds, over their operations. The ratio is that of the second server \
+                     to the first within a round, median (least to greatest); where a server is compared with itself it is the second server's own.";
+        let rows =
+            listed.iter().map(|finding| format!("{} | {} | {}", finding.title, finding.metric.title(), finding.cells()[1..].join(" | ")));
+        let table = section("Comparison", intro, &format!("workload | measure | {a} | {b} | ratio | must | aim |"), rows);
+        let all: Vec<_> = listed.into_iter().chain(findings(&self.embedded)).chain(findings(&self.users)).collect();
+        let count = |verdicts: &[Verdict]| all.iter().filter(|finding| verdicts.contains(&finding.verdict())).count();
+        let (bounded, held, aims) = (all.len() - count(&[Verdict::None]), count(&[Verdict::Pass, Verdict::Aim]), count(&[Verdict::Aim]));
+        format!("{table}\n{held} of {bounded} bounds hold, those in the process and with users among them; {aims} with the aim reached.\n")
     }
 
-    fn details(&self, text: &mut String) {
-        if self.rows.is_empty() {
-            return;
-        }
-        *text += "\n## Details\n\nMedians over the rounds. Generator: its own CPU for one operation. Others: CPU of the machine that neither server \
-                  nor generator used.\n\n";
-        *text += "| workload | server | operations/s | p50 | p99 | greatest | server CPU | resident | written | generator CPU | others | errors |\n";
-        *text += "|---|---|---|---|---|---|---|---|---|---|---|---|\n";
-        for measured in &self.rows {
-            for (side, rounds) in measured.sides.iter().enumerate() {
-                let name = self.names.get(side).map_or("", String::as_str);
-                let _ = writeln!(text, "| {} | {name} | {} |", measured.row.title, line(rounds));
-            }
-        }
-        self.errors(text, &self.rows);
+    fn details(&self) -> String {
+        let intro = "Medians over the rounds. Generator: its own CPU for one operation. Others: CPU of the machine that neither server nor generator used.";
+        let both = |row: &Measured| [0, 1].map(|side| format!("{} | {} | {}", row.row.title, self.names[side], line(&row.sides[side])));
+        section("Details", intro, &format!("workload | server | {LINE_HEADER}"), self.rows.iter().flat_map(both)) + &errors(&self.rows)
     }
 
     /// Reports CPU time per thread. Only the second server is covered, because Go moves etcd's work between threads.
-    fn threads(&self, text: &mut String) {
-        let weighed: Vec<&Measured> = self.rows.iter().filter(|row| row.sides[1].iter().any(|round| !round.threads.is_empty())).collect();
-        let Some(name) = self.names.get(1).filter(|_| !weighed.is_empty()) else { return };
-        let _ = writeln!(
-            text,
-            "\n## Threads of {name}\n\nCPU for one operation, medians over the rounds; and the operations a second that the busiest thread allows with so many \
-             cores, which share caches and memory besides.\n"
-        );
+    fn threads(&self) -> String {
+        let intro = "CPU for one operation, medians over the rounds; and the operations a second that the busiest thread allows with so many \
+                     cores, which share caches and memory besides.";
         let cores = CORES.map(|cores| format!("{cores} cores")).join(" | ");
-        let _ = writeln!(
-            text,
-            "| workload | all threads | the busiest | all, in the last round | {cores} |\n|---|---|---|---|---|---|---|---|"
-        );
-        for measured in weighed {
-            let ThreadCosts { all, busiest, .. } = ThreadCosts::of(&measured.sides[1]);
-            let last = measured.sides[1].last().map_or(String::new(), |round| {
-                let threads = round.threads.iter().map(|thread| (round.per_operation(thread.cpu_us), &thread.name));
-                threads
-                    .filter(|(used, _)| *used >= all / 50.0)
-                    .map(|(used, name)| format!("{name} {}", time(used)))
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            });
+        let rows = self.rows.iter().filter(|row| row.sides[1].iter().any(|round| !round.threads.is_empty())).filter_map(|measured| {
+            let (ThreadCosts { all, busiest, .. }, last) = (ThreadCosts::of(&measured.sides[1]), measured.sides[1].last()?);
+            let threads = last.threads.iter().map(|thread| (last.per_operation(thread.cpu_us), &thread.name));
+            let threads: Vec<_> =
+                threads.filter(|(used, _)| *used >= all / 50.0).map(|(used, name)| format!("{name} {}", time(used))).collect();
             let ceilings = CORES.map(|cores| count(ceiling(cores, all, busiest))).join(" | ");
-            let _ = writeln!(text, "| {} | {} | {} | {last} | {ceilings} |", measured.row.title, time(all), time(busiest));
-        }
+            Some(format!("{} | {} | {} | {} | {ceilings}", measured.row.title, time(all), time(busiest), threads.join(", ")))
+        });
+        let header = format!("workload | all threads | the busiest | all, in the last round | {cores}");
+        section(&format!("Threads of {}", self.names[1]), intro, &header, rows)
     }
 
-    fn floor(&self, text: &mut String) {
-        if self.floor.is_empty() {
-            return;
-        }
-        let b = &self.names[1];
-        let _ = writeln!(
-            text,
-            "\n## The floor\n\nThree processes that only relay, sync and acknowledge. Medians over the rounds.\n\n\
-             | workload | p50, floor | p50, {b} | multiple | CPU, floor | CPU, {b} |\n|---|---|---|---|---|---|"
-        );
-        for row in &self.floor {
-            let ([floor, server], cpu) =
-                [Metric::P50, Metric::Cpu].map(|metric| [0, 1].map(|side| row.median(side, metric).unwrap_or(f64::NAN))).into();
-            let cells = [time(floor), time(server), three_digits(server / floor), time(cpu[0]), time(cpu[1])];
-            let _ = writeln!(text, "| {} | {} |", row.row.title, cells.join(" | "));
-        }
-        self.errors(text, &self.floor);
+    fn floor(&self) -> String {
+        let (b, intro) = (&self.names[1], "Three processes that only relay, sync and acknowledge. Medians over the rounds.");
+        let rows = self.floor.iter().map(|row| {
+            let [[floor, server], cpu] =
+                [Metric::P50, Metric::Cpu].map(|metric| [0, 1].map(|side| row.median(side, metric).unwrap_or(f64::NAN)));
+            [row.row.title.into(), time(floor), time(server), three_digits(server / floor), time(cpu[0]), time(cpu[1])].join(" | ")
+        });
+        let header = format!("workload | p50, floor | p50, {b} | multiple | CPU, floor | CPU, {b}");
+        section("The floor", intro, &header, rows) + &errors(&self.floor)
     }
 
-    fn nodes(&self, text: &mut String) {
-        if self.nodes.is_empty() {
-            return;
-        }
+    fn nodes(&self) -> String {
         let a = &self.names[0];
-        let _ = writeln!(
-            text,
-            "\n## Nodes\n\nOperations/s of one task with `Node::client`, with TLS, against the same client at {a} without TLS.\n\n\
-             | workload | {a} | node | ratio |\n|---|---|---|---|"
-        );
-        for finding in self.nodes.iter().flat_map(Measured::findings) {
-            let _ = writeln!(text, "| {} |", finding.cells()[..4].join(" | "));
-        }
-        self.errors(text, &self.nodes);
+        let intro = format!("Operations/s of one task with `Node::client`, with TLS, against the same client at {a} without TLS.");
+        let rows = findings(&self.nodes).map(|finding| finding.cells()[..4].join(" | "));
+        section("Nodes", &intro, &format!("workload | {a} | node | ratio"), rows) + &errors(&self.nodes)
     }
 
-    /// A section that compares the second server with itself, in the two ways that `columns` names.
-    fn variants(&self, text: &mut String, introduction: &str, columns: &str, rows: &[Measured]) {
-        if rows.is_empty() {
-            return;
-        }
-        let _ = writeln!(text, "\n## {introduction} Medians over the rounds.\n");
-        let _ = writeln!(text, "| workload | {columns} | ratio | must | aim | |\n|---|---|---|---|---|---|---|");
-        for finding in rows.iter().flat_map(Measured::findings) {
-            let _ = writeln!(text, "| {} |", finding.cells().join(" | "));
-        }
-        self.errors(text, rows);
+    fn pause_table(&self) -> String {
+        let row = |event: Event, side: usize| {
+            self.phases(side, event).next()?;
+            let of = |value: fn(&Phase) -> f64| median(&self.phases(side, event).map(value).collect::<Vec<_>>());
+            let took = time(of(|phase| phase.took_s) * 1e6);
+            let took = match of(|phase| phase.amount as f64) {
+                _ if event == Event::Quiet => String::new(),
+                0.0 => took,
+                logins if event == Event::Logins => format!("{took} for {logins:.0} logins"),
+                bytes => format!("{took} for {}", size(bytes)),
+            };
+            let latency = [of(|phase| phase.latency.p50_us), of(|phase| phase.latency.p99_us), of(|phase| phase.latency.max_us)];
+            let errors: u64 = self.phases(side, event).map(|phase| phase.errors.count).sum();
+            Some(format!("{} | {} | {took} | {} | {errors}", event.title(), self.names[side], latency.map(time).join(" | ")))
+        };
+        let rows = self.pause_events.iter().flat_map(|event| [row(*event, 0), row(*event, 1)]).flatten();
+        let error = |phase: &Phase| Some(format!("\nError during {}: {}\n", phase.event.title(), phase.errors.first.as_ref()?));
+        let errors: String = self.pauses.iter().flatten().flatten().filter_map(error).collect();
+        let intro = format!("{PACE_PER_S} puts a second are due, whatever the server does. Medians over the rounds.");
+        section("Pauses", &intro, "event | server | took | p50 | p99 | greatest | errors", rows) + &errors
     }
 
-    fn errors(&self, text: &mut String, rows: &[Measured]) {
-        let errors = rows.iter().flat_map(|row| row.sides.iter().flatten().map(move |round| (row.row.title, round)));
-        for (title, error) in errors.filter_map(|(title, round)| Some((title, round.errors.first.as_ref()?))) {
-            let _ = writeln!(text, "\nError in \"{title}\": {error}");
-        }
+    fn limits(&self) -> String {
+        let intro = "What no server can exceed here: a server that does nothing but answer, on the same transport with the same generator; \
+                     and one thread that appends and calls fdatasync.";
+        let transport = self.transport.iter().map(|(row, round)| format!("{} | {}", row.title, line(std::slice::from_ref(round))));
+        let disk = self.syncs.map(|Syncs { per_second, latency }| {
+            format!("fdatasync | {} | {} | {} | | | | | | |", count(per_second), time(latency.p50_us), time(latency.p99_us))
+        });
+        section("Limits", intro, &format!("load | {LINE_HEADER}"), transport.chain(disk))
     }
 
-    fn pause_table(&self, text: &mut String) {
-        if self.pauses.is_empty() {
-            return;
-        }
-        let pace = crate::pause::PACE_PER_S;
-        let _ = writeln!(text, "\n## Pauses\n\n{pace} puts a second are due, whatever the server does. Medians over the rounds.\n");
-        *text += "| event | server | took | p50 | p99 | greatest | errors |\n|---|---|---|---|---|---|---|\n";
-        for event in crate::pause::Event::ALL {
-            for (side, name) in self.names.iter().enumerate() {
-                let phases = || self.pauses.iter().filter_map(|round| round.get(side)?.iter().find(|phase| phase.event == event));
-                let of = |value: fn(&Phase) -> f64| median(&phases().map(value).collect::<Vec<_>>());
-                let errors: u64 = phases().map(|phase| phase.errors.count).sum();
-                let (p50, p99, max) = (
-                    time(of(|phase| phase.latency.p50_us)),
-                    time(of(|phase| phase.latency.p99_us)),
-                    time(of(|phase| phase.latency.max_us)),
-                );
-                let took = match of(|phase| phase.amount as f64) {
-                    0.0 => time(of(|phase| phase.took_s) * 1e6),
-                    logins if event == crate::pause::Event::Logins => {
-                        format!("{} for {logins:.0} logins", time(of(|phase| phase.took_s) * 1e6))
-                    }
-                    bytes => format!("{} for {}", time(of(|phase| phase.took_s) * 1e6), size(bytes)),
-                };
-                let took = if event == crate::pause::Event::Quiet { String::new() } else { took };
-                let _ = writeln!(text, "| {} | {name} | {took} | {p50} | {p99} | {max} | {errors} |", event.title());
-            }
-        }
-        for phase in self.pauses.iter().flatten().flatten() {
-            if let Some(error) = &phase.errors.first {
-                let _ = writeln!(text, "\nError during {}: {error}", phase.event.title());
-            }
-        }
-    }
-
-    fn limits(&self, text: &mut String) {
-        if self.syncs.is_none() && self.transport.is_empty() {
-            return;
-        }
-        *text += "\n## Limits\n\nWhat no server can exceed here: a server that does nothing but answer, on the same transport with the same \
-                  generator; and one thread that appends and calls fdatasync.\n\n";
-        *text += "| load | operations/s | p50 | p99 | greatest | server CPU | resident | written | generator CPU | others | errors |\n";
-        *text += "|---|---|---|---|---|---|---|---|---|---|---|\n";
-        for (row, round) in &self.transport {
-            let _ = writeln!(text, "| {} | {} |", row.title, line(std::slice::from_ref(round)));
-        }
-        if let Some(Syncs { per_second, latency: Latency { p50_us, p99_us, .. } }) = self.syncs {
-            let _ = writeln!(
-                text,
-                "| fdatasync | {} | {} | {} | | | | | | | |",
-                show(Metric::Throughput, per_second),
-                time(p50_us),
-                time(p99_us)
-            );
-        }
-    }
-
-    fn growth(&self, text: &mut String) {
-        if self.sizes.is_empty() {
-            return;
-        }
+    fn growth(&self) -> String {
         let [a, b] = &self.names;
-        let _ = writeln!(
-            text,
-            "\n## Growth\n\nOperations/s of {b}, and the ratio to {a}. A row fails when it falls faster than the logarithm of the number of \
-             revisions stored, counted from the smallest size.\n"
+        let intro = format!(
+            "Operations/s of {b}, and the ratio to {a}. A row fails when it falls faster than the logarithm of the number of revisions stored, \
+             counted from the smallest size."
         );
         let name = |size: &Size| match size.versions {
             1 => format!("{} keys", whole(size.keys)),
             versions => format!("{} keys x {versions}", whole(size.keys)),
         };
-        let _ = writeln!(text, "| workload | {} | |", self.sizes.iter().map(name).collect::<Vec<_>>().join(" | "));
-        let _ = writeln!(text, "|---|{}---|", "---|".repeat(self.sizes.len()));
-        for (index, first) in self.sizes.first().into_iter().flat_map(|size| size.rows.iter().enumerate()) {
-            let _ = write!(text, "| {} |", first.row.title);
-            for size in &self.sizes {
-                let cell = size.rows.get(index).and_then(|row| {
-                    let (a, b) = (row.median(0, Metric::Throughput)?, row.median(1, Metric::Throughput)?);
-                    Some(format!("{} ({} x)", show(Metric::Throughput, b), three_digits(b / a)))
-                });
-                let _ = write!(text, " {} |", cell.unwrap_or("?".into()));
-            }
-            let _ = writeln!(text, " {} |", if self.falls_slowly(index) { "pass" } else { "**miss**" });
-        }
+        let cell = |row: &Measured| {
+            let (a, b) = (row.median(0, Metric::Throughput)?, row.median(1, Metric::Throughput)?);
+            Some(format!("{} ({} x)", count(b), three_digits(b / a)))
+        };
+        let rows = self.sizes.iter().take(1).flat_map(|size| &size.rows).enumerate().map(|(index, first)| {
+            let cells: Vec<_> = self.sizes.iter().map(|size| size.rows.get(index).and_then(cell).unwrap_or("?".into())).collect();
+            format!("{} | {} | {}", first.row.title, cells.join(" | "), if self.falls_slowly(index) { "pass" } else { "**miss**" })
+        });
+        section("Growth", &intro, &format!("workload | {} |", self.sizes.iter().map(name).collect::<Vec<_>>().join(" | ")), rows)
     }
 
     /// Whether the row has no errors, and B's time per operation grows no faster than the logarithm of the number of revisions, relative to
@@ -515,21 +391,15 @@ impl Report {
             })
         };
         let rows = |rows: &[Measured]| rows.iter().map(measured).collect::<Vec<_>>();
+        let variant =
+            |all: &[Measured]| json!({ "comparison": findings(all).map(|finding| finding.json()).collect::<Vec<_>>(), "rows": rows(all) });
         json!({
             "a": self.names[0], "b": self.names[1], "is_quick": self.is_quick,
             "machine": self.facts.iter().map(|(name, fact)| ((*name).to_string(), json!(fact))).collect::<serde_json::Map<_, _>>(),
             "floor": rows(&self.floor), "nodes": rows(&self.nodes),
             "delayed": self.delayed.iter().map(|row| json!({ "round_trip_ms": row.round_trip_ms, "row": measured(&row.measured) })).collect::<Vec<_>>(),
             "comparison": self.findings().iter().map(Finding::json).collect::<Vec<_>>(),
-            "rows": rows(&self.rows),
-            "in_process": {
-                "comparison": self.embedded.iter().flat_map(Measured::findings).map(|finding| finding.json()).collect::<Vec<_>>(),
-                "rows": rows(&self.embedded),
-            },
-            "users": {
-                "comparison": self.users.iter().flat_map(Measured::findings).map(|finding| finding.json()).collect::<Vec<_>>(),
-                "rows": rows(&self.users),
-            },
+            "rows": rows(&self.rows), "in_process": variant(&self.embedded), "users": variant(&self.users),
             "pauses": self.pauses.iter().map(|[a, b]| {
                 json!({ "a": a.iter().map(phase_json).collect::<Vec<_>>(), "b": b.iter().map(phase_json).collect::<Vec<_>>() })
             }).collect::<Vec<_>>(),
@@ -543,6 +413,29 @@ impl Report {
     }
 }
 
+fn findings(rows: &[Measured]) -> impl Iterator<Item = Finding> {
+    rows.iter().flat_map(Measured::findings)
+}
+
+/// A Markdown section with one table; empty if there are no rows. In the header and in each row, ` | ` separates the cells.
+pub fn section(title: &str, intro: &str, header: &str, rows: impl IntoIterator<Item = String>) -> String {
+    let rows: String = rows.into_iter().map(|row| format!("| {row} |\n")).collect();
+    let rule = "|---".repeat(header.split('|').count());
+    if rows.is_empty() { rows } else { format!("\n## {title}\n\n{intro}\n\n| {header} |\n{rule}|\n{rows}") }
+}
+
+/// A section that compares the second server with itself, in the two ways that `columns` names.
+fn variants(title: &str, intro: &str, columns: &str, rows: &[Measured]) -> String {
+    let (intro, header) = (format!("{intro} Medians over the rounds."), format!("workload | {columns} | ratio | must | aim |"));
+    section(title, &intro, &header, findings(rows).map(|finding| finding.cells().join(" | "))) + &errors(rows)
+}
+
+/// One paragraph for each round with errors.
+fn errors(rows: &[Measured]) -> String {
+    let rounds = rows.iter().flat_map(|row| row.sides.iter().flatten().map(|round| (row.row.title, round)));
+    rounds.filter_map(|(title, round)| Some(format!("\nError in \"{title}\": {}\n", round.errors.first.as_ref()?))).collect()
+}
+
 fn round_json(round: &Round) -> Value {
     json!({
         "seconds": round.seconds, "operations": round.operations, "operations_per_s": round.per_second(), "p50_us": round.latency.p50_us,
@@ -554,7 +447,7 @@ fn round_json(round: &Round) -> Value {
 }
 
 fn phase_json(phase: &Phase) -> Value {
-    let point = |point: &crate::pause::Point| json!([point.at_s, point.latency.p50_us, point.latency.p99_us, point.latency.max_us]);
+    let point = |point: &Point| json!([point.at_s, point.latency.p50_us, point.latency.p99_us, point.latency.max_us]);
     json!({
         "event": phase.event.title(), "took_s": phase.took_s, "amount": phase.amount, "p50_us": phase.latency.p50_us, "p99_us": phase.latency.p99_us,
         "max_us": phase.latency.max_us, "errors": phase.errors.count, "first_error": phase.errors.first,
@@ -562,12 +455,11 @@ fn phase_json(phase: &Phase) -> Value {
     })
 }
 
-/// Medians of the rounds of one side, as cells of a table.
-pub fn line(rounds: &[Round]) -> String {
-    let of = |metric| {
-        let values: Vec<f64> = rounds.iter().filter_map(|round| value(round, metric)).collect();
-        Spread::of(&values).map_or("?".into(), |spread| show(metric, spread.median))
-    };
+const LINE_HEADER: &str = "operations/s | p50 | p99 | greatest | server CPU | resident | written | generator CPU | others | errors";
+
+/// Medians of the rounds of one side, as the cells below [`LINE_HEADER`].
+fn line(rounds: &[Round]) -> String {
+    let of = |metric| show_median(metric, &values(rounds, metric));
     let others: Vec<f64> = rounds.iter().filter_map(|round| round.others).collect();
     let middle = |value: fn(&Round) -> f64| median(&rounds.iter().map(value).collect::<Vec<_>>());
     [
@@ -583,6 +475,10 @@ pub fn line(rounds: &[Round]) -> String {
         rounds.iter().map(|round| round.errors.count).sum::<u64>().to_string(),
     ]
     .join(" | ")
+}
+
+fn show_median(metric: Metric, values: &[f64]) -> String {
+    Spread::of(values).map_or("?".into(), |spread| show(metric, spread.median))
 }
 
 fn show(metric: Metric, value: f64) -> String {
@@ -638,6 +534,7 @@ fn size(bytes: f64) -> String {
 mod tests {
     use super::*;
     use crate::rows::ROWS;
+    use crate::stats::Latency;
 
     fn round(per_second: u64, p99_us: f64) -> Round {
         let server = Some(harness::Usage { cpu_s: 1.0, resident_mb: 100.0, peak_mb: 100.0, written_mb: 1.0 });
@@ -672,6 +569,15 @@ mod tests {
         let grown = |last| Report { sizes: vec![size(10_000, 30_000), size(1_000_000, last)], ..Report::default() };
         assert!(grown(20_001).falls_slowly(0));
         assert!(!grown(19_999).falls_slowly(0));
+    }
+
+    #[test]
+    fn only_selected_pauses_are_reported() {
+        let events = [Event::Quiet, Event::Snapshot];
+        let latency = Latency { p99_us: 900.0, ..Latency::default() };
+        let phases = events.map(|event| Phase { event, took_s: 1.0, amount: 0, latency, errors: Default::default(), points: Vec::new() });
+        let text = Report { pause_events: events.into(), pauses: vec![[phases.to_vec(), phases.to_vec()]], ..Report::default() }.markdown();
+        assert!(text.contains("| snapshot |") && text.contains("1 of 1 bounds hold") && !text.contains("compaction"), "{text}");
     }
 
     #[test]

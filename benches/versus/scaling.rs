@@ -3,10 +3,8 @@
 //!
 //! All thread counts, and the first server, take turns within each round.
 
-use std::fmt::Write;
-
 use crate::load::Round;
-use crate::report::{Measured, count, three_digits, time};
+use crate::report::{Measured, count, section, three_digits, time};
 use crate::rows::Metric;
 use crate::stats::median;
 
@@ -48,12 +46,10 @@ impl ThreadCosts {
 
 /// The section of the report.
 pub fn markdown(rows: &[Scaling], [a, b]: &[String; 2]) -> String {
-    let mut text = format!(
-        "\n## {b} by its threads\n\nCPU for one operation, medians over the rounds. With an even spread, the busiest thread's share is 1 / N. The \
-         ceiling is what a core for each thread could reach.\n\n\
-         | workload | threads | operations/s | to {a} | CPU of all | to the first line | the busiest | its share | Raft's thread | ceiling | errors | missed |\n\
-         |---|---|---|---|---|---|---|---|---|---|---|---|\n"
-    );
+    let intro = "CPU for one operation, medians over the rounds. With an even spread, the busiest thread's share is 1 / N. The ceiling is what \
+                 a core for each thread could reach.";
+    let columns = "CPU of all | to the first line | the busiest | its share | Raft's thread | ceiling | errors | missed";
+    let mut lines = Vec::new();
     for Scaling(row) in rows {
         let first = row.first().map_or(f64::NAN, |(_, measured)| ThreadCosts::of(&measured.sides[1]).all);
         for (threads, measured) in row {
@@ -77,10 +73,10 @@ pub fn markdown(rows: &[Scaling], [a, b]: &[String; 2]) -> String {
                 measured.errors().to_string(),
                 bounds.iter().filter(|(_, is_missed)| *is_missed).map(|(name, _)| *name).collect::<Vec<_>>().join(", "),
             ];
-            let _ = writeln!(text, "| {} | {threads} | {} |", measured.row.title, cells.join(" | "));
+            lines.push(format!("{} | {threads} | {}", measured.row.title, cells.join(" | ")));
         }
     }
-    text
+    section(&format!("{b} by its threads"), intro, &format!("workload | threads | operations/s | to {a} | {columns}"), lines)
 }
 
 #[cfg(test)]
