@@ -540,15 +540,16 @@ impl Run {
         fs::create_dir_all(out)?;
         self.report.facts.push(("took", time(self.began.elapsed().as_micros() as f64)));
         let plots = [
-            ("versus-clients.svg", plot::clients(&self.report).filter(|_| self.args.members == 1)),
+            ("versus-clients.svg", plot::clients(&self.report)),
             ("versus-delays.svg", plot::delays(&self.report)),
             ("versus-pauses.svg", plot::pauses(&self.report)),
             ("versus-growth.svg", plot::growth(&self.report)),
             ("versus-threads.svg", plot::threads(&self.report)),
         ];
         for (name, plot) in plots {
-            if let Some(plot) = plot {
-                fs::write(out.join(name), plot)?;
+            // The rows of three members also differ in the member that the clients use, so they do not form lines.
+            if let Some(svg) = plot.svg()?.filter(|_| self.args.members == 1 || name != "versus-clients.svg") {
+                fs::write(out.join(name), svg)?;
                 self.report.plots.push(name);
             }
         }

@@ -1,307 +1,242 @@
-//! Plots, written as SVG without a library: a few panels of lines, readable in a browser and in a README, light or dark.
+//! The SVG plots: panels with one line for each side, on a white background, so that they are readable on light and dark pages.
 
-use std::fmt::Write;
+use std::ops::Range;
 
-use crate::load::Round;
-use crate::pause::{Event, Phase};
-use crate::report::{Report, time, whole};
+use plotters::coord::Shift;
+use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint};
+use plotters::coord::types::RangedCoordf64;
+use plotters::prelude::*;
+
+use crate::pause::Event;
+use crate::report::{Report, Size, time, whole};
 use crate::rows::{DELAY_ROWS, Metric, Work};
 use crate::scaling::{Scaling, ThreadCosts};
+use crate::wire::Result;
 
-const PANEL_WIDTH: f64 = 380.0;
-const PANEL_HEIGHT: f64 = 250.0;
-/// The margins of a panel: left, right, top, bottom.
-const MARGIN: [f64; 4] = [64.0, 14.0, 34.0, 40.0];
-const HEAD: f64 = 52.0;
+const PANEL_WIDTH: usize = 380;
+const PANEL_HEIGHT: usize = 250;
+/// The height of the title and the legend.
+const HEADER_HEIGHT: usize = 52;
+/// plotters divides the size by 1.24, so this is 11 px.
+const FONT: (&str, u32) = ("sans-serif", 14);
 /// The colours of A and B; they differ in brightness as well as hue.
-const COLOURS: [&str; 2] = ["#c4691c", "#1f5fa8"];
+const COLOURS: [RGBColor; 2] = [RGBColor(0xc4, 0x69, 0x1c), RGBColor(0x1f, 0x5f, 0xa8)];
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Scale {
-    /// A linear scale that starts at zero.
-    Linear,
-    Log,
-}
-
+#[derive(Clone, Copy)]
 struct Axis {
     title: &'static str,
-    scale: Scale,
+    is_log: bool,
     /// Formats a tick label.
     show: fn(f64) -> String,
+}
+
+const THROUGHPUT: Axis = Axis { is_log: false, ..count_axis("operations/s") };
+
+const fn count_axis(title: &'static str) -> Axis {
+    Axis { title, is_log: true, show: |number| whole(number.round() as u64) }
+}
+
+/// Ticks are round numbers, so trailing zeros are removed.
+const fn latency_axis(title: &'static str) -> Axis {
+    Axis { title, is_log: true, show: |us| time(us).replace(".00 ", " ").replace(".0 ", " ") }
 }
 
 struct Panel {
     title: String,
     x: Axis,
     y: Axis,
-    /// The values of A and B.
-    lines: [Vec<Vec<(f64, f64)>>; 2],
+    /// The points of A and B.
+    lines: [Vec<(f64, f64)>; 2],
     /// The end of the event, for A and B.
     marks: [Option<f64>; 2],
 }
 
+/// A grid of panels.
+pub struct Plot {
+    title: &'static str,
+    legend: [String; 2],
+    panels: Vec<Panel>,
+    columns: usize,
+}
+
 /// Throughput and p99 as a function of the number of clients, for put and get.
-pub fn clients(report: &Report) -> Option<String> {
-    let kinds = [
-        ("put", Work::Put),
-        ("linearizable get", Work::Get { serializable: false }),
-        ("serializable get", Work::Get { serializable: true }),
-    ];
+pub fn clients(report: &Report) -> Plot {
+    let get = |serializable| Work::Get { serializable };
     let mut panels = Vec::new();
-    for (metric, title, scale, show) in [
-        (Metric::Throughput, "operations/s", Scale::Linear, brief_count as fn(f64) -> String),
-        (Metric::P99, "p99", Scale::Log, brief_time),
-    ] {
-        for (name, work) in kinds {
+    for (metric, y) in [(Metric::Throughput, THROUGHPUT), (Metric::P99, latency_axis("p99"))] {
+        for (title, work) in [("put", Work::Put), ("linearizable get", get(false)), ("serializable get", get(true))] {
             let rows = || report.rows.iter().filter(|row| row.row.work == work);
-            let line = |side| rows().filter_map(|row| Some((row.row.clients as f64, row.median(side, metric)?))).collect::<Vec<_>>();
-            if rows().count() > 1 {
-                panels.push(Panel {
-                    title: name.to_string(),
-                    x: Axis { title: "clients", scale: Scale::Log, show: brief_count },
-                    y: Axis { title, scale, show },
-                    lines: [vec![line(0)], vec![line(1)]],
-                    marks: [None, None],
-                });
-            }
+            let line = |side| rows().filter_map(|row| Some((row.row.clients as f64, row.median(side, metric)?))).collect();
+            panels.extend((rows().count() > 1).then(|| Panel::new(title, count_axis("clients"), y, [0, 1].map(line))));
         }
     }
-    let columns = panels.len() / 2;
-    (!panels.is_empty()).then(|| document("Throughput and latency over clients", &report.names, &panels, columns))
+    Plot { title: "Throughput and latency over clients", legend: report.names.clone(), columns: panels.len() / 2, panels }
 }
 
 /// The median latency as a function of the round-trip time between the members.
-pub fn delays(report: &Report) -> Option<String> {
+pub fn delays(report: &Report) -> Plot {
     let panels = DELAY_ROWS.iter().filter_map(|row| {
         let points = || report.delayed.iter().filter(|point| point.measured.row.name == row.name && point.round_trip_ms > 0);
-        points().next()?;
         let line = |side| points().filter_map(|at| Some((at.round_trip_ms as f64, at.measured.median(side, Metric::P50)?))).collect();
-        Some(Panel {
-            title: row.title.to_string(),
-            x: Axis { title: "round trip, ms", scale: Scale::Log, show: brief_count },
-            y: Axis { title: "p50", scale: Scale::Log, show: brief_time },
-            lines: [vec![line(0)], vec![line(1)]],
-            marks: [None, None],
-        })
+        points().next().map(|_| Panel::new(row.title, count_axis("round trip, ms"), latency_axis("p50"), [0, 1].map(line)))
     });
-    let panels: Vec<_> = panels.collect();
-    (!panels.is_empty()).then(|| document("Latency over the round trip between three members", &report.names, &panels, 2))
+    Plot { title: "Latency over the round trip between three members", legend: report.names.clone(), panels: panels.collect(), columns: 2 }
 }
 
 /// Latency over time around each event in the last round. Each point is the maximum within a tenth of a second.
-pub fn pauses(report: &Report) -> Option<String> {
-    let round = report.pauses.last()?;
-    let events = Event::ALL.into_iter().map(|event| {
-        let phase = |side: usize| round.get(side).and_then(|phases| phases.iter().find(|phase| phase.event == event));
-        let line = |phase: Option<&Phase>| phase.map(|phase| phase.points.iter().map(|point| (point.at_s, point.latency.max_us)).collect());
-        let mark = |phase: Option<&Phase>| phase.filter(|_| event != Event::Quiet).map(|phase| phase.took_s);
-        Panel {
-            title: format!("put, {}", event.title()),
-            x: Axis { title: "s since its begin; the dashed line is its end", scale: Scale::Linear, show: |s| format!("{s}") },
-            y: Axis { title: "greatest latency in 0.1 s", scale: Scale::Log, show: brief_time },
-            lines: [line(phase(0)).into_iter().collect(), line(phase(1)).into_iter().collect()],
-            marks: [mark(phase(0)), mark(phase(1))],
-        }
+pub fn pauses(report: &Report) -> Plot {
+    // Rounding removes the floating-point noise of ticks, and adding zero turns -0 into 0.
+    let show = |s: f64| ((s * 1e3).round() / 1e3 + 0.0).to_string();
+    let x = Axis { title: "s since the event began; the dashed line is its end", is_log: false, show };
+    let panels = report.pause_events.iter().map(|&event| {
+        let phases = [0, 1].map(|side| report.phases(side, event).last());
+        let lines = phases.map(|phase| phase.iter().flat_map(|phase| &phase.points).map(|at| (at.at_s, at.latency.max_us)).collect());
+        let marks = phases.map(|phase| phase.filter(|_| event != Event::Quiet).map(|phase| phase.took_s));
+        Panel { marks, ..Panel::new(&format!("put, {}", event.title()), x, latency_axis("greatest latency in 0.1 s"), lines) }
     });
-    let panels: Vec<_> = events.collect();
-    Some(document("Put latency while a server looks after itself", &report.names, &panels, 2))
+    Plot { title: "Put latency during maintenance and logins", legend: report.names.clone(), panels: panels.collect(), columns: 2 }
 }
 
 /// Throughput as a function of the number of keys, with one version per key.
-pub fn growth(report: &Report) -> Option<String> {
-    let sizes = || report.sizes.iter().filter(|size| size.versions == 1);
-    (sizes().count() > 1).then_some(())?;
-    let first = sizes().next()?;
-    let panels = first.rows.iter().enumerate().map(|(index, row)| {
-        let line = |side| {
-            let point = |size: &crate::report::Size| Some((size.keys as f64, size.rows.get(index)?.median(side, Metric::Throughput)?));
-            sizes().filter_map(point).collect::<Vec<_>>()
-        };
-        Panel {
-            title: row.row.title.to_string(),
-            x: Axis { title: "keys", scale: Scale::Log, show: brief_count },
-            y: Axis { title: "operations/s", scale: Scale::Linear, show: brief_count },
-            lines: [vec![line(0)], vec![line(1)]],
-            marks: [None, None],
-        }
+pub fn growth(report: &Report) -> Plot {
+    let sizes: Vec<&Size> = report.sizes.iter().filter(|size| size.versions == 1).collect();
+    let rows = if sizes.len() > 1 { &sizes[0].rows[..] } else { &[] };
+    let panels = rows.iter().enumerate().map(|(index, row)| {
+        let point = |size: &Size, side| Some((size.keys as f64, size.rows.get(index)?.median(side, Metric::Throughput)?));
+        let line = |side| sizes.iter().filter_map(|size| point(size, side)).collect();
+        Panel::new(row.row.title, count_axis("keys"), THROUGHPUT, [0, 1].map(line))
     });
-    Some(document("Throughput over the number of keys", &report.names, &panels.collect::<Vec<_>>(), 3))
+    Plot { title: "Throughput over the number of keys", legend: report.names.clone(), panels: panels.collect(), columns: 3 }
 }
 
 /// The second server's measured throughput and its ceiling, as a function of its thread count.
-pub fn threads(report: &Report) -> Option<String> {
+pub fn threads(report: &Report) -> Plot {
     let panels = report.scaling.iter().filter_map(|Scaling(row)| {
         let measured = row.iter().filter_map(|(threads, row)| Some((*threads as f64, row.median(1, Metric::Throughput)?)));
         let ceiling = row.iter().map(|(threads, row)| (*threads as f64, ThreadCosts::of(&row.sides[1]).ceiling()));
-        Some(Panel {
-            title: row.first()?.1.row.title.to_string(),
-            x: Axis { title: "threads", scale: Scale::Log, show: brief_count },
-            y: Axis { title: "operations/s", scale: Scale::Linear, show: brief_count },
-            lines: [vec![measured.collect()], vec![ceiling.collect()]],
-            marks: [None, None],
-        })
+        Some(Panel::new(row.first()?.1.row.title, count_axis("threads"), THROUGHPUT, [measured.collect(), ceiling.collect()]))
     });
-    let (panels, names): (Vec<_>, _) =
-        (panels.collect(), ["measured on this machine".into(), "ceiling, with a core for each thread".into()]);
-    (!panels.is_empty()).then(|| document("Throughput over the server's threads", &names, &panels, 2))
+    let legend = ["measured on this machine".into(), "ceiling, with a core for each thread".into()];
+    Plot { title: "Throughput over the server's threads", legend, panels: panels.collect(), columns: 2 }
 }
 
-fn document(title: &str, names: &[String; 2], panels: &[Panel], columns: usize) -> String {
-    let columns = columns.max(1);
-    let (width, height) = (columns as f64 * PANEL_WIDTH, HEAD + panels.len().div_ceil(columns) as f64 * PANEL_HEIGHT);
-    let mut svg = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {width} {height}\" width=\"{width}\" height=\"{height}\" \
-         font-family=\"system-ui, sans-serif\" font-size=\"11\" fill=\"#333\">\n<rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\n"
-    );
-    text(&mut svg, (12.0, 22.0), "start", "font-size=\"15\" font-weight=\"600\"", title);
-    for ((name, colour), at) in names.iter().zip(COLOURS).zip([12.0, 12.0 + 190.0]) {
-        let _ = writeln!(svg, "<path d=\"M{at} 38h22\" stroke=\"{colour}\" stroke-width=\"2.5\"/>");
-        text(&mut svg, (at + 28.0, 42.0), "start", "", name);
+impl Plot {
+    /// Returns `None` if the run has no data for this plot.
+    pub fn svg(&self) -> Result<Option<String>> {
+        if self.panels.is_empty() {
+            return Ok(None);
+        }
+        let (mut svg, rows) = (String::new(), self.panels.len().div_ceil(self.columns));
+        let size = ((self.columns * PANEL_WIDTH) as u32, (HEADER_HEIGHT + rows * PANEL_HEIGHT) as u32);
+        // The document is completed when its last area is dropped.
+        {
+            let root = SVGBackend::with_string(&mut svg, size).into_drawing_area();
+            root.fill(&WHITE)?;
+            root.draw(&Text::new(self.title, (12, 10), (FONT.0, 18, FontStyle::Bold).into_font()))?;
+            for ((name, colour), left) in self.legend.iter().zip(COLOURS).zip([12, 202]) {
+                root.draw(&PathElement::new([(left, 38), (left + 22, 38)], colour.stroke_width(3)))?;
+                root.draw(&Text::new(name.as_str(), (left + 28, 33), FONT.into_font()))?;
+            }
+            let areas = root.margin(HEADER_HEIGHT as u32, 0, 0, 0).split_evenly((rows, self.columns));
+            self.panels.iter().zip(&areas).try_for_each(|(panel, area)| panel.draw(area))?;
+        }
+        Ok(Some(svg))
     }
-    for (index, panel) in panels.iter().enumerate() {
-        let _ = writeln!(
-            svg,
-            "<g transform=\"translate({} {})\">",
-            (index % columns) as f64 * PANEL_WIDTH,
-            HEAD + (index / columns) as f64 * PANEL_HEIGHT
-        );
-        panel.draw(&mut svg);
-        svg += "</g>\n";
-    }
-    svg + "</svg>\n"
-}
-
-fn text(svg: &mut String, (x, y): (f64, f64), anchor: &str, style: &str, text: &str) {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;");
-    let _ = writeln!(svg, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\" {style}>{text}</text>");
 }
 
 impl Panel {
-    fn draw(&self, svg: &mut String) {
-        let [left, right, top, bottom] = MARGIN;
-        let (x_end, y_end) = (PANEL_WIDTH - right, PANEL_HEIGHT - bottom);
-        let points = || self.lines.iter().flatten().flatten().copied();
-        text(svg, (left, top - 12.0), "start", "font-weight=\"600\"", &self.title);
-        let (Some(xs), Some(ys)) =
-            (Span::of(points().map(|point| point.0), self.x.scale), Span::of(points().map(|point| point.1), self.y.scale))
-        else {
-            return text(svg, (left, top + 20.0), "start", "", "not measured");
-        };
+    fn new(title: &str, x: Axis, y: Axis, mut lines: [Vec<(f64, f64)>; 2]) -> Self {
+        let fits = |axis: Axis, value: f64| value.is_finite() && (!axis.is_log || value > 0.0);
+        lines.iter_mut().for_each(|line| line.retain(|point| fits(x, point.0) && fits(y, point.1)));
+        Self { title: title.into(), x, y, lines, marks: [None; 2] }
+    }
+
+    fn draw(&self, area: &DrawingArea<SVGBackend, Shift>) -> Result<()> {
+        let area = area.margin(10, 4, 8, 20).titled(&self.title, (FONT.0, FONT.1, FontStyle::Bold))?;
+        let (mut xs, mut ys): (Vec<f64>, Vec<f64>) = self.lines.iter().flatten().copied().unzip();
+        if xs.is_empty() {
+            return Ok(area.draw(&Text::new("not measured", (64, 20), FONT.into_font()))?);
+        }
         // The time axis starts when the load starts, but a linear y axis starts at zero.
-        let ys = if self.y.scale == Scale::Linear { Span { low: 0.0, high: ys.high * 1.05, ..ys } } else { ys };
-        let x = |value: f64| left + xs.place(value) * (x_end - left);
-        let y = |value: f64| y_end - ys.place(value) * (y_end - top);
+        ys.extend((!self.y.is_log).then_some(0.0));
+        let (mut x, y) = (Scale::around(&xs, self.x.is_log), Scale::around(&ys, self.y.is_log));
+        // Label each number of clients or keys individually, because there are only a few.
+        if self.x.is_log {
+            xs.sort_by(f64::total_cmp);
+            xs.dedup();
+            x.ticks = xs;
+        }
+        let mut chart = ChartBuilder::on(&area).margin_top(4).x_label_area_size(36).y_label_area_size(64).build_cartesian_2d(x, y)?;
+        let (show_x, show_y) = (|x: &f64| (self.x.show)(*x), |y: &f64| (self.y.show)(*y));
+        let mut mesh = chart.configure_mesh();
+        mesh.x_desc(self.x.title).x_label_formatter(&show_x).y_desc(self.y.title).y_label_formatter(&show_y);
+        mesh.label_style(FONT).light_line_style(TRANSPARENT).bold_line_style(BLACK.mix(0.13)).axis_style(BLACK.mix(0.4)).draw()?;
 
-        for tick in ys.ticks() {
-            let at = y(tick);
-            let _ = writeln!(svg, "<path d=\"M{left} {at:.1}H{x_end}\" stroke=\"#ddd\"/>");
-            text(svg, (left - 6.0, at + 4.0), "end", "", &(self.y.show)(tick));
-        }
-        // Label each number of clients or keys individually, because there are only a few. A time axis gets regular ticks.
-        let mut ticks: Vec<f64> = if self.x.scale == Scale::Log { points().map(|point| point.0).collect() } else { xs.ticks() };
-        ticks.sort_by(f64::total_cmp);
-        ticks.dedup();
-        for tick in ticks {
-            let at = x(tick);
-            let _ = writeln!(svg, "<path d=\"M{at:.1} {y_end}v4\" stroke=\"#999\"/>");
-            text(svg, (at, y_end + 16.0), "middle", "", &(self.x.show)(tick));
-        }
-        if xs.low < 0.0 {
-            let _ = writeln!(svg, "<path d=\"M{:.1} {top}V{y_end}\" stroke=\"#bbb\"/>", x(0.0));
-        }
-        let _ = writeln!(svg, "<path d=\"M{left} {top}V{y_end}H{x_end}\" fill=\"none\" stroke=\"#999\"/>");
-        text(svg, (f64::midpoint(left, x_end), y_end + 32.0), "middle", "fill=\"#777\"", self.x.title);
-        text(svg, (x_end, top - 12.0), "end", "fill=\"#777\"", self.y.title);
-
-        for ((lines, mark), colour) in self.lines.iter().zip(self.marks).zip(COLOURS) {
-            if let Some(mark) = mark.filter(|mark| *mark <= xs.high) {
-                let at = x(mark);
-                let _ = writeln!(svg, "<path d=\"M{at:.1} {top}V{y_end}\" stroke=\"{colour}\" stroke-dasharray=\"3 3\"/>");
+        let (x_range, y_range) = (chart.x_range(), chart.y_range());
+        for ((line, mark), colour) in self.lines.iter().zip(self.marks).zip(COLOURS) {
+            if let Some(at) = mark.filter(|at| x_range.contains(at)) {
+                chart.draw_series(DashedLineSeries::new([(at, y_range.start), (at, y_range.end)], 3, 3, colour.into()))?;
             }
-            for line in lines {
-                let mut path = String::new();
-                for (index, point) in line.iter().enumerate() {
-                    let _ = write!(path, "{}{:.1} {:.1}", if index == 0 { "M" } else { "L" }, x(point.0), y(point.1));
-                }
-                let _ =
-                    writeln!(svg, "<path d=\"{path}\" fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.8\" stroke-linejoin=\"round\"/>");
-                // Draw dots if each point is a separate measurement.
-                for point in line.iter().filter(|_| line.len() <= 12) {
-                    let _ = writeln!(svg, "<circle cx=\"{:.1}\" cy=\"{:.1}\" r=\"2.6\" fill=\"{colour}\"/>", x(point.0), y(point.1));
-                }
-            }
+            // Draw dots if each point is a separate measurement.
+            let radius = if line.len() <= 12 { 3 } else { 0 };
+            chart.draw_series(LineSeries::new(line.iter().copied(), colour.filled().stroke_width(2)).point_size(radius))?;
         }
+        Ok(())
     }
 }
 
-/// The range of an axis.
-#[derive(Clone, Copy)]
-struct Span {
-    low: f64,
-    high: f64,
-    scale: Scale,
+/// A linear or logarithmic coordinate. In plotters these are different types, and a logarithmic one within a decade has no ticks.
+struct Scale {
+    range: Range<f64>,
+    is_log: bool,
+    ticks: Vec<f64>,
 }
 
-impl Span {
-    /// `None` for no values.
-    fn of(values: impl Iterator<Item = f64>, scale: Scale) -> Option<Self> {
-        let usable = values.filter(|value| value.is_finite() && (scale == Scale::Linear || *value > 0.0));
-        let (low, high) = usable.fold((f64::INFINITY, f64::NEG_INFINITY), |(low, high), value| (low.min(value), high.max(value)));
-        (low <= high).then(|| match scale {
+impl Scale {
+    /// Covers `values` with a small margin, and has a few round numbers as ticks.
+    fn around(values: &[f64], is_log: bool) -> Self {
+        let (low, high) = values.iter().fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(*value), high.max(*value)));
+        if !is_log {
             // A single value must not give an empty range.
-            Scale::Linear => Self { low, high: if high > low { high } else { low + 1.0 }, scale },
-            Scale::Log => Self { low: low / 1.15, high: high * 1.15, scale },
-        })
+            let range = low..high + (high - low).max(1.0) * 0.05;
+            return Self { ticks: RangedCoordf64::from(range.clone()).key_points(7), range, is_log };
+        }
+        let range = low / 1.15..high * 1.15;
+        let (first, last) = (range.start.log10().floor() as i32, range.end.log10().ceil() as i32);
+        let factors: &[f64] = if last - first > 3 { &[1.0] } else { &[1.0, 2.0, 5.0] };
+        let ticks = (first..=last).flat_map(|power| factors.iter().map(move |factor| factor * 10_f64.powi(power)));
+        Self { ticks: ticks.filter(|tick| range.contains(tick)).collect(), range, is_log }
     }
+}
 
-    fn place(&self, value: f64) -> f64 {
-        match self.scale {
-            Scale::Linear => (value - self.low) / (self.high - self.low),
-            Scale::Log => (value.max(self.low).ln() - self.low.ln()) / (self.high.ln() - self.low.ln()),
+impl Ranged for Scale {
+    type FormatOption = DefaultFormatting;
+    type ValueType = f64;
+
+    fn map(&self, value: &f64, pixels: (i32, i32)) -> i32 {
+        if self.is_log {
+            LogCoord::from(self.range().log_scale()).map(value, pixels)
+        } else {
+            RangedCoordf64::from(self.range()).map(value, pixels)
         }
     }
 
-    /// A few round numbers within the range.
-    fn ticks(&self) -> Vec<f64> {
-        match self.scale {
-            Scale::Linear => {
-                let raw = (self.high - self.low) / 6.0;
-                let power = 10_f64.powf(raw.log10().floor());
-                let step = [1.0, 2.0, 5.0, 10.0].into_iter().map(|factor| factor * power).find(|step| *step >= raw).unwrap_or(raw);
-                let first = (self.low / step).ceil() as i64;
-                let last = (self.high / step).floor() as i64;
-                (first..=last).map(|index| round(index as f64 * step)).collect()
-            }
-            Scale::Log => {
-                let (first, last) = (self.low.log10().floor() as i32, self.high.log10().ceil() as i32);
-                let factors: &[f64] = if last - first > 3 { &[1.0] } else { &[1.0, 2.0, 5.0] };
-                let all = (first..=last).flat_map(|power| factors.iter().map(move |factor| factor * 10_f64.powi(power)));
-                all.filter(|tick| *tick >= self.low && *tick <= self.high).map(round).collect()
-            }
-        }
+    fn key_points<Hint: KeyPointHint>(&self, _: Hint) -> Vec<f64> {
+        self.ticks.clone()
     }
-}
 
-fn brief_count(number: f64) -> String {
-    whole(number as u64)
-}
-
-/// Labels of an axis are round numbers, so trailing zeros are removed.
-fn brief_time(us: f64) -> String {
-    time(us).replace(".00 ", " ").replace(".0 ", " ")
-}
-
-/// Removes floating-point noise after the ninth digit.
-fn round(value: f64) -> f64 {
-    (value * 1e9).round() / 1e9
+    fn range(&self) -> Range<f64> {
+        self.range.clone()
+    }
 }
 
 #[cfg(test)]
 #[allow(unused)] // See main.rs.
 mod tests {
     use super::*;
-    use crate::pause::Point;
-    use crate::report::{Measured, Size};
+    use crate::load::Round;
+    use crate::pause::{Phase, Point};
+    use crate::report::Measured;
     use crate::rows::ROWS;
     use crate::stats::Latency;
 
@@ -311,12 +246,12 @@ mod tests {
         let rows = || ROWS.iter().map(|row| Measured { row: *row, sides: [round(1000), round(3000)] }).collect();
         let points = || (-5..20).map(|at| Point { at_s: f64::from(at) / 10.0, latency: latency(f64::from(at + 6) * 100.0) }).collect();
         let phase = |event| Phase { event, took_s: 0.4, amount: 0, latency: latency(1.0), errors: Default::default(), points: points() };
-        let phases = || Event::ALL.map(phase).to_vec();
         let size = |keys| Size { keys, versions: 1, rows: rows() };
         Report {
             names: ["etcd & co".into(), "quorate".into()],
             rows: rows(),
-            pauses: vec![[phases(), Vec::new()]],
+            pause_events: Event::ALL.into(),
+            pauses: vec![[Event::ALL.map(phase).into(), Vec::new()]],
             sizes: vec![size(1000), size(2000)],
             ..Report::default()
         }
@@ -326,21 +261,20 @@ mod tests {
     fn plots_are_well_formed() {
         let report = report();
         for (plot, panels) in [(clients(&report), 6), (pauses(&report), Event::ALL.len()), (growth(&report), ROWS.len())] {
-            let svg = plot.unwrap();
-            assert_eq!(svg.matches("<g ").count(), panels);
-            assert_eq!(svg.matches("</g>").count(), panels);
+            let svg = plot.svg().unwrap().unwrap();
+            // The plot and each panel have a bold title.
+            assert_eq!(svg.matches("bold").count(), 1 + panels);
+            assert!(svg.ends_with("</svg>\n"));
             assert!(!svg.contains("NaN") && !svg.contains("inf") && !svg.contains("etcd & co"), "{svg}");
             assert_eq!(svg.matches("<text").count(), svg.matches("</text>").count());
         }
-        assert!(clients(&Report::default()).is_none() && pauses(&Report::default()).is_none() && growth(&Report::default()).is_none());
+        assert!([clients, delays, pauses, growth, threads].iter().all(|plot| plot(&Report::default()).svg().unwrap().is_none()));
     }
 
     #[test]
     fn ticks_are_round() {
-        let ticks = |low, high, scale| Span { low, high, scale }.ticks();
-        assert_eq!(ticks(0.0, 43_000.0, Scale::Linear), [0.0, 10_000.0, 20_000.0, 30_000.0, 40_000.0]);
-        assert_eq!(ticks(-1.0, 1.0, Scale::Linear), [-1.0, -0.5, 0.0, 0.5, 1.0]);
-        assert_eq!(ticks(90.0, 2100.0, Scale::Log), [100.0, 200.0, 500.0, 1000.0, 2000.0]);
-        assert_eq!(ticks(1.0, 1e6, Scale::Log).len(), 7);
+        assert_eq!(Scale::around(&[0.0, 43_000.0], false).ticks, [0.0, 10_000.0, 20_000.0, 30_000.0, 40_000.0]);
+        assert_eq!(Scale::around(&[100.0, 2100.0], true).ticks, [100.0, 200.0, 500.0, 1000.0, 2000.0]);
+        assert_eq!(Scale::around(&[1.0, 1e6], true).ticks.len(), 7);
     }
 }
