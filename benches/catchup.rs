@@ -13,9 +13,9 @@
 //! ```
 #![forbid(unsafe_code)]
 
+use std::mem::take;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -88,15 +88,10 @@ async fn catch_up(args: Args) -> Result<()> {
     .await;
     let took = began.elapsed();
     let (during, writes_during) = writers.take_pause();
-    writers.stop().await;
+    drop(writers);
 
-    println!(
-        "A member that lacks {} keys of {} bytes gets a snapshot, version {}; {} writers.\n",
-        args.keys,
-        args.value,
-        Version::of(&args.quorate).number,
-        2 * WRITERS
-    );
+    let (Args { keys, value, .. }, version) = (&args, Version::of(&args.quorate).number);
+    println!("A member that lacks {keys} keys of {value} bytes gets a snapshot, version {version}; {} writers.\n", 2 * WRITERS);
     println!("| | |\n|---|---:|");
     println!("| until it has caught up | {:.1} s |", took.as_secs_f64());
     println!("| sender: most memory resident meanwhile | {:.0} MB |", Usage::of(cluster[leader].pid())?.peak_mb);
@@ -111,9 +106,8 @@ async fn catch_up(args: Args) -> Result<()> {
 
 /// The newest revision that a member has applied itself.
 async fn revision(member: &Member) -> Result<i64> {
-    let own = RangeRequest { key: "none".into(), serializable: true, ..Default::default() };
-    let answer =
-        tokio::time::timeout(harness::TIMEOUT, KvClient::new(member.client().reconnect().channel()).range(own)).await??.into_inner();
+    let mut kv = KvClient::new(member.client().reconnect().channel());
+    let answer = tokio::time::timeout(harness::TIMEOUT, kv.range(RangeRequest::key("none").with_serializable(true))).await??.into_inner();
     Ok(answer.header.map_or(0, |header| header.revision))
 }
 
@@ -124,46 +118,30 @@ struct Acknowledged {
     count: u64,
 }
 
+/// Tasks that write until this value is dropped.
 struct Writers {
-    tasks: JoinSet<()>,
-    stop: Arc<AtomicBool>,
+    _tasks: JoinSet<()>,
     seen: Arc<Mutex<Acknowledged>>,
 }
 
 impl Writers {
     fn start(members: &[&Member]) -> Writers {
-        let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::new(Mutex::new(Acknowledged { last: Instant::now(), pause: Duration::ZERO, count: 0 }));
-        let mut tasks = JoinSet::new();
-        for member in members {
-            for _ in 0..WRITERS {
-                tasks.spawn(write(KvClient::new(member.client().reconnect().channel()), stop.clone(), seen.clone()));
-            }
-        }
-        Writers { tasks, stop, seen }
+        let channels = members.iter().flat_map(|member| (0..WRITERS).map(|_| member.client().reconnect().channel()));
+        Writers { _tasks: channels.map(|channel| write(KvClient::new(channel), seen.clone())).collect(), seen }
     }
 
     /// The longest time without an acknowledged write since the last call, and the number of acknowledged writes.
     fn take_pause(&self) -> (Duration, u64) {
-        let Ok(mut seen) = self.seen.lock() else { return Default::default() };
-        let pause = seen.pause.max(seen.last.elapsed());
-        let count = seen.count;
-        (seen.pause, seen.count) = Default::default();
-        (pause, count)
-    }
-
-    async fn stop(mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        while self.tasks.join_next().await.is_some() {}
+        let mut seen = self.seen.lock().unwrap();
+        (take(&mut seen.pause).max(seen.last.elapsed()), take(&mut seen.count))
     }
 }
 
-async fn write(mut kv: KvClient<Channel>, stop: Arc<AtomicBool>, seen: Arc<Mutex<Acknowledged>>) {
-    while !stop.load(Ordering::Relaxed) {
-        let put = PutRequest { key: "load".into(), value: "x".into(), ..Default::default() };
-        if kv.put(put).await.is_ok()
-            && let Ok(mut seen) = seen.lock()
-        {
+async fn write(mut kv: KvClient<Channel>, seen: Arc<Mutex<Acknowledged>>) {
+    loop {
+        if kv.put(PutRequest::new("load", "x")).await.is_ok() {
+            let mut seen = seen.lock().unwrap();
             seen.pause = seen.pause.max(seen.last.elapsed());
             seen.last = Instant::now();
             seen.count += 1;

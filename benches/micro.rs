@@ -43,8 +43,8 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use prost::Message;
 use quorate::internals::{Delivered, Index, Member, Watchers, frame};
 use quorate::proto::KeyValue;
-use quorate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use quorate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, request_op::Request};
+use quorate::proto::etcdserverpb::compare::CompareResult;
+use quorate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
 use quorate::proto::internal::{Command, command::Op};
 use quorate::storage::wal::{LogEntry, LogId, Wal, WalOptions, WriteCallback};
 use rustix::time::{ClockId, clock_gettime};
@@ -213,17 +213,10 @@ fn store(c: &mut Criterion<CpuTime>) {
         let request = || {
             filled.about_to_write(1);
             let (key, value) = (filled.key().clone(), filled.value.clone());
-            let there = Compare {
-                result: CompareResult::Greater as i32,
-                target: CompareTarget::Version as i32,
-                key: key.clone(),
-                target_union: Some(TargetUnion::Version(0)),
-                ..Compare::default()
-            };
-            let put = Request::RequestPut(PutRequest { key: key.clone(), value, ..PutRequest::default() });
-            let get = Request::RequestRange(RangeRequest { key, ..RangeRequest::default() });
-            let success = [put, get].map(|request| RequestOp { request: Some(request) }).into();
-            TxnRequest { compare: vec![there], success, failure: Vec::new() }
+            let there = Compare { key: key.clone(), ..Compare::version_is("", 0).with_result(CompareResult::Greater) };
+            let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
+            let get = RangeRequest { key, ..RangeRequest::default() };
+            TxnRequest { compare: vec![there], success: vec![put.into(), get.into()], failure: Vec::new() }
         };
         let run = |request: TxnRequest| {
             let answer = filled.member.borrow_mut().txn(&request).unwrap();
@@ -250,8 +243,7 @@ fn store(c: &mut Criterion<CpuTime>) {
 
 fn watch(c: &mut Criterion<CpuTime>) {
     let kv = KeyValue { key: key(0), create_revision: 2, mod_revision: 9, version: 3, value: value(), lease: 0 };
-    let request =
-        WatchCreateRequest { key: "/registry/pods/".into(), range_end: "/registry/pods0".into(), ..WatchCreateRequest::default() };
+    let request = WatchCreateRequest::prefix("/registry/pods/");
     let mut group = c.benchmark_group("watch");
     for count in [1, 100, 1000] {
         let mut watchers = None;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use harness::build::txn;
 use harness::{Builder, Client, Cluster, Disk, Dns, load};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use quorate::proto::etcdserverpb::request_op::Request;
-use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
 use tokio::time::{sleep, timeout};
 
 const SORTED_KEYS: usize = 300_000;
@@ -148,25 +148,13 @@ impl Fault {
 
 async fn load_keys(client: &Client) {
     for first in (0..SORTED_KEYS).step_by(PUTS_PER_TXN) {
-        let put =
-            |number| Request::RequestPut(PutRequest { key: format!("sorted/{number:06}").into(), value: "v".into(), ..Default::default() });
+        let put = |number| PutRequest::new(format!("sorted/{number:06}"), "v").into();
         KvClient::new(client.channel()).txn(txn((first..first + PUTS_PER_TXN).map(put))).await.expect("the keys load");
     }
 }
 
 /// Reads the key with the greatest value. Only the effect on writes matters, so an error is ignored.
 async fn read_sorted(client: &Client) {
-    let range = RangeRequest {
-        key: "sorted/".into(),
-        range_end: "sorted0".into(),
-        sort_target: SortTarget::Value.into(),
-        sort_order: SortOrder::Descend.into(),
-        limit: 1,
-        ..Default::default()
-    };
-    let _ = KvClient::new(client.channel()).txn(txn([Request::RequestRange(range)])).await;
-}
-
-fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
-    TxnRequest { success: requests.into_iter().map(|request| RequestOp { request: Some(request) }).collect(), ..Default::default() }
+    let range = RangeRequest::prefix("sorted/").with_sort(SortTarget::Value, SortOrder::Descend).with_limit(1);
+    let _ = KvClient::new(client.channel()).txn(txn([range.into()])).await;
 }

@@ -6,7 +6,6 @@
 //! - *Disk*: one thread that repeatedly appends to a zero-filled file and calls `fdatasync`. A server that makes one client's put durable before
 //!   it responds is no faster than this.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -14,7 +13,7 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use harness::Process;
 use http::{HeaderMap, Response};
 use quorate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader};
@@ -127,9 +126,7 @@ pub struct Syncs {
 /// Appends and calls `fdatasync` for the given time, in a file below `dir`.
 pub fn syncs(dir: &Path, time: Duration) -> Result<Syncs> {
     let path = zeroed_file(dir)?;
-    let file: &File = path.as_file();
-    let mut record = BytesMut::new();
-    record.put_bytes(b'x', APPEND_BYTES);
+    let (file, record) = (path.as_file(), [b'x'; APPEND_BYTES]);
     let (mut histogram, mut count, mut at) = (Histogram::default(), 0_u64, 0);
     let began = Instant::now();
     while began.elapsed() < time {
@@ -160,19 +157,17 @@ mod tests {
         runtime.spawn(serve(listener, None));
         let cluster = Cluster::join("nothing", &[endpoint], &[]).unwrap();
         let time = Duration::from_millis(50);
+        let settings =
+            Settings { keys: 2000, value_bytes: 256, connections: 4, threads: 1, warm: time, measured: time, stagger: Duration::ZERO };
         for threads in [1, 2] {
-            let settings =
-                Settings { keys: 2000, value_bytes: 256, connections: 4, threads, warm: time, measured: time, stagger: Duration::ZERO };
             for row in NULL_ROWS {
-                let round = load::run(&cluster, row, &settings).unwrap();
+                let round = load::run(&cluster, row, &Settings { threads, ..settings }).unwrap();
                 assert_eq!(round.errors.first, None, "{}", row.name);
                 assert!(round.operations > 0 && round.weighed_operations >= round.operations, "{}: {round:?}", row.name);
             }
         }
         // An unexpected kind of response is an error, and is never counted.
         let get = ROWS.iter().find(|row| row.name == "get-64").unwrap();
-        let settings =
-            Settings { keys: 2000, value_bytes: 256, connections: 4, threads: 1, warm: time, measured: time, stagger: Duration::ZERO };
         let round = load::run(&cluster, get, &settings).unwrap();
         assert!(round.errors.count > 0 && round.operations == 0 && round.errors.first.is_some(), "{round:?}");
     }

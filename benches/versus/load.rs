@@ -35,7 +35,7 @@ use crate::rows::{FAN_SLOTS, FAN_STREAMS, MIXED_STREAMS, MIXED_WATCHES, RANGE_KE
 use crate::stats::{Errors, Histogram, Latency, Rng};
 use crate::streams::{Fan, FanWriter, GrantRevoke, KeepAlive, Mixed, Watches};
 use crate::threads::{ThreadTime, times_since};
-use crate::wire::{Channel, Result, block_on, lock};
+use crate::wire::{Channel, Result, block_on, lock, within};
 
 /// Time limit for setting up all clients, and for the last responses. When it expires, the round fails.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -328,11 +328,7 @@ impl Job {
             }
             return Ok(());
         }
-        let mut channels = Vec::new();
-        for index in 0..self.connections.clamp(1, self.clients.len().max(1)) {
-            let endpoint = self.endpoints.get(index % self.endpoints.len().max(1)).ok_or("no endpoints")?;
-            channels.push(Channel::connect(endpoint).await?);
-        }
+        let channels = Channel::connect_all(&self.endpoints, self.connections.min(self.clients.len()).max(1)).await?;
         let channel = |index: usize| channels.get(index % channels.len()).expect("there is at least one").clone();
         let mine = || self.clients.iter().enumerate().map(|(index, client)| (*client, channel(index)));
         let keys = self.settings.keys;
@@ -449,29 +445,21 @@ pub fn bulk(
 ) -> Result<()> {
     let shared = Arc::new((AtomicU64::new(0), make));
     let all = async {
-        let mut channels = Vec::new();
-        for endpoint in cluster.endpoints.iter().cycle().take(cluster.endpoints.len().max(LOAD_CONNECTIONS)) {
-            channels.push(Channel::connect(endpoint).await?);
-        }
+        let channels = Channel::connect_all(&cluster.endpoints, cluster.endpoints.len().max(LOAD_CONNECTIONS)).await?;
         let mut tasks = JoinSet::new();
         for (_, channel) in (0..clients.min(requests)).zip(channels.iter().cycle()) {
             let (mut channel, mut buffer, shared) = (channel.clone(), BytesMut::new(), shared.clone());
             let method = channel.method(method);
             tasks.spawn(async move {
-                loop {
-                    let number = shared.0.fetch_add(1, Ordering::Relaxed);
-                    if number >= requests {
-                        return Ok(());
-                    }
+                while let number = shared.0.fetch_add(1, Ordering::Relaxed)
+                    && number < requests
+                {
                     channel.unary(&method, (shared.1)(number, &mut buffer)).await?;
                 }
+                Result::Ok(())
             });
         }
-        while let Some(task) = tasks.join_next().await {
-            let done: Result<()> = task?;
-            done?;
-        }
-        Ok(())
+        tasks.join_all().await.into_iter().collect()
     };
-    block_on(async { tokio::time::timeout(BULK_TIMEOUT, all).await.unwrap_or_else(|_| Err("timed out loading the data".into())) })
+    block_on(within(BULK_TIMEOUT, "loading the data", all))
 }

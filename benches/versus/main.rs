@@ -88,7 +88,7 @@ use crate::member::Cluster;
 use crate::nodes::Nodes;
 use crate::pause::Event;
 use crate::report::{Finding, Measured, Report, Size, count, time, whole};
-use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, PREFIX_END, RANGE, STATUS, key};
+use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, RANGE, STATUS, key};
 use crate::rows::{
     At, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS, PAUSES,
     Row, SCALING_ROWS, START, THREE_ROWS, USER_ROWS,
@@ -176,23 +176,15 @@ impl Run {
         report.facts.push(("data", format!("{} keys with values of {} bytes", args.keys, args.value_bytes)));
         report.facts.push(("rounds", format!("{} of {} s, in turn", args.rounds, measured.as_secs_f64())));
         report.facts.push(("command", format!("`{}`", machine::command_line(words))));
-        let mut run = Self { args, settings, report, began: Instant::now(), is_proxied: false };
-        for side in [0, 1] {
-            let name = run.name(side)?;
-            run.report.names[side] = name;
-        }
+        let (a, b) = (Self::name(&args, 0)?, Self::name(&args, 1)?);
         // With the same program on both sides the harness measures itself: every ratio should be 1.
-        let [a, b] = &mut run.report.names;
-        if a == b {
-            a.push_str(" (A)");
-            b.push_str(" (B)");
-        }
-        Ok(run)
+        report.names = if a == b { [a + " (A)", b + " (B)"] } else { [a, b] };
+        Ok(Self { args, settings, report, began: Instant::now(), is_proxied: false })
     }
 
     /// The name of a side: its program and version, or the version that its member reports.
-    fn name(&self, side: usize) -> Result<String> {
-        let given = self.args.side(side);
+    fn name(args: &Args, side: usize) -> Result<String> {
+        let given = args.side(side);
         if given.endpoints.is_empty() {
             return Ok(harness::Version::of(&given.binary).to_string());
         }
@@ -261,8 +253,7 @@ impl Run {
             Cluster::start(name, given, self.args.members, self.is_proxied, &self.args.dir)?
         } else {
             let cluster = Cluster::join(name, &given.endpoints, &given.pids)?;
-            let all = DeleteRangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), prev_kv: false };
-            cluster.call::<()>(DELETE_RANGE, &all)?;
+            cluster.call::<()>(DELETE_RANGE, &DeleteRangeRequest::prefix(PREFIX))?;
             cluster
         };
         self.fill(&cluster, keys, versions)?;
@@ -272,11 +263,8 @@ impl Run {
 
     /// Writes the keys and verifies their count.
     fn fill(&self, cluster: &Cluster, keys: u64, versions: u64) -> Result<()> {
-        load::load(cluster, keys, versions, self.settings.value_bytes, |puts| {
-            tick(&format!("{} puts", whole(puts)));
-        })?;
-        let range = RangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), count_only: true, ..Default::default() };
-        let counted = cluster.call::<RangeResponse>(RANGE, &range)?.count;
+        load::load(cluster, keys, versions, self.settings.value_bytes, |puts| tick(&format!("{} puts", whole(puts))))?;
+        let counted = cluster.call::<RangeResponse>(RANGE, &RangeRequest::prefix(PREFIX).with_count_only(true))?.count;
         if u64::try_from(counted)? != keys {
             return Err(format!("{} has {counted} keys after {keys} were written", cluster.name).into());
         }
@@ -309,8 +297,7 @@ impl Run {
             if row.bounds.iter().any(|bound| bound.metric == Metric::Written) {
                 std::thread::sleep(REST);
             }
-            let measured = self.measure(&both, row)?;
-            self.report.rows.push(measured);
+            self.report.rows.push(self.measure(&both, row)?);
             clusters = row.only_reads().then_some(both);
         }
         Ok(())
@@ -344,8 +331,7 @@ impl Run {
         let (relays, cluster) = (Relays::start(&self.args.dir)?, self.fresh_side(1, self.settings.keys, 1)?);
         for row in THREE_ROWS.iter().filter(|row| row.clients == 1) {
             let floor = if row.at == At::Leader { &relays.leader } else { &relays.follower };
-            let measured = self.measure(&[floor, &cluster], row)?;
-            self.report.floor.push(measured);
+            self.report.floor.push(self.measure(&[floor, &cluster], row)?);
         }
         Ok(())
     }
@@ -389,8 +375,7 @@ impl Run {
         let etcd = self.fresh_side(0, self.settings.keys, 1)?;
         let nodes = Nodes::start(&self.args.dir, self.settings.keys, self.settings.value_bytes)?;
         for row in rows {
-            let measured = self.measure(&nodes.sides(&etcd, row.at)?, row)?;
-            self.report.nodes.push(measured);
+            self.report.nodes.push(self.measure(&nodes.sides(&etcd, row.at)?, row)?);
         }
         Ok(())
     }
@@ -400,8 +385,7 @@ impl Run {
             self.log(row.title);
             let (_server, sides) = Embedded::start(&self.args.dir)?;
             self.fill(&sides[0], self.settings.keys, 1)?;
-            let measured = self.measure(&sides, row)?;
-            self.report.embedded.push(measured);
+            self.report.embedded.push(self.measure(&sides, row)?);
         }
         Ok(())
     }
@@ -417,8 +401,7 @@ impl Run {
             users::add(&with)?;
             with.endpoints = users::enable(&with)?;
             (without.name, with.name) = ("without users".into(), "with users".into());
-            let measured = self.measure(&[without, with], row)?;
-            self.report.users.push(measured);
+            self.report.users.push(self.measure(&[without, with], row)?);
         }
         Ok(())
     }
@@ -429,41 +412,27 @@ impl Run {
         let mut clusters = self.fresh(keys, 1)?;
         std::thread::sleep(MEMORY_SETTLE);
         let resident = |cluster: &Cluster| cluster.usage().map(|usage| usage.resident_mb * 1e6);
-        let mut loaded: [Vec<f64>; 2] = Default::default();
-        let mut restarted: [Vec<f64>; 2] = Default::default();
-        let mut starts: [[Vec<f64>; 2]; 2] = Default::default();
-        for (side, cluster) in clusters.iter().enumerate() {
-            loaded[side].extend(resident(cluster));
-        }
+        let loaded = clusters.each_ref().map(|cluster| Vec::from_iter(resident(cluster)));
+        let [mut restarted, mut stopped, mut killed, mut full, mut halved]: [[Vec<f64>; 2]; 5] = Default::default();
         for round in 0..self.args.rounds {
             for (side, cluster) in clusters.iter_mut().enumerate().filter(|(_, cluster)| cluster.is_own()) {
-                for (how, signal) in [Signal::TERM, Signal::KILL].into_iter().enumerate() {
+                for (how, signal, starts) in [("a stop", Signal::TERM, &mut stopped), ("a kill", Signal::KILL, &mut killed)] {
                     cluster.stop(signal)?;
                     let took = cluster.run()?.as_micros() as f64;
-                    starts[how][side].push(took);
-                    self.log(&format!(
-                        "start {}/{} {} after {}: {}",
-                        round + 1,
-                        self.args.rounds,
-                        cluster.name,
-                        ["a stop", "a kill"][how],
-                        time(took)
-                    ));
+                    starts[side].push(took);
+                    self.log(&format!("start {}/{} {} after {how}: {}", round + 1, self.args.rounds, cluster.name, time(took)));
                 }
                 restarted[side].extend(resident(cluster));
             }
         }
-        let mut disk: [[Vec<f64>; 2]; 2] = Default::default();
         for (side, cluster) in clusters.iter().enumerate().filter(|(_, cluster)| cluster.is_own()) {
-            disk[0][side].extend(cluster.disk_bytes());
-            let half = DeleteRangeRequest { key: key(0).into(), range_end: key(keys / 2).into(), prev_kv: false };
-            let deleted = cluster.call::<DeleteRangeResponse>(DELETE_RANGE, &half)?;
+            full[side].extend(cluster.disk_bytes());
+            let deleted = cluster.call::<DeleteRangeResponse>(DELETE_RANGE, &DeleteRangeRequest::range(key(0), key(keys / 2)))?;
             let revision = deleted.header.ok_or("no header")?.revision;
             cluster.call::<()>(COMPACT, &CompactionRequest { revision, physical: true })?;
             std::thread::sleep(DISK_SETTLE);
-            disk[1][side].extend(cluster.disk_bytes());
+            halved[side].extend(cluster.disk_bytes());
         }
-        let ([stopped, killed], [full, halved]) = (starts, disk);
         let keys = whole(keys);
         for (title, metric, sides, bound) in [
             (format!("{keys} keys"), Metric::Memory, loaded, Some(MEMORY)),

@@ -17,13 +17,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::{self, JoinHandle};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use quorate::proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse, PutRequest, PutResponse, SnapshotRequest,
-};
+use quorate::proto::etcdserverpb::{CompactionRequest, DefragmentRequest, PutRequest, PutResponse, SnapshotRequest};
 use tokio::task::JoinSet;
 
 use crate::load::{Settings, bulk};
@@ -32,7 +30,7 @@ use crate::requests::{COMPACT, Check, DEFRAGMENT, FAN_PREFIX, PUT, SNAPSHOT, Sta
 use crate::rows::{Bound, LOGINS, PAUSE, PAUSES};
 use crate::stats::{Errors, Histogram, Latency, Rng};
 use crate::users;
-use crate::wire::{Channel, Result, block_on, frame};
+use crate::wire::{Channel, Result, block_on, frame, within};
 
 /// Puts due per second.
 pub const PACE_PER_S: u64 = 2000;
@@ -150,19 +148,19 @@ pub fn round(
 
 fn phase(endpoints: &[String], settings: &Settings, window: Duration, event: Event) -> Result<Phase> {
     let endpoint = endpoints.first().ok_or("no endpoints")?.clone();
-    let load = Paced::start(endpoints, settings)?;
+    let (origin, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+    let load = pace(endpoints.to_vec(), settings.clone(), origin, stop.clone());
+    let load = thread::Builder::new().name("paced".into()).spawn(|| block_on(load))?;
     thread::sleep(MARGIN);
-    let began = load.began.elapsed();
-    let outcome = block_on(async {
-        let in_time = tokio::time::timeout(TIMEOUT, run_event(event, endpoint, window)).await;
-        in_time.unwrap_or_else(|_| Err(format!("{}: did not finish within {} s", event.title(), TIMEOUT.as_secs()).into()))
-    });
-    let ended = load.began.elapsed();
+    let began = origin.elapsed();
+    let outcome = block_on(within(TIMEOUT, event.title(), run_event(event, endpoint, window)));
+    let ended = origin.elapsed();
     // A short event is measured for as long as the baseline, to get enough samples.
     let window = (ended - began).max(window);
-    thread::sleep((began + window + MARGIN).saturating_sub(load.began.elapsed()));
+    thread::sleep((began + window + MARGIN).saturating_sub(origin.elapsed()));
     // The load stops first, whatever the outcome of the event.
-    let trace = load.stop()?;
+    stop.store(true, Ordering::Relaxed);
+    let trace = load.join().map_err(|_| "the generator panicked")??;
     let amount = outcome?;
 
     let latency = summarise(trace.samples.iter().filter(|sample| (began..began + window).contains(&sample.due)));
@@ -177,16 +175,14 @@ async fn run_event(event: Event, endpoint: String, window: Duration) -> Result<u
         Event::Quiet => Ok(0),
         Event::Compaction => {
             // This put serves only to learn the current revision.
-            let put = PutRequest { key: FAN_PREFIX.into(), ..Default::default() };
-            let answer: PutResponse = channel.call(PUT, &put).await?;
+            let answer: PutResponse = channel.call(PUT, &PutRequest::new(FAN_PREFIX, "")).await?;
             let revision = answer.header.ok_or("an answer without a header")?.revision;
-            channel.call::<CompactionResponse>(COMPACT, &CompactionRequest { revision, physical: true }).await?;
+            channel.call::<()>(COMPACT, &CompactionRequest { revision, physical: true }).await?;
             Ok(0)
         }
-        Event::Defragmentation => channel.call::<DefragmentResponse>(DEFRAGMENT, &DefragmentRequest {}).await.map(|_| 0),
+        Event::Defragmentation => channel.call::<()>(DEFRAGMENT, &DefragmentRequest {}).await.map(|()| 0),
         Event::Snapshot => {
-            let method = channel.method(SNAPSHOT);
-            let (mut request, mut answers) = channel.open(&method).await?;
+            let (mut request, mut answers) = channel.open(SNAPSHOT).await?;
             request.send_data(frame(&SnapshotRequest {}), true)?;
             let mut bytes = 0;
             while let Some(part) = answers.next().await? {
@@ -214,39 +210,15 @@ fn points(mut samples: Vec<Sample>, event: Duration) -> Vec<Point> {
     samples.chunk_by(|a, b| place(a) == place(b)).map(of).collect()
 }
 
-/// An open-loop load of puts.
-struct Paced {
-    began: Instant,
-    stop: Arc<AtomicBool>,
-    thread: JoinHandle<Result<Trace>>,
-}
-
 #[derive(Default)]
 struct Trace {
     samples: Vec<Sample>,
     errors: Errors,
 }
 
-impl Paced {
-    fn start(endpoints: &[String], settings: &Settings) -> Result<Self> {
-        let (endpoints, settings) = (endpoints.to_vec(), settings.clone());
-        let (began, stop) = (Instant::now(), Arc::new(AtomicBool::new(false)));
-        let stopping = stop.clone();
-        let thread = thread::Builder::new().name("paced".into()).spawn(move || block_on(pace(endpoints, settings, began, stopping)))?;
-        Ok(Self { began, stop, thread })
-    }
-
-    fn stop(self) -> Result<Trace> {
-        self.stop.store(true, Ordering::Relaxed);
-        self.thread.join().map_err(|_| "the generator panicked")?
-    }
-}
-
+/// An open-loop load of puts, which runs until `stop` is set.
 async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: Arc<AtomicBool>) -> Result<Trace> {
-    let mut channels = Vec::new();
-    for endpoint in endpoints.iter().cycle().take(endpoints.len().max(settings.connections)) {
-        channels.push(Channel::connect(endpoint).await?);
-    }
+    let channels = Channel::connect_all(&endpoints, endpoints.len().max(settings.connections)).await?;
     let (stamp, next) = (Arc::new(Stamp::put(settings.value_bytes)), Arc::new(AtomicU64::new(0)));
     // Connecting took a while; the server is not charged for puts that were due meanwhile.
     let offset = began.elapsed();
@@ -274,8 +246,7 @@ async fn pace(endpoints: Vec<String>, settings: Settings, began: Instant, stop: 
         });
     }
     let mut whole = Trace::default();
-    while let Some(trace) = tasks.join_next().await {
-        let trace = trace?;
+    for trace in tasks.join_all().await {
         whole.samples.extend(trace.samples);
         whole.errors.merge(trace.errors);
     }

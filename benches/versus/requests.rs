@@ -13,9 +13,8 @@
 //! is checked: its fields are counted, and nothing of it is copied.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use quorate::proto::etcdserverpb::request_op::Request;
-use quorate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use quorate::proto::etcdserverpb::compare::CompareResult;
+use quorate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest};
 
 use crate::stats::Rng;
 use crate::wire::{Field, Result, fields, frame};
@@ -35,14 +34,10 @@ pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// The prefix of all keys that the harness writes. It never deletes any other key.
 pub const PREFIX: &str = "/versus/";
-/// The end of the range of all these keys: the prefix with its last byte incremented.
-pub const PREFIX_END: &str = "/versus0";
 /// A key with a placeholder for its number.
 const KEY: &str = "/versus/things/00000000";
 /// The prefix of the watch rows' keys.
 pub const FAN_PREFIX: &str = "/versus/fan/";
-/// The end of that range.
-pub const FAN_PREFIX_END: &str = "/versus/fan0";
 /// Digits of a number in a key, and the length of every placeholder.
 const DIGITS: usize = 8;
 /// Puts in one transaction while data is loaded; servers refuse more than 128 operations.
@@ -115,25 +110,19 @@ impl Stamp {
 
     /// A get of one key.
     pub fn get(serializable: bool) -> Self {
-        Self::new(&RangeRequest { serializable, ..get_of() })
+        Self::new(&RangeRequest::key(hole_key(FIRST)).with_serializable(serializable))
     }
 
     /// A range of the keys between the two numbers that are filled in.
     pub fn range() -> Self {
-        Self::new(&RangeRequest { range_end: hole_key(BEYOND), ..get_of() })
+        Self::new(&RangeRequest::range(hole_key(FIRST), hole_key(BEYOND)))
     }
 
     /// "If the key exists, put it and get it, otherwise get it."
     pub fn txn(value_bytes: usize) -> Self {
-        let exists = Compare {
-            result: CompareResult::Greater.into(),
-            target: CompareTarget::Version.into(),
-            key: hole_key(FIRST),
-            target_union: Some(TargetUnion::Version(0)),
-            ..Default::default()
-        };
-        let (put, get) = (Request::RequestPut(put_of(value_bytes)), Request::RequestRange(get_of()));
-        Self::new(&TxnRequest { compare: vec![exists], success: vec![op(put), op(get.clone())], failure: vec![op(get)] })
+        let exists = Compare::version_is(hole_key(FIRST), 0).with_result(CompareResult::Greater);
+        let get = RangeRequest::key(hole_key(FIRST));
+        Self::new(&TxnRequest::new().when(exists).then(put_of(value_bytes)).then(get.clone()).otherwise(get))
     }
 
     /// Returns the request with these numbers filled in. The buffer is reused once earlier requests have been sent.
@@ -175,17 +164,9 @@ fn put_of(value_bytes: usize) -> PutRequest {
     PutRequest { key: hole_key(FIRST), value: value(value_bytes).into(), ..Default::default() }
 }
 
-fn get_of() -> RangeRequest {
-    RangeRequest { key: hole_key(FIRST), ..Default::default() }
-}
-
-pub fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
-
 /// A transaction that writes these keys.
 pub fn load_txn(numbers: std::ops::Range<u64>, value: &Bytes) -> Bytes {
-    let put = |number| op(Request::RequestPut(PutRequest { key: key(number).into(), value: value.clone(), ..Default::default() }));
+    let put = |number| PutRequest { key: key(number).into(), value: value.clone(), ..Default::default() }.into();
     frame(&TxnRequest { success: numbers.map(put).collect(), ..Default::default() })
 }
 

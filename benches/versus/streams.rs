@@ -7,15 +7,14 @@
 //! - [`Mixed`] and [`Watches`]: the load of a Kubernetes control plane.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::{Bytes, BytesMut};
 use h2::SendStream;
 use http::Request;
 use prost::Message;
-use quorate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use quorate::proto::etcdserverpb::request_op;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest, PutRequest,
@@ -25,12 +24,11 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::load::{Client, Shared};
 use crate::requests::{
-    Check, FAN_PREFIX, FAN_PREFIX_END, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE, PUT, RANGE, Stamp, TXN, WATCH, fan_key, key, number_of,
-    op, value,
+    Check, FAN_PREFIX, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE, PUT, RANGE, Stamp, TXN, WATCH, fan_key, key, number_of, value,
 };
 use crate::rows::{MIXED_LIST_KEYS, MIXED_OWN_KEYS, MIXED_WATCHES};
 use crate::stats::Rng;
-use crate::wire::{Channel, Field, Incoming, Result, fields, frame};
+use crate::wire::{Channel, Field, Incoming, Result, fields, frame, lock};
 
 /// Seconds that a lease lasts: longer than any round.
 const LEASE_TTL_S: i64 = 3600;
@@ -60,8 +58,7 @@ impl Client for KeepAlive {
             Err(error) if !error.to_string().contains("lease already exists") => return Err(error),
             _ => {}
         }
-        let method = self.channel.method(LEASE_KEEP_ALIVE);
-        self.stream = Some(self.channel.open(&method).await?);
+        self.stream = Some(self.channel.open(LEASE_KEEP_ALIVE).await?);
         Ok(())
     }
 
@@ -122,15 +119,9 @@ impl Fan {
 
     /// Opens a stream, creates `watchers` watchers on it, and counts their events from then on.
     pub async fn watch(self: Arc<Self>, channel: &mut Channel, watchers: usize, shared: Arc<Shared>) -> Result<()> {
-        let method = channel.method(WATCH);
-        let (mut requests, mut answers) = channel.open(&method).await?;
+        let (mut requests, mut answers) = channel.open(WATCH).await?;
         for id in 1..=watchers {
-            let create = WatchCreateRequest {
-                key: FAN_PREFIX.into(),
-                range_end: FAN_PREFIX_END.into(),
-                watch_id: i64::try_from(id)?,
-                ..Default::default()
-            };
+            let create = WatchCreateRequest { watch_id: i64::try_from(id)?, ..WatchCreateRequest::prefix(FAN_PREFIX) };
             requests.send_data(frame(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }), false)?;
         }
         for _ in 0..watchers {
@@ -142,16 +133,8 @@ impl Fan {
         tokio::spawn(async move {
             // The sending half stays open as long as the watchers are needed.
             let _requests = requests;
-            loop {
-                let counted = match answers.next().await {
-                    Ok(Some(answer)) => self.count(&answer),
-                    Ok(None) => Err("the watch stream ended".into()),
-                    Err(error) => Err(error),
-                };
-                if let Err(error) = counted {
-                    return shared.fail(error);
-                }
-            }
+            let Err(error) = handle_all(answers, |answer| self.count(answer)).await;
+            shared.fail(error);
         });
         Ok(())
     }
@@ -174,6 +157,13 @@ impl Fan {
             }
         }
         Ok(())
+    }
+}
+
+/// Handles the responses of a watch stream until the first error.
+async fn handle_all(mut answers: Incoming, handle: impl Fn(&[u8]) -> Result<()>) -> Result<Infallible> {
+    loop {
+        handle(&answers.next().await?.ok_or("the watch stream ended")?)?;
     }
 }
 
@@ -236,29 +226,16 @@ struct WatchesState {
     live: VecDeque<i64>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Watches {
     pub async fn open(channel: &mut Channel, shared: Arc<Shared>) -> Result<Arc<Self>> {
-        let method = channel.method(WATCH);
-        let (requests, mut answers) = channel.open(&method).await?;
+        let (requests, answers) = channel.open(WATCH).await?;
         let watches = Arc::new(Self { requests: Mutex::new(requests), state: Mutex::default() });
         let listener = watches.clone();
         tokio::spawn(async move {
-            loop {
-                let handled = match answers.next().await {
-                    Ok(Some(answer)) => listener.handle_response(&answer),
-                    Ok(None) => Err("the watch stream ended".into()),
-                    Err(error) => Err(error),
-                };
-                if let Err(error) = handled {
-                    // This also notifies the clients that wait for a watch.
-                    lock(&listener.state).starting.clear();
-                    return shared.fail(error);
-                }
-            }
+            let Err(error) = handle_all(answers, |answer| listener.handle_response(answer)).await;
+            // This also notifies the clients that wait for a watch.
+            lock(&listener.state).starting.clear();
+            shared.fail(error);
         });
         Ok(watches)
     }
@@ -354,20 +331,10 @@ impl Mixed {
         let own = self.own.len() as u64;
         let (number, revision) = self.own.get_mut(usize::try_from(self.rng.below(own))?).ok_or("no keys of its own")?;
         let key = Bytes::from(key(*number));
-        let unchanged = Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(*revision)),
-            ..Default::default()
-        };
+        let unchanged = Compare::mod_revision_is(key.clone(), *revision);
         let put = PutRequest { key: key.clone(), value: self.value.clone(), ..Default::default() };
         let get = RangeRequest { key, ..Default::default() };
-        let txn = TxnRequest {
-            compare: vec![unchanged],
-            success: vec![op(request_op::Request::RequestPut(put))],
-            failure: vec![op(request_op::Request::RequestRange(get))],
-        };
+        let txn = TxnRequest { compare: vec![unchanged], success: vec![put.into()], failure: vec![get.into()] };
         let answer = TxnResponse::decode(self.channel.unary(&self.txn, frame(&txn)).await?)?;
         if answer.succeeded {
             *revision = answer.header.ok_or("an answer without a header")?.revision;

@@ -11,14 +11,13 @@ use std::time::{Duration, Instant};
 
 use quorate::proto::authpb::{Permission, permission};
 use quorate::proto::etcdserverpb::{
-    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest, AuthRoleAddResponse,
-    AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserGrantRoleRequest,
-    AuthUserGrantRoleResponse, AuthenticateRequest, AuthenticateResponse,
+    AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest, AuthUserAddRequest,
+    AuthUserGrantRoleRequest, AuthenticateRequest, AuthenticateResponse,
 };
 use tokio::task::JoinSet;
 
 use crate::member::Cluster;
-use crate::wire::{Channel, Result, block_on};
+use crate::wire::{Channel, Result, call};
 
 /// Users besides root, who log in at the same time.
 pub const USERS: usize = 200;
@@ -26,6 +25,7 @@ pub const USERS: usize = 200;
 /// Connections that the logins share.
 const CONNECTIONS: usize = 8;
 
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 const ROOT: &str = "root";
 const ROLE: &str = "everything";
 const PASSWORD: &str = "versus";
@@ -36,77 +36,49 @@ fn name(number: usize) -> String {
 
 /// Adds the users. At the default password hash cost this takes about ten seconds.
 pub fn add(cluster: &Cluster) -> Result<()> {
-    let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
-    block_on(async {
-        let mut channel = Channel::connect(endpoint).await?;
-        let role = AuthRoleAddRequest { name: ROLE.into() };
-        channel.call::<AuthRoleAddResponse>("/etcdserverpb.Auth/RoleAdd", &role).await?;
-        let all = Permission { perm_type: permission::Type::Readwrite as i32, key: "\0".into(), range_end: "\0".into() };
-        let grant = AuthRoleGrantPermissionRequest { name: ROLE.into(), perm: Some(all) };
-        channel.call::<AuthRoleGrantPermissionResponse>("/etcdserverpb.Auth/RoleGrantPermission", &grant).await?;
-        for (name, role) in (0..USERS).map(|number| (name(number), ROLE)).chain([(ROOT.into(), ROOT)]) {
-            let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
-            channel.call::<AuthUserAddResponse>("/etcdserverpb.Auth/UserAdd", &user).await?;
-            let grant = AuthUserGrantRoleRequest { user: name, role: role.into() };
-            channel.call::<AuthUserGrantRoleResponse>("/etcdserverpb.Auth/UserGrantRole", &grant).await?;
-        }
-        Ok(())
-    })
+    cluster.call::<()>("/etcdserverpb.Auth/RoleAdd", &AuthRoleAddRequest { name: ROLE.into() })?;
+    let perm = Some(Permission::range("\0", "\0").with_access(permission::Type::Readwrite));
+    cluster.call::<()>("/etcdserverpb.Auth/RoleGrantPermission", &AuthRoleGrantPermissionRequest { name: ROLE.into(), perm })?;
+    for (name, role) in (0..USERS).map(|number| (name(number), ROLE)).chain([(ROOT.into(), ROOT)]) {
+        let user = AuthUserAddRequest { name: name.clone(), password: PASSWORD.into(), ..Default::default() };
+        cluster.call::<()>("/etcdserverpb.Auth/UserAdd", &user)?;
+        cluster.call::<()>("/etcdserverpb.Auth/UserGrantRole", &AuthUserGrantRoleRequest { user: name, role: role.into() })?;
+    }
+    Ok(())
 }
 
-/// Enables authentication. Returns the endpoints, with one user's token embedded in each URL.
+/// Enables authentication. Returns the endpoints of one user.
 pub fn enable(cluster: &Cluster) -> Result<Vec<String>> {
-    let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
-    block_on(async {
-        let mut channel = Channel::connect(endpoint).await?;
-        channel.call::<AuthEnableResponse>("/etcdserverpb.Auth/AuthEnable", &AuthEnableRequest {}).await?;
-        let token = log_in(&mut channel, name(0)).await?;
-        Ok(cluster.endpoints.iter().map(|endpoint| with_token(endpoint, &token)).collect())
-    })
+    cluster.call::<()>("/etcdserverpb.Auth/AuthEnable", &AuthEnableRequest {})?;
+    log_in(cluster, name(0))
 }
 
 /// Disables authentication again, as root.
 pub fn disable(cluster: &Cluster) -> Result<()> {
-    let endpoint = cluster.endpoints.first().ok_or("no endpoints")?;
-    block_on(async {
-        let token = log_in(&mut Channel::connect(endpoint).await?, ROOT.into()).await?;
-        let mut channel = Channel::connect(&with_token(endpoint, &token)).await?;
-        channel.call::<AuthDisableResponse>("/etcdserverpb.Auth/AuthDisable", &AuthDisableRequest {}).await.map(drop)
-    })
+    call(&log_in(cluster, ROOT.into())?[0], "/etcdserverpb.Auth/AuthDisable", &AuthDisableRequest {})
 }
 
-fn with_token(endpoint: &str, token: &str) -> String {
-    endpoint.replacen("http://", &format!("http://{token}@"), 1)
-}
-
-async fn log_in(channel: &mut Channel, name: String) -> Result<String> {
-    let request = AuthenticateRequest { name, password: PASSWORD.into() };
-    let answer: AuthenticateResponse = channel.call("/etcdserverpb.Auth/Authenticate", &request).await?;
-    Ok(answer.token)
+/// Returns the endpoints, with the user's token embedded in each URL.
+fn log_in(cluster: &Cluster, name: String) -> Result<Vec<String>> {
+    let AuthenticateResponse { token, .. } = cluster.call(AUTHENTICATE, &AuthenticateRequest { name, password: PASSWORD.into() })?;
+    Ok(cluster.endpoints.iter().map(|endpoint| endpoint.replacen("http://", &format!("http://{token}@"), 1)).collect())
 }
 
 /// Logs in all users concurrently and repeatedly, for the given time. Returns the number of logins.
 pub async fn log_in_all(endpoint: &str, time: Duration) -> Result<u64> {
-    let mut channels = Vec::new();
-    for _ in 0..CONNECTIONS {
-        channels.push(Channel::connect(endpoint).await?);
-    }
+    let channels = Channel::connect_all(&[endpoint.into()], CONNECTIONS).await?;
     let began = Instant::now();
     let mut tasks = JoinSet::new();
     for (number, channel) in (0..USERS).zip(channels.iter().cycle()) {
-        let mut channel = channel.clone();
+        let (mut channel, request) = (channel.clone(), AuthenticateRequest { name: name(number), password: PASSWORD.into() });
         tasks.spawn(async move {
             let mut logins = 0;
             while began.elapsed() < time {
-                log_in(&mut channel, name(number)).await?;
+                channel.call::<AuthenticateResponse>(AUTHENTICATE, &request).await?;
                 logins += 1;
             }
             Result::Ok(logins)
         });
     }
-    let mut logins = 0;
-    while let Some(done) = tasks.join_next().await {
-        logins += done??;
-    }
-    Ok(logins)
+    tasks.join_all().await.into_iter().sum()
 }

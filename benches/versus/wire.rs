@@ -6,8 +6,7 @@
 //!
 //! ```text
 //! let mut channel = Channel::connect("http://127.0.0.1:2379").await?;
-//! let put = channel.method("/etcdserverpb.KV/Put");
-//! let answer: PutResponse = channel.call(&put, &PutRequest { .. }).await?;
+//! let answer: PutResponse = channel.call("/etcdserverpb.KV/Put", &PutRequest { .. }).await?;
 //! ```
 //!
 //! Caveats: no TLS, no compression, no deadlines; callers need their own timeouts.
@@ -73,6 +72,15 @@ impl Channel {
         Ok(Self { send, authority: authority.into(), token })
     }
 
+    /// Opens `count` connections, to the endpoints in turn.
+    pub async fn connect_all(endpoints: &[String], count: usize) -> Result<Vec<Self>> {
+        let mut channels = Vec::new();
+        for endpoint in endpoints.iter().cycle().take(count) {
+            channels.push(Self::connect(endpoint).await?);
+        }
+        if channels.is_empty() { Err("no endpoints".into()) } else { Ok(channels) }
+    }
+
     /// The headers of every request to one method, such as `/etcdserverpb.KV/Put`.
     pub fn method(&self, path: &str) -> Request<()> {
         let uri = format!("http://{}{path}", self.authority);
@@ -116,8 +124,8 @@ impl Channel {
     }
 
     /// Opens a bidirectional stream.
-    pub async fn open(&mut self, method: &Request<()>) -> Result<(SendStream<Bytes>, Incoming)> {
-        let (response, request) = self.start(method).await?;
+    pub async fn open(&mut self, method: &str) -> Result<(SendStream<Bytes>, Incoming)> {
+        let (response, request) = self.start(&self.method(method)).await?;
         Ok((request, Incoming { response: Some(response), body: None, rest: Bytes::new() }))
     }
 
