@@ -8,7 +8,7 @@ use clap::builder::RangedU64ValueParser;
 use harness::bench::positive;
 
 use crate::rows::{
-    DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, ROWS, Row, THREE_ROWS, USER_ROWS,
+    CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, ROWS, Row, USER_ROWS,
 };
 use crate::wire::Result;
 
@@ -101,7 +101,9 @@ impl Args {
         let problem = match self.members {
             0 | 2 | 4.. => "--members: 1 or 3",
             3 if !self.server_threads.is_empty() => "--server-threads: only for a single member",
-            1 if self.rows.iter().any(|name| !names_of_one().any(|known| matches(name, known))) => "--rows: some of these need --members 3",
+            1 if self.rows.iter().any(|name| !single_member_names().any(|known| matches(name, known))) => {
+                "--rows: some of these need --members 3"
+            }
             _ if self.has_endpoints() && self.rows.iter().any(|name| name.starts_with("delay") || name.starts_with("nodes")) => {
                 "--rows: delay and nodes are for members that the harness starts"
             }
@@ -139,14 +141,14 @@ impl Args {
     pub fn wants(&self, name: &str) -> bool {
         match self.members {
             _ if !self.rows.is_empty() => self.rows.iter().any(|wanted| matches(wanted, name)),
-            1 => names_of_one().any(|known| known == name),
-            _ => names_of_three().any(|known| known == name),
+            1 => single_member_names().any(|known| known == name),
+            _ => cluster_names().any(|known| known == name),
         }
     }
 
     /// The selected rows of the main comparison.
     pub fn compared_rows(&self) -> Vec<&'static Row> {
-        let own = if self.members == 1 { &[] } else { THREE_ROWS };
+        let own = if self.members == 1 { &[] } else { CLUSTER_ROWS };
         let others = ROWS.iter().filter(|row| own.iter().all(|own| own.name != row.name));
         own.iter().chain(others).filter(|row| self.wants(row.name)).collect()
     }
@@ -156,16 +158,16 @@ impl Args {
     pub fn rows_or(&self, usual: &[&str]) -> Vec<&'static Row> {
         let is_wanted = |row: &&Row| if self.rows.is_empty() { usual.contains(&row.name) } else { self.wants(row.name) };
         let mut rows: Vec<&Row> = ROWS.iter().filter(is_wanted).collect();
-        rows.sort_by_key(|row| !row.only_reads());
+        rows.sort_by_key(|row| !row.is_read_only());
         rows
     }
 }
 
-fn names_of_three() -> impl Iterator<Item = &'static str> {
-    THREE_ROWS.iter().chain(DELAY_ROWS).chain([&DELAY_LARGE_ROW]).chain(NODE_ROWS).map(|row| row.name).chain([LIMITS])
+fn cluster_names() -> impl Iterator<Item = &'static str> {
+    CLUSTER_ROWS.iter().chain(DELAY_ROWS).chain([&DELAY_LARGE_ROW]).chain(NODE_ROWS).map(|row| row.name).chain([LIMITS])
 }
 
-fn names_of_one() -> impl Iterator<Item = &'static str> {
+fn single_member_names() -> impl Iterator<Item = &'static str> {
     ROWS.iter().chain(EMBEDDED_ROWS).chain(USER_ROWS).map(|row| row.name).chain([LIMITS, MEMORY_AND_START]).chain(PAUSES)
 }
 
@@ -175,7 +177,7 @@ fn matches(wanted: &str, name: &str) -> bool {
 }
 
 fn row_name(name: &str) -> Result<String> {
-    let names: BTreeSet<_> = names_of_one().chain(names_of_three()).collect();
+    let names: BTreeSet<_> = single_member_names().chain(cluster_names()).collect();
     if !names.iter().any(|known| matches(name, known)) {
         return Err(format!("the rows are {}", Vec::from_iter(names).join(" ")).into());
     }
@@ -206,7 +208,7 @@ mod tests {
         assert!(args.wants("put-1000") && args.wants("get-64") && !args.wants("get-1") && !args.wants("sget-64"));
         assert_eq!((args.rounds, args.keys, args.measured), (2, 5000, Duration::from_millis(500)));
         let three = parse("--etcd etcd --members 3").unwrap();
-        assert!(three.wants("delay-put-1") && !three.wants("memory") && three.compared_rows().len() == THREE_ROWS.len());
+        assert!(three.wants("delay-put-1") && !three.wants("memory") && three.compared_rows().len() == CLUSTER_ROWS.len());
         let args = parse("--endpoints-a http://a:1,http://b:2 --pids-a 7,8 --growth-keys 3000 --args-b --threads=2").unwrap();
         assert_eq!((args.side(0).endpoints.len(), args.side(0).pids.len()), (2, 2));
         assert_eq!(args.side(1).flags, ["--threads=2"]);

@@ -163,7 +163,7 @@ mod tests {
             for row in NULL_ROWS {
                 let round = load::run(&cluster, row, &Settings { threads, ..settings }).unwrap();
                 assert_eq!(round.errors.first, None, "{}", row.name);
-                assert!(round.operations > 0 && round.weighed_operations >= round.operations, "{}: {round:?}", row.name);
+                assert!(round.operations > 0 && round.accounted_operations >= round.operations, "{}: {round:?}", row.name);
             }
         }
         // An unexpected kind of response is an error, and is never counted.

@@ -31,7 +31,7 @@ use crate::embedded::Direct;
 use crate::machine;
 use crate::member::Cluster;
 use crate::requests::{Check, LOAD_BATCH, PUT, RANGE, Stamp, TXN, load_txn, value};
-use crate::rows::{FAN_SLOTS, FAN_STREAMS, MIXED_STREAMS, MIXED_WATCHES, RANGE_KEYS, Row, Work};
+use crate::rows::{FAN_OUT_STREAMS, FAN_OUT_WRITERS, MIXED_STREAMS, MIXED_WATCHES, RANGE_KEYS, Row, Work};
 use crate::stats::{Errors, Histogram, Latency, Rng};
 use crate::streams::{Fan, FanWriter, GrantRevoke, KeepAlive, Mixed, Watches};
 use crate::threads::{ThreadTime, times_since};
@@ -76,7 +76,7 @@ pub struct Round {
     pub latency: Latency,
     pub errors: Errors,
     /// Operations between the two readings of CPU time and bytes; slightly more than the operations in the measured time.
-    pub weighed_operations: u64,
+    pub accounted_operations: u64,
     pub server: Option<Usage>,
     /// The server's threads, the busiest first.
     pub threads: Vec<ThreadTime>,
@@ -91,7 +91,7 @@ impl Round {
     }
 
     pub fn per_operation(&self, sum: f64) -> f64 {
-        if self.weighed_operations == 0 { f64::NAN } else { sum / self.weighed_operations as f64 }
+        if self.accounted_operations == 0 { f64::NAN } else { sum / self.accounted_operations as f64 }
     }
 }
 
@@ -201,13 +201,13 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     let (signals, inbox) = channel();
     let threads = match row.work {
         // All writers of a fan-out row wait for the same watchers, so they share a thread.
-        Work::Fan { .. } => 1,
+        Work::FanOut { .. } => 1,
         // An in-process read runs on its caller's thread. Use twice the threads, because over gRPC the generator and the server have a core
         // each.
         Work::Get { .. } if cluster.direct.is_some() => (2 * settings.threads).min(row.clients),
         _ => settings.threads.clamp(1, row.clients),
     };
-    let (endpoints, mut workers) = (cluster.endpoints_at(row.at)?, Vec::new());
+    let (endpoints, mut workers) = (cluster.endpoints_at(row.target)?, Vec::new());
     for thread in 0..threads {
         let job = Job {
             row: *row,
@@ -260,7 +260,7 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
         let tally = worker.join().map_err(|_| "a thread of the generator panicked")?;
         histogram.merge(&tally.histogram);
         round.operations += tally.operations;
-        round.weighed_operations += tally.operations + tally.late;
+        round.accounted_operations += tally.operations + tally.late;
         round.errors.merge(tally.errors);
     }
     Ok(Round { latency: histogram.latency(), ..round })
@@ -353,10 +353,10 @@ impl Job {
             Work::Get { serializable } => stamped(Stamp::get(serializable), RANGE, 1, Check::Range(1), tasks),
             Work::Range | Work::NullRange => stamped(Stamp::range(), RANGE, RANGE_KEYS, Check::Range(RANGE_KEYS), tasks),
             Work::Txn => stamped(Stamp::txn(self.settings.value_bytes), TXN, 1, Check::Txn, tasks),
-            Work::Fan { watchers } => {
-                let fan = Arc::new(Fan::new(FAN_SLOTS, watchers));
-                for stream in 0..FAN_STREAMS {
-                    fan.clone().watch(&mut channel(stream), watchers / FAN_STREAMS, shared.clone()).await?;
+            Work::FanOut { watchers } => {
+                let fan = Arc::new(Fan::new(FAN_OUT_WRITERS, watchers));
+                for stream in 0..FAN_OUT_STREAMS {
+                    fan.clone().watch(&mut channel(stream), watchers / FAN_OUT_STREAMS, shared.clone()).await?;
                 }
                 for (client, channel) in mine() {
                     tasks.spawn(drive(FanWriter::new(fan.clone(), client, channel, self.settings.value_bytes), shared.clone()));

@@ -90,8 +90,8 @@ use crate::pause::Event;
 use crate::report::{Finding, Measured, Report, Size, count, time, whole};
 use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, RANGE, STATUS, key};
 use crate::rows::{
-    At, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS, PAUSES,
-    Row, SCALING_ROWS, START, THREE_ROWS, USER_ROWS,
+    CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS,
+    PAUSES, Row, SCALING_ROWS, START, Target, USER_ROWS,
 };
 use crate::scaling::Scaling;
 use crate::wire::Result;
@@ -291,14 +291,14 @@ impl Run {
         for (index, row) in wanted.iter().enumerate() {
             self.log(&format!("row {} of {}: {}", index + 1, wanted.len(), row.title));
             let both = match clusters.take() {
-                Some(both) if row.only_reads() => both,
+                Some(both) if row.is_read_only() => both,
                 _ => self.fresh(self.settings.keys, 1)?,
             };
             if row.bounds.iter().any(|bound| bound.metric == Metric::Written) {
                 std::thread::sleep(REST);
             }
             self.report.rows.push(self.measure(&both, row)?);
-            clusters = row.only_reads().then_some(both);
+            clusters = row.is_read_only().then_some(both);
         }
         Ok(())
     }
@@ -329,8 +329,8 @@ impl Run {
         }
         self.log("the floor of three members");
         let (relays, cluster) = (Relays::start(&self.args.dir)?, self.fresh_side(1, self.settings.keys, 1)?);
-        for row in THREE_ROWS.iter().filter(|row| row.clients == 1) {
-            let floor = if row.at == At::Leader { &relays.leader } else { &relays.follower };
+        for row in CLUSTER_ROWS.iter().filter(|row| row.clients == 1) {
+            let floor = if row.target == Target::Leader { &relays.leader } else { &relays.follower };
             self.report.floor.push(self.measure(&[floor, &cluster], row)?);
         }
         Ok(())
@@ -375,7 +375,7 @@ impl Run {
         let etcd = self.fresh_side(0, self.settings.keys, 1)?;
         let nodes = Nodes::start(&self.args.dir, self.settings.keys, self.settings.value_bytes)?;
         for row in rows {
-            self.report.nodes.push(self.measure(&nodes.sides(&etcd, row.at)?, row)?);
+            self.report.nodes.push(self.measure(&nodes.sides(&etcd, row.target)?, row)?);
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ use crate::args::Side;
 use crate::delay::Proxies;
 use crate::machine::device_written;
 use crate::requests::{RANGE, STATUS, Stamp};
-use crate::rows::At;
+use crate::rows::Target;
 use crate::wire::{Channel, Result, block_on, call, lock, within};
 
 /// Time limit for a member's first response; when it expires, the start fails. The limit is generous, because restarts may replay much
@@ -230,7 +230,7 @@ impl Cluster {
     }
 
     /// The endpoints of the members that currently have the role `at`.
-    pub fn endpoints_at(&self, at: At) -> Result<Vec<String>> {
+    pub fn endpoints_at(&self, at: Target) -> Result<Vec<String>> {
         if self.endpoints.len() < 2 {
             return Ok(self.endpoints.clone());
         }
@@ -241,10 +241,10 @@ impl Cluster {
             if leads { &mut leaders } else { &mut followers }.push(endpoint.clone());
         }
         match at {
-            At::All => Ok([leaders, followers].concat()),
-            At::Leader if leaders.is_empty() => Err(format!("no endpoint of {} is the leader", self.name).into()),
-            At::Leader => Ok(leaders),
-            At::Follower => Ok(followers.into_iter().take(1).collect()),
+            Target::All => Ok([leaders, followers].concat()),
+            Target::Leader if leaders.is_empty() => Err(format!("no endpoint of {} is the leader", self.name).into()),
+            Target::Leader => Ok(leaders),
+            Target::Follower => Ok(followers.into_iter().take(1).collect()),
         }
     }
 

@@ -15,7 +15,7 @@ use tokio::runtime::Runtime;
 
 use crate::member::Cluster;
 use crate::requests::{LOAD_BATCH, key, value};
-use crate::rows::At;
+use crate::rows::Target;
 use crate::wire::Result;
 
 const SERVERS: usize = 3;
@@ -61,14 +61,14 @@ impl Nodes {
     }
 
     /// Returns a client of the `etcd` members with the role `at`, and the client of the node with the same role.
-    pub fn sides(&self, etcd: &Cluster, at: At) -> Result<[Cluster; 2]> {
+    pub fn sides(&self, etcd: &Cluster, at: Target) -> Result<[Cluster; 2]> {
         let endpoints = etcd.endpoints_at(at)?.iter().map(|url| Ok(url.parse()?)).collect::<Result<Vec<Url>>>()?;
         self.runtime.block_on(async {
             let leader: usize = self.nodes[0].client().leader().await?.ok_or("the nodes have no leader")?.name.parse()?;
             let node = match at {
-                At::Leader => leader,
-                At::Follower => (leader + 1) % SERVERS,
-                At::All => SERVERS,
+                Target::Leader => leader,
+                Target::Follower => (leader + 1) % SERVERS,
+                Target::All => SERVERS,
             };
             Ok([
                 Cluster::embedded(&etcd.name, Client::remote(endpoints, RemoteOptions::default())?),

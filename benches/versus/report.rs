@@ -38,7 +38,7 @@ impl Measured {
     fn written(&self) -> Option<[f64; 2]> {
         let mean = |rounds: &[Round]| {
             let bytes: f64 = rounds.iter().map(|round| round.server.map(|server| server.written_mb * 1e6)).sum::<Option<f64>>()?;
-            let operations: u64 = rounds.iter().map(|round| round.weighed_operations).sum();
+            let operations: u64 = rounds.iter().map(|round| round.accounted_operations).sum();
             (operations > 0).then(|| bytes / operations as f64)
         };
         Some([mean(&self.sides[0])?, mean(&self.sides[1])?])
@@ -539,7 +539,7 @@ mod tests {
     fn round(per_second: u64, p99_us: f64) -> Round {
         let server = Some(harness::Usage { cpu_s: 1.0, resident_mb: 100.0, peak_mb: 100.0, written_mb: 1.0 });
         let latency = Latency { p99_us, ..Latency::default() };
-        Round { seconds: 1.0, operations: per_second, weighed_operations: per_second, latency, server, ..Round::default() }
+        Round { seconds: 1.0, operations: per_second, accounted_operations: per_second, latency, server, ..Round::default() }
     }
 
     fn put_64(a: &[u64], b: &[u64]) -> Measured {

@@ -1,9 +1,9 @@
-//! The rows: the kind of work, the number of clients, and the required ratio to etcd.
+//! The benchmark's rows. Each defines a workload, a number of clients, and performance targets relative to etcd.
 //!
-//! A row has a name to select it, a [`Work`] and its [`Bound`]s. A bound applies to one [`Metric`]: `must` is required, `aim` desired. Most
-//! bounds are ratios of the second server to the first. Bounds on a pause compare a server with itself at rest.
+//! A row has a name for `--rows`, a [`Work`] and a list of [`Bound`]s. A bound applies to one [`Metric`]: `must` is the requirement, and `aim`
+//! is the goal. Most bounds are ratios of server B to server A. Pause bounds compare a server with its own baseline.
 
-/// The work of a row's clients.
+/// The operation that each client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Put a random key.
@@ -14,37 +14,37 @@ pub enum Work {
     Range,
     /// In one transaction: compare a random key's version, put it, get it.
     Txn,
-    /// Put one of [`FAN_SLOTS`] keys of one prefix and wait until all watchers have received it. One operation is one event at one watcher.
-    Fan { watchers: usize },
-    /// Renew a lease on a separate stream.
+    /// Put one of [`FAN_OUT_WRITERS`] keys of one prefix and wait until all watchers have received it. One operation is one event at one watcher.
+    FanOut { watchers: usize },
+    /// Renew a lease. Each client has its own stream.
     KeepAlive,
     /// Grant a lease and revoke it. The pair counts as one operation.
     GrantRevoke,
     /// 40 % get, 40 % list of 10 keys, 15 % update in a transaction guarded by the last known revision, 5 % starting a watch and cancelling
     /// the oldest watch. There are always [`MIXED_WATCHES`] watches, which together cover every key once.
     Mixed,
-    /// A put to the server without a store: the cost of the transport.
+    /// Send a put to the null server, which has no store. Measures the transport overhead.
     Null,
     /// Like [`Work::Null`], but with a response as large as that of [`Work::Range`].
     NullRange,
 }
 
-/// Keys in the response of the range rows.
+/// The number of keys that a range row reads per request.
 pub const RANGE_KEYS: u64 = 1000;
-/// Writers of the watch rows, which is also the number of concurrent puts.
-pub const FAN_SLOTS: usize = 16;
-/// Streams shared by the watchers of the watch rows.
-pub const FAN_STREAMS: usize = 10;
-/// Open watches in the mixed row.
+/// The number of writers, and so of concurrent puts, in the watch rows.
+pub const FAN_OUT_WRITERS: usize = 16;
+/// The number of streams that the watchers of a watch row share.
+pub const FAN_OUT_STREAMS: usize = 10;
+/// The number of open watches in the mixed row.
 pub const MIXED_WATCHES: usize = 100;
-/// Streams shared by these watches.
+/// The number of streams that those watches share.
 pub const MIXED_STREAMS: usize = 10;
-/// Keys that one client of the mixed row updates; no other client updates them.
+/// The number of keys that each client of the mixed row updates exclusively.
 pub const MIXED_OWN_KEYS: u64 = 16;
-/// Keys in a list of the mixed row.
+/// The number of keys that a list request of the mixed row reads.
 pub const MIXED_LIST_KEYS: u64 = 10;
 
-/// The compared figure.
+/// A measured quantity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
     Throughput,
@@ -58,7 +58,7 @@ pub enum Metric {
     /// The disk usage of the data directory.
     Disk,
     StartTime,
-    /// p99 during an event divided by p99 at rest, of the same server.
+    /// A server's p99 during an event, divided by its baseline p99.
     Pause,
 }
 
@@ -77,7 +77,7 @@ impl Metric {
         }
     }
 
-    /// The name in the JSON, with the unit.
+    /// The JSON key, which includes the unit.
     pub fn key(self) -> &'static str {
         match self {
             Self::Throughput => "operations_per_s",
@@ -97,7 +97,7 @@ impl Metric {
     }
 }
 
-/// The required and the desired value.
+/// The requirement (`must`) and the goal (`aim`) for one metric.
 #[derive(Clone, Copy, Debug)]
 pub struct Bound {
     pub metric: Metric,
@@ -107,46 +107,46 @@ pub struct Bound {
 
 /// The members that a row's clients connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum At {
-    /// All members in turn, beginning with the leader.
+pub enum Target {
+    /// All members, round-robin, starting with the leader.
     All,
     Leader,
     Follower,
 }
 
-/// One line of the comparison.
+/// One benchmark case.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     pub name: &'static str,
     pub title: &'static str,
     pub work: Work,
     pub clients: usize,
-    pub at: At,
+    pub target: Target,
     pub bounds: &'static [Bound],
 }
 
 impl Row {
-    const fn at(self, at: At) -> Row {
-        Row { at, ..self }
+    const fn at(self, target: Target) -> Row {
+        Row { target, ..self }
     }
 
     /// Whether a row leaves the keys unchanged, so that the next row can use the same members.
-    pub fn only_reads(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         matches!(self.work, Work::Get { .. } | Work::Range | Work::KeepAlive)
     }
 }
 
-const fn faster(must: f64, aim: f64) -> Bound {
+const fn throughput(must: f64, aim: f64) -> Bound {
     Bound { metric: Metric::Throughput, must, aim }
 }
 
-/// The server's CPU time for a put.
-const CPU: Bound = Bound { metric: Metric::Cpu, must: 0.45, aim: 0.25 };
+/// The bound on server CPU time per put.
+const PUT_CPU: Bound = Bound { metric: Metric::Cpu, must: 0.45, aim: 0.25 };
 
 const WRITTEN: Bound = Bound { metric: Metric::Written, must: 1.0, aim: 0.5 };
 
 const fn row(name: &'static str, title: &'static str, work: Work, clients: usize, bounds: &'static [Bound]) -> Row {
-    Row { name, title, work, clients, at: At::All, bounds }
+    Row { name, title, work, clients, target: Target::All, bounds }
 }
 
 const LINEARIZABLE: Work = Work::Get { serializable: false };
@@ -154,66 +154,72 @@ const SERIALIZABLE: Work = Work::Get { serializable: true };
 
 /// The main rows, each of which runs a load for several seconds.
 pub const ROWS: &[Row] = &[
-    row("put-1", "put, 1 client", Work::Put, 1, &[faster(1.4, 2.0)]),
-    row("put-64", "put, 64 clients", Work::Put, 64, &[faster(2.6, 3.5), CPU, Bound { metric: Metric::P99, must: 0.6, aim: 0.3 }, WRITTEN]),
-    row("put-256", "put, 256 clients", Work::Put, 256, &[faster(1.8, 2.5), CPU]),
-    row("put-1000", "put, 1000 clients", Work::Put, 1000, &[faster(1.6, 2.2), CPU]),
-    row("get-1", "linearizable get, 1 client", LINEARIZABLE, 1, &[faster(2.0, 4.0)]),
-    row("get-64", "linearizable get, 64 clients", LINEARIZABLE, 64, &[faster(1.8, 3.0)]),
-    row("get-1000", "linearizable get, 1000 clients", LINEARIZABLE, 1000, &[faster(1.7, 3.0)]),
-    row("sget-1", "serializable get, 1 client", SERIALIZABLE, 1, &[faster(2.0, 4.0)]),
-    row("sget-64", "serializable get, 64 clients", SERIALIZABLE, 64, &[faster(2.0, 3.5)]),
-    row("sget-1000", "serializable get, 1000 clients", SERIALIZABLE, 1000, &[faster(2.0, 3.0)]),
-    row("range-1", "range of 1000 keys, 1 stream", Work::Range, 1, &[faster(3.0, 10.0)]),
-    row("range-16", "range of 1000 keys, 16 streams", Work::Range, 16, &[faster(4.0, 10.0)]),
-    row("keepalive-64", "lease keep-alive, 64 streams", Work::KeepAlive, 64, &[faster(1.2, 3.0)]),
-    row("keepalive-1000", "lease keep-alive, 1000 streams", Work::KeepAlive, 1000, &[faster(1.2, 3.0)]),
-    row("lease-64", "lease grant and revoke, 64 clients", Work::GrantRevoke, 64, &[faster(2.0, 3.0)]),
-    row("txn-64", "txn (compare, put, get), 64 clients", Work::Txn, 64, &[faster(2.2, 3.0)]),
-    row("watch-100", "watch fan-out, 100 watchers", Work::Fan { watchers: 100 }, FAN_SLOTS, &[faster(2.0, 5.0)]),
-    row("watch-1000", "watch fan-out, 1000 watchers", Work::Fan { watchers: 1000 }, FAN_SLOTS, &[faster(2.0, 5.0)]),
-    row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[faster(2.0, 3.0)]),
+    row("put-1", "put, 1 client", Work::Put, 1, &[throughput(1.4, 2.0)]),
+    row(
+        "put-64",
+        "put, 64 clients",
+        Work::Put,
+        64,
+        &[throughput(2.6, 3.5), PUT_CPU, Bound { metric: Metric::P99, must: 0.6, aim: 0.3 }, WRITTEN],
+    ),
+    row("put-256", "put, 256 clients", Work::Put, 256, &[throughput(1.8, 2.5), PUT_CPU]),
+    row("put-1000", "put, 1000 clients", Work::Put, 1000, &[throughput(1.6, 2.2), PUT_CPU]),
+    row("get-1", "linearizable get, 1 client", LINEARIZABLE, 1, &[throughput(2.0, 4.0)]),
+    row("get-64", "linearizable get, 64 clients", LINEARIZABLE, 64, &[throughput(1.8, 3.0)]),
+    row("get-1000", "linearizable get, 1000 clients", LINEARIZABLE, 1000, &[throughput(1.7, 3.0)]),
+    row("sget-1", "serializable get, 1 client", SERIALIZABLE, 1, &[throughput(2.0, 4.0)]),
+    row("sget-64", "serializable get, 64 clients", SERIALIZABLE, 64, &[throughput(2.0, 3.5)]),
+    row("sget-1000", "serializable get, 1000 clients", SERIALIZABLE, 1000, &[throughput(2.0, 3.0)]),
+    row("range-1", "range of 1000 keys, 1 stream", Work::Range, 1, &[throughput(3.0, 10.0)]),
+    row("range-16", "range of 1000 keys, 16 streams", Work::Range, 16, &[throughput(4.0, 10.0)]),
+    row("keepalive-64", "lease keep-alive, 64 streams", Work::KeepAlive, 64, &[throughput(1.2, 3.0)]),
+    row("keepalive-1000", "lease keep-alive, 1000 streams", Work::KeepAlive, 1000, &[throughput(1.2, 3.0)]),
+    row("lease-64", "lease grant and revoke, 64 clients", Work::GrantRevoke, 64, &[throughput(2.0, 3.0)]),
+    row("txn-64", "txn (compare, put, get), 64 clients", Work::Txn, 64, &[throughput(2.2, 3.0)]),
+    row("watch-100", "watch fan-out, 100 watchers", Work::FanOut { watchers: 100 }, FAN_OUT_WRITERS, &[throughput(2.0, 5.0)]),
+    row("watch-1000", "watch fan-out, 1000 watchers", Work::FanOut { watchers: 1000 }, FAN_OUT_WRITERS, &[throughput(2.0, 5.0)]),
+    row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[throughput(2.0, 3.0)]),
 ];
 
-/// The CPU time of three members for a put.
-const CPU_OF_THREE: Bound = Bound { metric: Metric::Cpu, must: 0.3, aim: 0.2 };
+/// The bound on the total CPU time of three members per put.
+const CLUSTER_PUT_CPU: Bound = Bound { metric: Metric::Cpu, must: 0.3, aim: 0.2 };
 
 /// The default rows for three members. They replace the [`ROWS`] of the same names.
-pub const THREE_ROWS: &[Row] = &[
-    row("put-1", "put, 1 client at the leader", Work::Put, 1, &[faster(1.6, 2.5)]).at(At::Leader),
-    row("put-1-follower", "put, 1 client at a follower", Work::Put, 1, &[faster(1.6, 2.5)]).at(At::Follower),
-    row("put-64", "put, 64 clients", Work::Put, 64, &[faster(3.0, 4.0), CPU_OF_THREE, WRITTEN]),
-    row("put-1000", "put, 1000 clients", Work::Put, 1000, &[faster(3.0, 4.0), CPU_OF_THREE]),
-    row("get-1", "linearizable get, 1 client at the leader", LINEARIZABLE, 1, &[faster(2.5, 4.0)]).at(At::Leader),
-    row("get-1-follower", "linearizable get, 1 client at a follower", LINEARIZABLE, 1, &[faster(2.5, 4.0)]).at(At::Follower),
-    row("get-64", "linearizable get, 64 clients", LINEARIZABLE, 64, &[faster(3.5, 5.0)]),
-    row("txn-64", "txn (compare, put, get), 64 clients", Work::Txn, 64, &[faster(3.0, 4.0)]),
-    row("txn-1000", "txn (compare, put, get), 1000 clients", Work::Txn, 1000, &[faster(3.0, 4.0)]),
-    row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[faster(3.0, 5.0)]),
+pub const CLUSTER_ROWS: &[Row] = &[
+    row("put-1", "put, 1 client at the leader", Work::Put, 1, &[throughput(1.6, 2.5)]).at(Target::Leader),
+    row("put-1-follower", "put, 1 client at a follower", Work::Put, 1, &[throughput(1.6, 2.5)]).at(Target::Follower),
+    row("put-64", "put, 64 clients", Work::Put, 64, &[throughput(3.0, 4.0), CLUSTER_PUT_CPU, WRITTEN]),
+    row("put-1000", "put, 1000 clients", Work::Put, 1000, &[throughput(3.0, 4.0), CLUSTER_PUT_CPU]),
+    row("get-1", "linearizable get, 1 client at the leader", LINEARIZABLE, 1, &[throughput(2.5, 4.0)]).at(Target::Leader),
+    row("get-1-follower", "linearizable get, 1 client at a follower", LINEARIZABLE, 1, &[throughput(2.5, 4.0)]).at(Target::Follower),
+    row("get-64", "linearizable get, 64 clients", LINEARIZABLE, 64, &[throughput(3.5, 5.0)]),
+    row("txn-64", "txn (compare, put, get), 64 clients", Work::Txn, 64, &[throughput(3.0, 4.0)]),
+    row("txn-1000", "txn (compare, put, get), 1000 clients", Work::Txn, 1000, &[throughput(3.0, 4.0)]),
+    row("mixed-64", "mixed, as a Kubernetes control plane, 64 clients", Work::Mixed, 64, &[throughput(3.0, 5.0)]),
 ];
 
-/// The rows that are measured at each round trip between three members.
+/// The rows that run at each simulated round-trip time between three members.
 pub const DELAY_ROWS: &[Row] = &[
-    row("delay-put-1", "put, 1 client at the leader", Work::Put, 1, &[]).at(At::Leader),
-    row("delay-put-32", "put, 32 clients at the leader", Work::Put, 32, &[]).at(At::Leader),
-    row("delay-put-32-follower", "put, 32 clients at a follower", Work::Put, 32, &[]).at(At::Follower),
-    row("delay-get-32", "linearizable get, 32 clients at the leader", LINEARIZABLE, 32, &[]).at(At::Leader),
+    row("delay-put-1", "put, 1 client at the leader", Work::Put, 1, &[]).at(Target::Leader),
+    row("delay-put-32", "put, 32 clients at the leader", Work::Put, 32, &[]).at(Target::Leader),
+    row("delay-put-32-follower", "put, 32 clients at a follower", Work::Put, 32, &[]).at(Target::Follower),
+    row("delay-get-32", "linearizable get, 32 clients at the leader", LINEARIZABLE, 32, &[]).at(Target::Leader),
 ];
 
-/// The row with large values, which is measured at the longest round trip.
-pub const DELAY_LARGE_ROW: Row = row("delay-large", "put of 100 kB, 32 clients at the leader", Work::Put, 32, &[]).at(At::Leader);
+/// The row with large values. It runs only at the longest round-trip time.
+pub const DELAY_LARGE_ROW: Row = row("delay-large", "put of 100 kB, 32 clients at the leader", Work::Put, 32, &[]).at(Target::Leader);
 
-/// `Node::client` of an embedded cluster with TLS. [`At::All`] stands for a client node.
+/// The rows for `Node::client` in an embedded cluster with TLS. Here, [`Target::All`] selects the client node.
 pub const NODE_ROWS: &[Row] = &[
-    row("nodes-get", "linearizable get at the leader", LINEARIZABLE, 1, &[]).at(At::Leader),
-    row("nodes-get-follower", "linearizable get at a follower", LINEARIZABLE, 1, &[]).at(At::Follower),
+    row("nodes-get", "linearizable get at the leader", LINEARIZABLE, 1, &[]).at(Target::Leader),
+    row("nodes-get-follower", "linearizable get at a follower", LINEARIZABLE, 1, &[]).at(Target::Follower),
     row("nodes-get-client", "linearizable get at a client node", LINEARIZABLE, 1, &[]),
-    row("nodes-put", "put at the leader", Work::Put, 1, &[]).at(At::Leader),
-    row("nodes-put-follower", "put at a follower", Work::Put, 1, &[]).at(At::Follower),
+    row("nodes-put", "put at the leader", Work::Put, 1, &[]).at(Target::Leader),
+    row("nodes-put-follower", "put at a follower", Work::Put, 1, &[]).at(Target::Follower),
     row("nodes-put-client", "put at a client node", Work::Put, 1, &[]),
 ];
 
-/// The rows that measure the transport alone, using the server that has no store.
+/// The rows that measure only the transport, against the null server.
 pub const NULL_ROWS: &[Row] = &[
     row("null-1", "put, 1 client", Work::Null, 1, &[]),
     row("null-64", "put, 64 clients", Work::Null, 64, &[]),
@@ -222,37 +228,37 @@ pub const NULL_ROWS: &[Row] = &[
     row("null-range-16", "answers as of 1000 keys, 16 streams", Work::NullRange, 16, &[]),
 ];
 
-/// A server called directly in the same process, compared with the same server over gRPC.
+/// The rows that compare in-process calls with gRPC calls to the same server.
 pub const EMBEDDED_ROWS: &[Row] = &[
-    row("embedded-sget", "serializable get in the process, 64 tasks", SERIALIZABLE, 64, &[faster(10.0, 20.0)]),
-    row("embedded-put", "put in the process, 64 tasks", Work::Put, 64, &[faster(1.5, 2.0)]),
+    row("embedded-sget", "serializable get in the process, 64 tasks", SERIALIZABLE, 64, &[throughput(10.0, 20.0)]),
+    row("embedded-put", "put in the process, 64 tasks", Work::Put, 64, &[throughput(1.5, 2.0)]),
     row("embedded-sget-1", "serializable get in the process, 1 task", SERIALIZABLE, 1, &[]),
     row("embedded-put-1", "put in the process, 1 task", Work::Put, 1, &[]),
 ];
 
-/// The rows that compare a member with authentication to a member of the same program without authentication.
+/// The rows that compare the same program with and without authentication.
 pub const USER_ROWS: &[Row] = &[
-    row("users-put", "put as a user, 64 clients", Work::Put, 64, &[faster(0.9, 1.0)]),
-    row("users-get", "linearizable get as a user, 64 clients", LINEARIZABLE, 64, &[faster(0.9, 1.0)]),
+    row("users-put", "put as a user, 64 clients", Work::Put, 64, &[throughput(0.9, 1.0)]),
+    row("users-get", "linearizable get as a user, 64 clients", LINEARIZABLE, 64, &[throughput(0.9, 1.0)]),
 ];
 
-/// Memory with a million keys, and the time to start with them.
+/// The bounds on memory and startup time with a million keys.
 pub const MEMORY: Bound = Bound { metric: Metric::Memory, must: 0.5, aim: 0.3 };
 pub const START: Bound = Bound { metric: Metric::StartTime, must: 0.4, aim: 0.1 };
-/// p99 of puts during an event, relative to p99 at rest.
+/// The bound on put p99 during a maintenance event, relative to the baseline.
 pub const PAUSE: Bound = Bound { metric: Metric::Pause, must: 2.0, aim: 1.2 };
-/// p99 of puts while many users log in, relative to p99 at rest.
+/// The bound on put p99 during concurrent logins, relative to the baseline.
 pub const LOGINS: Bound = Bound { metric: Metric::Pause, must: 1.5, aim: 1.2 };
 
-/// The sections that are not ordinary rows, by the names that select them.
+/// The `--rows` names of the sections that have no [`Row`].
 pub const LIMITS: &str = "limits";
 pub const MEMORY_AND_START: &str = "memory";
 pub const PAUSES: [&str; 4] = ["pause-compaction", "pause-defragmentation", "pause-snapshot", "pause-logins"];
 
-/// The rows that are measured by default while the data grows.
+/// The default rows of `--growth`.
 pub const GROWTH_ROWS: &[&str] = &["put-64", "get-64", "sget-64", "range-16", "txn-64", "mixed-64"];
 
-/// The rows that are measured by default with different numbers of server threads.
+/// The default rows of `--server-threads`.
 pub const SCALING_ROWS: &[&str] = &["get-64", "get-1000", "sget-64", "sget-1000", "put-64", "put-1000"];
 
 #[cfg(test)]
@@ -266,11 +272,11 @@ mod tests {
         for row in rows() {
             assert_eq!(rows().filter(|other| other.name == row.name).count(), 1, "{} is defined twice", row.name);
             for bound in row.bounds {
-                assert!(bound.metric.higher_is_better() == (bound.aim > bound.must), "{}: the aim is easier than the must", row.name);
+                assert!(bound.metric.higher_is_better() == (bound.aim > bound.must), "{}: `aim` is weaker than `must`", row.name);
             }
         }
         assert!(GROWTH_ROWS.iter().chain(SCALING_ROWS).all(|name| ROWS.iter().any(|row| row.name == *name)));
-        assert_eq!(FAN_STREAMS * (100 / FAN_STREAMS), 100);
+        assert_eq!(FAN_OUT_STREAMS * (100 / FAN_OUT_STREAMS), 100);
         assert_eq!(MIXED_STREAMS * (MIXED_WATCHES / MIXED_STREAMS), MIXED_WATCHES);
     }
 }

@@ -57,7 +57,7 @@ pub fn markdown(rows: &[Scaling], [a, b]: &[String; 2]) -> String {
             let [other, rate] = [0, 1].map(|side| measured.median(side, Metric::Throughput).unwrap_or(f64::NAN));
             let share = costs.busiest / costs.all * *threads as f64;
             let bounds = [
-                ("share", measured.row.only_reads() && share > SHARE_MAX),
+                ("share", measured.row.is_read_only() && share > SHARE_MAX),
                 ("Raft's thread", *threads > 1 && costs.raft > RAFT_US_MAX),
                 ("CPU", costs.all / first > CPU_MAX),
             ];
@@ -90,7 +90,7 @@ mod tests {
     fn shares_are_of_all_threads() {
         let measured = |used: &[(&str, f64)]| {
             let threads = used.iter().map(|(name, cpu_us)| ThreadTime { name: (*name).into(), cpu_us: *cpu_us }).collect();
-            let round = Round { seconds: 1.0, operations: 100, weighed_operations: 100, ..Round::default() };
+            let round = Round { seconds: 1.0, operations: 100, accounted_operations: 100, ..Round::default() };
             Measured { row: ROWS[0], sides: [vec![Round { operations: 50, ..round.clone() }], vec![Round { threads, ..round }]] }
         };
         let two = measured(&[("quorate-1-m0", 500.0), ("quorate-2-m0", 400.0), (RAFT_THREAD, 100.0)]);
