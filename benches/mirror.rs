@@ -10,8 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
-use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
@@ -55,31 +54,15 @@ impl Servers {
         servers
     }
 
-    fn address(&self, node: usize) -> Ipv4Addr {
-        Ipv4Addr::new(127, self.network, (node / 250) as u8, (node % 250 + 1) as u8)
-    }
-
     fn variables(&self, node: usize) -> Vec<(String, String)> {
-        let join = (0..3).map(|server| self.address(server).to_string()).collect::<Vec<_>>().join(",");
-        let data_dir: PathBuf = self.dir.path().join(node.to_string());
-        let mut variables = vec![
-            ("JOIN", join),
-            ("ADVERTISE_IP", self.address(node).to_string()),
-            ("HOSTNAME", node.to_string()),
-            ("KV_DATA_DIR", data_dir.display().to_string()),
-            ("KV_BOOTSTRAP_DELAY", "0s".into()),
-            ("KV_MIRROR", "volumes/".into()),
-        ];
-        if self.is_tls {
-            variables.extend([("KV_TOKEN", "a token for the benchmark only".into()), ("KV_TLS_MODE", "required".into())]);
-        }
-        variables.into_iter().map(|(name, value)| (name.into(), value)).collect()
+        let mut variables = bench::node_variables(self.network, node, self.dir.path(), self.is_tls);
+        variables.push(("KV_MIRROR".into(), "volumes/".into()));
+        variables
     }
 
     async fn start_client(&self, number: usize) -> Node {
-        Node::supervise(EmbedConfig::from_vars(self.variables(3 + number)).expect("the variables are valid"))
-            .await
-            .expect("the node starts")
+        let config = EmbedConfig::from_vars(self.variables(3 + number)).expect("the variables are valid");
+        Node::supervise(config).await.expect("the node starts")
     }
 
     /// The seconds of CPU time that each running server has used.

@@ -49,7 +49,7 @@ pub struct Args {
     #[arg(long, default_value_t = 5, default_value_if("is_quick", "true", "1"), value_parser = positive::<usize>())]
     pub rounds: usize,
     /// Measured time of a round
-    #[arg(long = "seconds", value_name = "SECONDS", default_value = "3", default_value_if("is_quick", "true", "0.5"), value_parser = seconds)]
+    #[arg(long = "seconds", value_name = "S", default_value = "3", default_value_if("is_quick", "true", "0.5"), value_parser = seconds)]
     pub measured: Duration,
     /// Keys in the store; ranges of 1000 keys need at least 2000
     #[arg(long, default_value_t = 100_000, default_value_if("is_quick", "true", "10000"))]

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! The load is closed-loop: a slow server gets fewer requests, and its quantiles apply to the request rate that it sustains.
-//! [`paced`](crate::pause) does not wait for responses, and is used to measure stalls.
+//! The load of [`pause`](crate::pause) does not wait for responses, and is used to measure stalls.
 //!
 //! The clients of one thread share a few connections and one current-thread runtime. Every response is checked; an unexpected one counts as an
 //! error, and a row with errors has no result.
@@ -321,17 +321,15 @@ impl Job {
     }
 
     async fn spawn(&self, tasks: &mut JoinSet<()>, shared: &Arc<Shared>) -> Result<()> {
+        let Settings { keys, value_bytes, .. } = self.settings;
         if let Some(direct) = &self.direct {
-            for client in &self.clients {
-                let direct = Direct::new(direct.clone(), self.row.work, *client, self.settings.keys, self.settings.value_bytes);
-                tasks.spawn(drive(direct, shared.clone()));
-            }
+            let direct = |client: &usize| Direct::new(direct.clone(), self.row.work, *client, keys, value_bytes);
+            tasks.extend(self.clients.iter().map(|client| drive(direct(client), shared.clone())));
             return Ok(());
         }
         let channels = Channel::connect_all(&self.endpoints, self.connections.min(self.clients.len()).max(1)).await?;
         let channel = |index: usize| channels.get(index % channels.len()).expect("there is at least one").clone();
         let mine = || self.clients.iter().enumerate().map(|(index, client)| (*client, channel(index)));
-        let keys = self.settings.keys;
         let stamped = |stamp: Stamp, method: &str, span: u64, check: Check, tasks: &mut JoinSet<()>| {
             let stamp = Arc::new(stamp);
             for (client, channel) in mine() {
@@ -349,29 +347,20 @@ impl Job {
             }
         };
         match self.row.work {
-            Work::Put | Work::Null => stamped(Stamp::put(self.settings.value_bytes), PUT, 1, Check::Put, tasks),
+            Work::Put | Work::Null => stamped(Stamp::put(value_bytes), PUT, 1, Check::Put, tasks),
             Work::Get { serializable } => stamped(Stamp::get(serializable), RANGE, 1, Check::Range(1), tasks),
             Work::Range | Work::NullRange => stamped(Stamp::range(), RANGE, RANGE_KEYS, Check::Range(RANGE_KEYS), tasks),
-            Work::Txn => stamped(Stamp::txn(self.settings.value_bytes), TXN, 1, Check::Txn, tasks),
+            Work::Txn => stamped(Stamp::txn(value_bytes), TXN, 1, Check::Txn, tasks),
             Work::FanOut { watchers } => {
                 let fan = Arc::new(Fan::new(FAN_OUT_WRITERS, watchers));
                 for stream in 0..FAN_OUT_STREAMS {
                     fan.clone().watch(&mut channel(stream), watchers / FAN_OUT_STREAMS, shared.clone()).await?;
                 }
-                for (client, channel) in mine() {
-                    tasks.spawn(drive(FanWriter::new(fan.clone(), client, channel, self.settings.value_bytes), shared.clone()));
-                }
+                let writers = mine().map(|(client, channel)| FanWriter::new(fan.clone(), client, channel, value_bytes));
+                tasks.extend(writers.map(|writer| drive(writer, shared.clone())));
             }
-            Work::KeepAlive => {
-                for (client, channel) in mine() {
-                    tasks.spawn(drive(KeepAlive::new(client, channel), shared.clone()));
-                }
-            }
-            Work::GrantRevoke => {
-                for (_, channel) in mine() {
-                    tasks.spawn(drive(GrantRevoke::new(channel), shared.clone()));
-                }
-            }
+            Work::KeepAlive => tasks.extend(mine().map(|(client, channel)| drive(KeepAlive::new(client, channel), shared.clone()))),
+            Work::GrantRevoke => tasks.extend(mine().map(|(_, channel)| drive(GrantRevoke::new(channel), shared.clone()))),
             Work::Mixed => {
                 // Each thread keeps its share of the watches open.
                 let share = (MIXED_WATCHES * self.clients.len()).div_ceil(self.row.clients * MIXED_STREAMS);
@@ -388,7 +377,7 @@ impl Job {
                 for (client, channel) in mine() {
                     let watches = streams.get(client % streams.len()).expect("there are some").clone();
                     let place = (client as u64, self.row.clients as u64);
-                    tasks.spawn(drive(Mixed::new(channel, watches, place, keys, self.settings.value_bytes), shared.clone()));
+                    tasks.spawn(drive(Mixed::new(channel, watches, place, keys, value_bytes), shared.clone()));
                 }
             }
         }

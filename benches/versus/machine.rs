@@ -16,7 +16,7 @@ pub fn facts(dir: &Path) -> Vec<(&'static str, String)> {
     let kib = field("/proc/meminfo", "MemTotal").and_then(|text| text.strip_suffix(" kB")?.parse::<f64>().ok());
     add("memory", kib.map(|kib| format!("{:.1} GiB", kib / f64::from(1 << 20))));
     add("kernel", fs::read_to_string("/proc/sys/kernel/osrelease").ok().map(|text| format!("Linux {}", text.trim())));
-    add("disk", mount_of(dir).map(|mount| mount.to_string()));
+    add("disk", mount_of(dir).map(describe));
     add("load before", fs::read_to_string("/proc/loadavg").ok().and_then(|text| Some(text.split(' ').next()?.to_string())));
     facts
 }
@@ -25,16 +25,14 @@ pub fn facts(dir: &Path) -> Vec<(&'static str, String)> {
 pub struct Mount {
     pub kind: String,
     device: String,
-    /// Whether the device has a volatile cache that fdatasync must empty: "write back" or "write through".
-    cache: Option<String>,
 }
 
-impl std::fmt::Display for Mount {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { kind, device, cache } = self;
-        write!(f, "{kind} on {device}")?;
-        cache.as_ref().map_or(Ok(()), |cache| write!(f, ", {cache}"))
-    }
+/// Also says whether the device has a volatile cache that fdatasync must empty: "write back" or "write through".
+fn describe(Mount { kind, device }: Mount) -> String {
+    let cache = |block: &str| fs::read_to_string(format!("/sys/class/block/{block}/queue/write_cache")).ok();
+    // A partition shares the queue of the whole device.
+    let cache = cache(&device).or_else(|| cache(device.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('p')));
+    format!("{kind} on {device}{}", cache.map_or(String::new(), |cache| format!(", {}", cache.trim())))
 }
 
 pub fn mount_of(dir: &Path) -> Option<Mount> {
@@ -46,11 +44,7 @@ pub fn mount_of(dir: &Path) -> Option<Mount> {
         Some((fields.next()?, fields.next()?, fields.next()?))
     });
     let (device, _, kind) = fields.filter(|(_, at, _)| dir.starts_with(at)).max_by_key(|(_, at, _)| at.len())?;
-    let name = device.rsplit('/').next()?.to_string();
-    let cache = |block: &str| fs::read_to_string(format!("/sys/class/block/{block}/queue/write_cache")).ok();
-    // A partition shares the queue of the whole device.
-    let cache = cache(&name).or_else(|| cache(name.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('p')));
-    Some(Mount { kind: kind.into(), device: name, cache: cache.map(|text| text.trim().into()) })
+    Some(Mount { kind: kind.into(), device: device.rsplit('/').next()?.into() })
 }
 
 /// Returns the bytes written since boot to the device that holds a directory, measured after a sync. The count includes all processes, so

@@ -28,7 +28,7 @@
 //! | `limits`, `floor` | transport and disk alone; three processes that only relay and sync |
 //! | `delay` | delayed links between members |
 //! | `nodes` | the clients of an embedded cluster, with TLS |
-//! | `stats`, `report`, `plot`, `machine` | counting; Markdown, JSON, SVG; facts about the machine |
+//! | `stats`, `report`, `plot`, `machine` | statistics; Markdown, JSON, SVG; facts about the machine |
 //!
 //! # Fairness, and its limits
 //!
@@ -188,11 +188,8 @@ impl Run {
         if given.endpoints.is_empty() {
             return Ok(harness::Version::of(&given.binary).to_string());
         }
-        Ok(format!(
-            "{} {}",
-            ["A", "B"][side],
-            Cluster::join("", &given.endpoints, &[])?.call::<StatusResponse>(STATUS, &StatusRequest {})?.version
-        ))
+        let status: StatusResponse = Cluster::join("", &given.endpoints, &[])?.call(STATUS, &StatusRequest {})?;
+        Ok(format!("{} {}", ["A", "B"][side], status.version))
     }
 
     fn all(&mut self) -> Result<()> {
@@ -443,10 +440,9 @@ impl Run {
             (format!("half of {keys} keys deleted and compacted"), Metric::Disk, halved, None),
         ] {
             // The harness does not restart members that it has not started.
-            if sides.iter().all(Vec::is_empty) {
-                continue;
+            if !sides.iter().all(Vec::is_empty) {
+                self.report.findings.push(Finding { title, metric, sides, overall: None, bound, errors: 0 });
             }
-            self.report.findings.push(Finding { title, metric, sides, overall: None, bound, errors: 0 });
         }
         Ok(())
     }

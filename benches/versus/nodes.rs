@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use harness::bench::node_variables;
 use quorate::Client;
 use quorate::client::RemoteOptions;
 use quorate::config::Url;
@@ -33,18 +34,8 @@ impl Nodes {
     pub fn start(parent: &Path, keys: u64, value_bytes: usize) -> Result<Nodes> {
         let (dir, network) = (tempfile::tempdir_in(parent)?, rand::random_range(1..255_u8));
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        let address = |node: usize| format!("127.{network}.0.{}", node + 1);
         let start = async |node: usize| -> Result<Node> {
-            let variables = [
-                ("JOIN", (0..SERVERS).map(address).collect::<Vec<_>>().join(",")),
-                ("ADVERTISE_IP", address(node)),
-                ("HOSTNAME", node.to_string()),
-                ("KV_DATA_DIR", dir.path().join(node.to_string()).display().to_string()),
-                ("KV_BOOTSTRAP_DELAY", "0s".into()),
-                ("KV_TOKEN", "a token for the benchmark only".into()),
-                ("KV_TLS_MODE", "required".into()),
-            ];
-            let node = Node::supervise(EmbedConfig::from_vars(variables.map(|(name, value)| (name.to_owned(), value)))?).await?;
+            let node = Node::supervise(EmbedConfig::from_vars(node_variables(network, node, dir.path(), true))?).await?;
             tokio::time::timeout(START_LIMIT, node.availability().wait_for(|now| now.access == Access::ReadWrite)).await??;
             Ok(node)
         };

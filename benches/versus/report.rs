@@ -264,8 +264,9 @@ impl Report {
         if listed.is_empty() {
             return String::new();
         }
-        let intro = "Medians over the rounds; bytes written are those of all rounds, over their operations. The ratio is that of the second server \
-                     to the first within a round, median (least to greatest); where a server is compared with itself it is the second server's own.";
+        let intro = "Medians over the rounds; bytes written are those of all rounds, over their operations. The ratio is that of the \
+                     second server to the first within a round, median (least to greatest); where a server is compared with itself it is \
+                     the second server's own.";
         let rows =
             listed.iter().map(|finding| format!("{} | {} | {}", finding.title, finding.metric.title(), finding.cells()[1..].join(" | ")));
         let table = section("Comparison", intro, &format!("workload | measure | {a} | {b} | ratio | must | aim |"), rows);
@@ -276,15 +277,16 @@ impl Report {
     }
 
     fn details(&self) -> String {
-        let intro = "Medians over the rounds. Generator: its own CPU for one operation. Others: CPU of the machine that neither server nor generator used.";
+        let intro = "Medians over the rounds. Generator: its own CPU for one operation. Others: CPU of the machine that neither \
+                     server nor generator used.";
         let both = |row: &Measured| [0, 1].map(|side| format!("{} | {} | {}", row.row.title, self.names[side], line(&row.sides[side])));
         section("Details", intro, &format!("workload | server | {LINE_HEADER}"), self.rows.iter().flat_map(both)) + &errors(&self.rows)
     }
 
     /// Reports CPU time per thread. Only the second server is covered, because Go moves etcd's work between threads.
     fn threads(&self) -> String {
-        let intro = "CPU for one operation, medians over the rounds; and the operations a second that the busiest thread allows with so many \
-                     cores, which share caches and memory besides.";
+        let intro = "CPU for one operation, medians over the rounds; and the operations a second that the busiest thread allows with so \
+                     many cores, which share caches and memory besides.";
         let cores = CORES.map(|cores| format!("{cores} cores")).join(" | ");
         let rows = self.rows.iter().filter(|row| row.sides[1].iter().any(|round| !round.threads.is_empty())).filter_map(|measured| {
             let (ThreadCosts { all, busiest, .. }, last) = (ThreadCosts::of(&measured.sides[1]), measured.sides[1].last()?);
@@ -351,8 +353,8 @@ impl Report {
     fn growth(&self) -> String {
         let [a, b] = &self.names;
         let intro = format!(
-            "Operations/s of {b}, and the ratio to {a}. A row fails when it falls faster than the logarithm of the number of revisions stored, \
-             counted from the smallest size."
+            "Operations/s of {b}, and the ratio to {a}. A row fails when it falls faster than the logarithm of the number of revisions \
+             stored, counted from the smallest size."
         );
         let name = |size: &Size| match size.versions {
             1 => format!("{} keys", whole(size.keys)),

@@ -78,28 +78,15 @@ pub fn value(bytes: usize) -> String {
 /// A request with placeholders.
 pub struct Stamp {
     template: Bytes,
-    /// The position of each placeholder, and which number fills it.
-    holes: Vec<(usize, Hole)>,
-}
-
-#[derive(Clone, Copy)]
-enum Hole {
-    First,
-    Beyond,
-    Fresh,
+    /// The position of each placeholder, and the index of the number that fills it.
+    holes: Vec<(usize, usize)>,
 }
 
 impl Stamp {
     fn new(message: &impl prost::Message) -> Self {
         let template = frame(message);
-        let mut holes = Vec::new();
-        for (at, window) in template.windows(DIGITS).enumerate() {
-            for (mark, hole) in [(FIRST, Hole::First), (BEYOND, Hole::Beyond), (FRESH, Hole::Fresh)] {
-                if window == mark.as_bytes() {
-                    holes.push((at, hole));
-                }
-            }
-        }
+        let index_of = |window: &[u8]| [FIRST, BEYOND, FRESH].iter().position(|mark| window == mark.as_bytes());
+        let holes = template.windows(DIGITS).enumerate().filter_map(|(at, window)| Some((at, index_of(window)?))).collect();
         Self { template, holes }
     }
 
@@ -129,13 +116,8 @@ impl Stamp {
     pub fn fill(&self, buffer: &mut BytesMut, first: u64, beyond: u64, fresh: u64) -> Bytes {
         buffer.reserve(self.template.len());
         buffer.put_slice(&self.template);
-        for (at, hole) in &self.holes {
-            let number = match hole {
-                Hole::First => first,
-                Hole::Beyond => beyond,
-                Hole::Fresh => fresh,
-            };
-            write_digits(buffer, *at, number);
+        for &(at, index) in &self.holes {
+            write_digits(buffer, at, [first, beyond, fresh][index]);
         }
         buffer.split().freeze()
     }

@@ -1,7 +1,7 @@
 //! The benchmark's rows. Each defines a workload, a number of clients, and performance targets relative to etcd.
 //!
-//! A row has a name for `--rows`, a [`Work`] and a list of [`Bound`]s. A bound applies to one [`Metric`]: `must` is the requirement, and `aim`
-//! is the goal. Most bounds are ratios of server B to server A. Pause bounds compare a server with its own baseline.
+//! A row has a name for `--rows`, a [`Work`] and a list of [`Bound`]s. A bound applies to one [`Metric`]: `must` is the requirement, and
+//! `aim` is the goal. Most bounds are ratios of server B to server A. Pause bounds compare a server with its own baseline.
 
 /// The operation that each client repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub enum Work {
     Range,
     /// In one transaction: compare a random key's version, put it, get it.
     Txn,
-    /// Put one of [`FAN_OUT_WRITERS`] keys of one prefix and wait until all watchers have received it. One operation is one event at one watcher.
+    /// Put one of [`FAN_OUT_WRITERS`] keys of one prefix and wait until all watchers have received it. Each delivery is an operation.
     FanOut { watchers: usize },
     /// Renew a lease. Each client has its own stream.
     KeepAlive,

@@ -46,8 +46,8 @@ impl ThreadCosts {
 
 /// The section of the report.
 pub fn markdown(rows: &[Scaling], [a, b]: &[String; 2]) -> String {
-    let intro = "CPU for one operation, medians over the rounds. With an even spread, the busiest thread's share is 1 / N. The ceiling is what \
-                 a core for each thread could reach.";
+    let intro = "CPU for one operation, medians over the rounds. With an even spread, the busiest thread's share is 1 / N. The ceiling is \
+                 what a core for each thread could reach.";
     let columns = "CPU of all | to the first line | the busiest | its share | Raft's thread | ceiling | errors | missed";
     let mut lines = Vec::new();
     for Scaling(row) in rows {

@@ -1,5 +1,7 @@
 //! The parts that benchmarks share: their main function, their flags, their test data, and percentiles.
 
+use std::net::Ipv4Addr;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -77,6 +79,23 @@ pub fn percentile<T: Copy + PartialOrd>(samples: &[T], percent: usize) -> T {
     let mut sorted = samples.to_vec();
     sorted.sort_by(|a, b| a.partial_cmp(b).expect("no sample is NaN"));
     sorted[((sorted.len() - 1) * percent).div_ceil(100)]
+}
+
+/// The environment of one node of an embedded cluster whose first three nodes are the servers. Each node has its own address in
+/// 127.`network`.0.0/16, and its own directory below `dir`.
+pub fn node_variables(network: u8, node: usize, dir: &Path, is_tls: bool) -> Vec<(String, String)> {
+    let address = |node: usize| Ipv4Addr::new(127, network, (node / 250) as u8, (node % 250 + 1) as u8).to_string();
+    let mut variables = vec![
+        ("JOIN", [0, 1, 2].map(address).join(",")),
+        ("ADVERTISE_IP", address(node)),
+        ("HOSTNAME", node.to_string()),
+        ("KV_DATA_DIR", dir.join(node.to_string()).display().to_string()),
+        ("KV_BOOTSTRAP_DELAY", "0s".into()),
+    ];
+    if is_tls {
+        variables.extend([("KV_TOKEN", "a token for the benchmark only".into()), ("KV_TLS_MODE", "required".into())]);
+    }
+    variables.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
 /// Writes `keys` keys below `key/`.
