@@ -53,6 +53,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
@@ -67,6 +68,7 @@ use crate::proto::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
     alarm_request::AlarmAction,
 };
+use crate::util::backoff::Backoff;
 
 mod admin;
 mod backend;
@@ -122,6 +124,9 @@ pub use swap::Swap;
 pub use tenure::{Candidacy, Registration, Tenure};
 pub use transaction::{Committed, Transaction};
 pub use watch::{EventKind, WatchEvent, WatchMessage, Watcher};
+
+/// The delays between attempts to reach the store. They are used with jitter, so that clients do not all retry at once.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// A client of the key-value store, either in process or remote. See the [module docs](self).
 #[derive(Clone)]
@@ -246,7 +251,7 @@ impl Client {
     }
 
     /// Sleeps on the timers of the client's runtime, whichever executor polls the future.
-    pub(crate) async fn sleep(&self, duration: std::time::Duration) -> Result<()> {
+    pub(crate) async fn sleep(&self, duration: Duration) -> Result<()> {
         self.backend.sleep(duration).await
     }
 

@@ -1,5 +1,6 @@
 //! Small helpers that do not depend on the store.
 
+pub(crate) mod backoff;
 pub(crate) mod environment;
 pub(crate) mod log_limiter;
 pub(crate) mod progress;

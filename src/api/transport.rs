@@ -72,6 +72,7 @@ use super::http::upgrade::Session;
 use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
 use crate::error::{Error, Result};
 use crate::tls::Acceptor;
+use crate::util::backoff::Backoff;
 
 mod authority;
 #[cfg(fuzzing)]
@@ -108,9 +109,8 @@ const TCP_PROBES: u32 = 3;
 /// Connections that the kernel queues until the server accepts them. Beyond it, clients retry.
 const BACKLOG: u32 = 1024;
 
-/// Initial and maximum backoff after `accept` fails; it doubles with each consecutive failure.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
-const ACCEPT_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The delays after consecutive failures of `accept`.
+const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_secs(1));
 
 /// The services of a listener: gRPC and plain HTTP on a client port, only plain HTTP on a metrics port.
 #[derive(Clone, Default)]
@@ -378,7 +378,7 @@ impl Connections {
 }
 
 async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: Connections, stop: CancellationToken) {
-    let mut pause = ACCEPT_PAUSE;
+    let mut backoff = ACCEPT_BACKOFF;
     let mut refused = 0u64;
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let stream = match accepted {
@@ -388,12 +388,11 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             Err(err) => {
                 // The process is out of file descriptors or memory. Every `accept` fails immediately until that changes, so back off.
                 tracing::warn!(error = %err, "failed to accept a connection");
-                stop.run_until_cancelled(tokio::time::sleep(pause)).await;
-                pause = (pause * 2).min(ACCEPT_PAUSE_MAX);
+                stop.run_until_cancelled(tokio::time::sleep(backoff.next_delay())).await;
                 continue;
             }
         };
-        pause = ACCEPT_PAUSE;
+        backoff.reset();
         if limits.connections() >= limits.connections_max {
             refused += 1;
             if refused.is_power_of_two() {

@@ -33,6 +33,7 @@ use crate::mvcc::replica::Replica;
 use crate::mvcc::{Pin, Store};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::util::backoff::Backoff;
 use crate::util::sync::{lock, read};
 
 mod access;
@@ -44,9 +45,8 @@ pub(super) mod watcher;
 use access::PublicAccess;
 pub(crate) use saver::MirrorSaver;
 
-/// The initial and maximum delay between progress requests while waiting for a revision. They are repeated because a server may drop one.
-const PROGRESS_RETRY_MIN: Duration = Duration::from_millis(20);
-const PROGRESS_RETRY_MAX: Duration = Duration::from_millis(500);
+/// The delays between progress requests while waiting for a revision. They are repeated because a server may drop one.
+const PROGRESS_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// A local copy of the keys with some prefixes, kept up to date in the background. Created by [`Client::mirror`], or by a node with
 /// `KV_MIRROR`. Clones share the copy, which is updated until the last clone is dropped.
@@ -278,11 +278,10 @@ impl Mirror {
         };
         // Request progress notifications, because a revision that changed only other keys produces no event.
         let refresh = async {
-            let mut pause = PROGRESS_RETRY_MIN;
+            let mut backoff = PROGRESS_BACKOFF;
             loop {
                 shared.refresh.notify_one();
-                shared.client.sleep(pause).await?;
-                pause = (2 * pause).min(PROGRESS_RETRY_MAX);
+                shared.client.sleep(backoff.next_delay()).await?;
             }
         };
         tokio::select! {

@@ -28,15 +28,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream;
 use http::HeaderValue;
-use rand::RngExt;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::LeaseTime;
 use super::runtime::{RuntimeShutdown, Task, Timers};
 use super::seen_history::SeenHistory;
+use super::{LeaseTime, RETRY_BACKOFF};
 use crate::api::maintenance::BACKUP;
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
@@ -70,11 +69,6 @@ pub(super) mod watch;
 pub(crate) use auth::{ConnectionFault, TokenVersion};
 pub(crate) use auth_channel::{AuthChannel, AuthConnector};
 pub use options::{Endpoints, RemoteOptions, Secret};
-
-/// The initial and maximum backoff after all endpoints have failed. It doubles each time, with jitter so that clients do not all retry at
-/// once.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// The pause after a failed request for the member list.
 const MEMBER_LIST_RETRY: Duration = Duration::from_secs(2);
@@ -127,21 +121,6 @@ impl CallKind {
 
     pub const fn unlimited(self) -> CallKind {
         CallKind { is_unlimited: true, ..self }
-    }
-}
-
-/// Exponential backoff with jitter.
-pub(super) struct Backoff(Duration);
-
-impl Backoff {
-    pub fn new() -> Self {
-        Backoff(BACKOFF_MIN)
-    }
-
-    pub fn next(&mut self) -> Duration {
-        let pause = self.0;
-        self.0 = (2 * pause).min(BACKOFF_MAX);
-        pause + rand::rng().random_range(Duration::ZERO..=pause / 2)
     }
 }
 
@@ -227,7 +206,7 @@ impl RemoteBackend {
         let SharedRemote { options, connections, .. } = &*self.shared;
         self.timers.check()?;
         let deadline = Instant::now() + options.request_timeout;
-        let (mut backoff, mut failures) = (Backoff::new(), 0);
+        let (mut backoff, mut failures) = (RETRY_BACKOFF, 0);
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
         loop {
@@ -253,7 +232,7 @@ impl RemoteBackend {
                 Err(Error::Timeout) => last_error.take().unwrap_or_else(|| connections.timeout_error()),
                 Ok(Err(err)) | Err(err) => return Err(err),
             };
-            let pause = backoff.next();
+            let pause = backoff.next_jittered();
             if Instant::now() + pause >= deadline {
                 return Err(err);
             }

@@ -13,12 +13,12 @@ use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::remote::Backoff;
 use super::requests::copied;
-use super::{Client, EventKind, Session, WatchMessage, revision_of};
+use super::{Client, EventKind, RETRY_BACKOFF, Session, WatchMessage, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, WatchCreateRequest};
+use crate::util::backoff::Backoff;
 
 /// One uninterrupted period of a [`Registration`], or of a [`Candidacy`]'s leadership.
 #[derive(Clone, Debug)]
@@ -149,7 +149,7 @@ impl Keeper {
         let ((state, receiver), (result, closed), stop) = (watch::channel(None), oneshot::channel(), CancellationToken::new());
         let keeper = Keeper { state: receiver, stop: stop.clone().drop_guard(), closed };
         let mut task =
-            KeeperTask { client: client.clone(), ttl, claim, state, stop, session: None, held_with: None, backoff: Backoff::new() };
+            KeeperTask { client: client.clone(), ttl, claim, state, stop, session: None, held_with: None, backoff: RETRY_BACKOFF };
         let run = async move {
             task.stop.clone().run_until_cancelled(task.run()).await;
             if let Some(session) = task.session {
@@ -198,7 +198,7 @@ impl KeeperTask {
                     }
                 }
             }
-            if self.client.sleep(self.backoff.next()).await.is_err() {
+            if self.client.sleep(self.backoff.next_jittered()).await.is_err() {
                 return;
             }
         }
@@ -231,7 +231,7 @@ impl KeeperTask {
         };
         let tenure = Tenure { session, revision, began_at, is_held, ended: self.stop.child_token() };
         let _end = tenure.ended.clone().drop_guard();
-        (self.backoff, self.held_with) = (Backoff::new(), Some(tenure.session.lease()));
+        (self.backoff, self.held_with) = (RETRY_BACKOFF, Some(tenure.session.lease()));
         self.state.send_replace(Some(Ok(tenure.clone())));
         let (session, key) = (&tenure.session, &tenure.is_held.key);
         session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())).await?

@@ -22,15 +22,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::remote::Backoff;
 use super::requests::copied;
 use super::watch::{WatchMessage, decode};
-use super::{Client, revision_of};
+use super::{Client, RETRY_BACKOFF, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::compare::CompareResult;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
+use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
 const MARKER: &str = "quorate-transaction/last";
@@ -90,7 +90,7 @@ impl Client {
     where
         F: Future<Output = Result<T>>,
     {
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Backoff::new(Duration::from_millis(1), CONFLICT_PAUSE_MAX);
         loop {
             let attempt = Arc::new(Attempt { client: self.clone(), revision: Default::default(), changes: Mutex::default() });
             let outcome = body(Transaction(attempt.clone())).await;
@@ -101,8 +101,7 @@ impl Client {
                     return Ok(Committed { value, revision });
                 }
             }
-            self.sleep(rand::random_range(Duration::ZERO..pause)).await?;
-            pause = (2 * pause).min(CONFLICT_PAUSE_MAX);
+            self.sleep(rand::random_range(Duration::ZERO..backoff.next_delay())).await?;
         }
     }
 
@@ -198,10 +197,10 @@ impl Client {
     /// Fences off the commit with this id, and returns its revision if it was applied.
     async fn settle(&self, id: &str, read_at: i64) -> Result<Option<i64>> {
         let fence = TxnRequest::new().then(PutRequest::new(FENCE, "")).then(PutRequest::new(MARKER, ""));
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         let fenced_at = loop {
             match self.txn(fence.clone()).await {
-                Err(err) if err.is_transient() => self.sleep(backoff.next()).await?,
+                Err(err) if err.is_transient() => self.sleep(backoff.next_jittered()).await?,
                 response => break revision_of(&response?.header),
             }
         };

@@ -35,6 +35,7 @@ use super::security::Security;
 use super::{backend_switch, certificates, health, membership};
 use crate::api::Serving;
 use crate::error::{Error, Result};
+use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
 use self::outputs::Outputs;
@@ -48,8 +49,7 @@ mod shutdown;
 
 /// The pause before a supervised node retries after a failure. It doubles up to the maximum, and is reset once the node has run for longer
 /// than the maximum.
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// How long an unsupervised node waits, after its member was removed, to learn whether an operator has removed the node too.
 const EVICTION_WAIT: Duration = Duration::from_millis(2500);
@@ -108,24 +108,6 @@ enum RoleEnd {
     Failed(Error),
 }
 
-/// The pauses between attempts.
-struct Backoff {
-    pause: Duration,
-    last: Instant,
-}
-
-impl Backoff {
-    fn new() -> Backoff {
-        Backoff { pause: Duration::ZERO, last: Instant::now() }
-    }
-
-    fn next(&mut self) -> Duration {
-        self.pause = if self.last.elapsed() > self.pause + RETRY_MAX { RETRY_MIN } else { (2 * self.pause).clamp(RETRY_MIN, RETRY_MAX) };
-        self.last = Instant::now();
-        self.pause
-    }
-}
-
 struct Supervisor<'a> {
     config: EmbedConfig,
     control: &'a Control,
@@ -157,7 +139,7 @@ impl Supervisor<'_> {
             }
             return Ok(());
         }
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         let failure = loop {
             match self.run_role().await {
                 Ok(RoleEnd::Changed) if !self.control.stop.is_cancelled() => {}
@@ -167,7 +149,7 @@ impl Supervisor<'_> {
                 Err(err) if self.started.is_some() || !self.control.is_supervised => break err,
                 Err(_) if self.control.stop.is_cancelled() => return Ok(()),
                 Err(err) => {
-                    let pause = backoff.next();
+                    let pause = backoff.next_delay_at(Instant::now());
                     tracing::error!(error = %err, ?pause, "the node has failed; restarting it");
                     if self.control.stop.run_until_cancelled(sleep(pause)).await.is_none() {
                         return Ok(());
@@ -232,7 +214,7 @@ impl Supervisor<'_> {
 
     /// Serves until the node's role ends. If the server fails in the meantime, a supervised node restarts it.
     async fn serve(&mut self, parts: &mut NodeParts, node: &Arc<NodeContext>, prober: &NodeProber) -> Result<RoleEnd> {
-        let (control, outputs, mut backoff) = (self.control, self.outputs, Backoff::new());
+        let (control, outputs, mut backoff) = (self.control, self.outputs, RETRY_BACKOFF);
         let mut failure = self.start_server(parts).await.err();
         loop {
             match failure.take() {
@@ -265,7 +247,7 @@ impl Supervisor<'_> {
             outputs.publish(node.role(), parts.server.as_ref(), self.started, &control.stop);
             let is_server_down = node.role() == Role::Server && parts.server.is_none();
             let (mut departure, mut promoted) = (node.departure.subscribe(), node.driver.promoted());
-            let pause = if is_server_down { backoff.next() } else { Duration::ZERO };
+            let pause = if is_server_down { backoff.next_delay_at(Instant::now()) } else { Duration::ZERO };
             failure = tokio::select! {
                 biased;
                 () = control.stop.cancelled() => return Ok(RoleEnd::Stopped),

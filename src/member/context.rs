@@ -34,12 +34,15 @@ use crate::raft::{LogId, Raft, Vote, log};
 use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
+use crate::util::backoff::Backoff;
 use crate::util::environment;
 use crate::util::timetable::until_multiple;
 
-/// The initial and maximum delay before a request retries the leader.
+/// The delay before a request retries the leader.
 pub(super) const LEADER_RETRY: Duration = Duration::from_millis(10);
-const LEADER_RETRY_MAX: Duration = Duration::from_millis(160);
+
+/// The delays of a request that keeps retrying the leader; see [`MemberContext::back_off`].
+pub(super) const LEADER_BACKOFF: Backoff = Backoff::new(LEADER_RETRY, Duration::from_millis(160));
 
 /// The request timeout is this plus two election timeouts, as in etcd.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -325,11 +328,10 @@ impl MemberContext {
         tokio::time::sleep_until(now + until_multiple(now - self.network.transport.epoch(), period)).await;
     }
 
-    /// Sleeps for `pause`, or until the leader changes, and then increases `pause`. All requests wait here during an election; without
-    /// backoff their retries would slow it down.
-    pub async fn backoff(&self, pause: &mut Duration) -> Result<()> {
-        let waited = self.within(*pause, self.leadership.changed()).await;
-        *pause = LEADER_RETRY_MAX.min(2 * *pause);
+    /// Sleeps for the next delay, or until the leader changes. All requests wait here during an election; without backoff their retries
+    /// would slow it down.
+    pub async fn back_off(&self, backoff: &mut Backoff) -> Result<()> {
+        let waited = self.within(backoff.next_delay(), self.leadership.changed()).await;
         if let Err(Error::Stopped) = waited { Err(Error::Stopped) } else { Ok(()) }
     }
 

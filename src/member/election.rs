@@ -40,6 +40,7 @@ use crate::proto::peer::{VoteRequest, VoteResponse};
 use crate::proto::stream::Problem;
 use crate::raft::network::MemberClient;
 use crate::raft::{LogId, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::util::backoff::Backoff;
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -211,7 +212,7 @@ impl Election {
 
     /// Asks one voter for its pre-vote until the voter grants it. Returns the voter's id.
     async fn until_granted(&self, client: MemberClient, last: Option<LogId>, term: &AtomicU64) -> u64 {
-        let mut pause = PRE_VOTE_RETRY;
+        let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.ctx.options.election_timeout / 4);
         loop {
             let vote = vote_to_proto(&Vote::new(term.load(Ordering::Relaxed).saturating_add(1), self.ctx.id()));
             let request = VoteRequest { vote: Some(vote), last: last.map(log_id_to_proto), transfer: false, ask_only: true };
@@ -221,8 +222,7 @@ impl Election {
                     return client.id();
                 }
             }
-            sleep(pause).await;
-            pause = (2 * pause).min(self.ctx.options.election_timeout / 4);
+            sleep(backoff.next_delay()).await;
         }
     }
 

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
-use super::context::{LEADER_RETRY, MemberContext};
+use super::context::{LEADER_BACKOFF, MemberContext};
 use super::leadership::has_applied_own_term;
 use super::{LeaderClient, ProposalQueue, Proposer};
 use crate::error::{ApplyError, Error, Result};
@@ -150,7 +150,7 @@ impl LeaseKeeper {
     pub async fn renew(&self, id: i64) -> Result<i64> {
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
-        let (asked, deadline, mut pause) = (Instant::now(), self.ctx.deadline(), LEADER_RETRY);
+        let (asked, deadline, mut backoff) = (Instant::now(), self.ctx.deadline(), LEADER_BACKOFF);
         loop {
             match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
@@ -164,7 +164,7 @@ impl LeaseKeeper {
                 Err(ApplyError::LeaseNotFound) => return Ok(0),
                 Err(ApplyError::NotLeader) => match self.renew_at_leader(id).await {
                     Some(ttl) => return Ok(ttl),
-                    None => self.ctx.backoff(&mut pause).await?,
+                    None => self.ctx.back_off(&mut backoff).await?,
                 },
                 Err(err) => return Err(err.into()),
             }
@@ -218,7 +218,7 @@ impl LeaseKeeper {
     /// The remaining time of a lease, in seconds; -1 when there is no such lease.
     pub async fn remaining(&self, id: i64) -> Result<i64> {
         self.ctx.check_not_quarantined()?;
-        let (asked, deadline, mut pause) = (Instant::now(), self.ctx.deadline(), LEADER_RETRY);
+        let (asked, deadline, mut backoff) = (Instant::now(), self.ctx.deadline(), LEADER_BACKOFF);
         loop {
             if let Some(remaining) = self.remaining_here(id, asked) {
                 return Ok(remaining);
@@ -232,7 +232,7 @@ impl LeaseKeeper {
             if Instant::now() >= deadline {
                 return Err(Error::Timeout);
             }
-            self.ctx.backoff(&mut pause).await?;
+            self.ctx.back_off(&mut backoff).await?;
         }
     }
 

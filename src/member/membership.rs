@@ -28,7 +28,7 @@ use openraft::{ChangeMembers, EntryPayload};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::context::{LEADER_RETRY, MemberContext};
+use super::context::{LEADER_BACKOFF, LEADER_RETRY, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
 use super::leadership::{Contact, is_learner, matched};
 use super::{Proposer, ReadIndex};
@@ -173,7 +173,7 @@ impl ClusterMembership {
         self.ctx.leadership.check_voter()?;
         // Extend the deadline when adding servers, because the leader first waits to hear from the other members.
         let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
-        let (deadline, mut pause) = (self.ctx.deadline() + timeouts * self.ctx.options.election_timeout, LEADER_RETRY);
+        let (deadline, mut backoff) = (self.ctx.deadline() + timeouts * self.ctx.options.election_timeout, LEADER_BACKOFF);
         // Adding servers has its own checks.
         let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::Enlist(_));
         let mut has_leader = self.ctx.leadership.has_leader();
@@ -208,7 +208,7 @@ impl ClusterMembership {
                 Some(Outcome::Ineligible(Ineligible { reason, what })) => return Err(Error::Ineligible { reason, what }),
                 Some(Outcome::NotLeader(_)) => {
                     has_leader = false;
-                    self.ctx.backoff(&mut pause).await?;
+                    self.ctx.back_off(&mut backoff).await?;
                 }
                 Some(Outcome::Unknown(_)) | None => {
                     // If this member has stopped meanwhile, report that as the cause instead.

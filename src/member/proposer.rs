@@ -21,7 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::batcher::{Batcher, ReplySender, answer_all};
-use super::context::{LEADER_RETRY, MemberContext};
+use super::context::{LEADER_BACKOFF, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
 use super::proposal_queue::{COMMANDS, ProposalQueue};
 use super::request_size::request_bytes;
@@ -136,7 +136,7 @@ impl Proposer {
 
     /// Submits a command to the leader, and waits until this member has applied it too.
     async fn propose_to_leader(&self, command: Command, deadline: Instant) -> Result<Reply> {
-        let mut pause = LEADER_RETRY;
+        let mut backoff = LEADER_BACKOFF;
         while Instant::now() < deadline {
             if self.ctx.leadership.is_leader() {
                 match self.queue.propose(command.clone(), deadline).await {
@@ -152,7 +152,7 @@ impl Proposer {
                     reply => return Ok(reply),
                 }
             }
-            self.ctx.backoff(&mut pause).await?;
+            self.ctx.back_off(&mut backoff).await?;
         }
         Err(Error::Timeout)
     }

@@ -26,10 +26,9 @@ use futures_util::StreamExt;
 use tokio::time::Instant;
 
 use super::access::keep_checked;
-use super::{LocalCopy, PROGRESS_RETRY_MAX, PROGRESS_RETRY_MIN, Shared, Source};
-use crate::client::remote::Backoff;
+use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
 use crate::client::seen_history::SeenHistory;
-use crate::client::{EventKind, WatchMessage, Watcher, first_key, revision_of};
+use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::mvcc::replica::{Replica, size_of_pair};
@@ -55,7 +54,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 async fn keep_following(shared: &Shared) {
-    let mut backoff = Backoff::new();
+    let mut backoff = RETRY_BACKOFF;
     loop {
         let (member, began) = (shared.client.own_member(), Instant::now());
         let outcome = tokio::select! {
@@ -63,7 +62,7 @@ async fn keep_following(shared: &Shared) {
             () = shared.client.own_member_changed(member.as_ref()) => continue,
         };
         if began.elapsed() > CONFIRM_INTERVAL {
-            backoff = Backoff::new();
+            backoff.reset();
         }
         let is_too_large = matches!(outcome, Err(Error::MirrorTooLarge { .. }));
         if is_too_large {
@@ -71,7 +70,7 @@ async fn keep_following(shared: &Shared) {
         }
         shared.set_error(outcome.err());
         tokio::select! {
-            slept = shared.client.sleep(if is_too_large { TOO_LARGE_PAUSE } else { backoff.next() }) => if slept.is_err() { return },
+            slept = shared.client.sleep(if is_too_large { TOO_LARGE_PAUSE } else { backoff.next_jittered() }) => if slept.is_err() { return },
             () = shared.client.own_member_changed(member.as_ref()) => {}
         }
     }
@@ -182,13 +181,13 @@ impl Follower<'_> {
     async fn run(&mut self) -> Result<()> {
         let (shared, source) = (self.shared, self.source.clone());
         let mut confirming = pin!(confirm(shared, &source, Duration::ZERO));
-        let (mut retry_pause, mut retry_at) = (PROGRESS_RETRY_MIN, None);
+        let (mut retry_backoff, mut retry_at) = (PROGRESS_BACKOFF, None);
         loop {
             self.apply()?;
             if !self.request_progress() {
-                (retry_pause, retry_at) = (PROGRESS_RETRY_MIN, None);
+                (retry_backoff, retry_at) = (PROGRESS_BACKOFF, None);
             } else if retry_at.is_none() {
-                retry_at = Some(Instant::now() + retry_pause);
+                retry_at = Some(Instant::now() + retry_backoff.next_delay());
             }
             tokio::select! {
                 (index, message) = next_message(&mut self.watches) => if !self.receive(index, message.transpose()?) {
@@ -197,7 +196,7 @@ impl Follower<'_> {
                 () = shared.refresh.notified() => self.watches.iter_mut().for_each(|watch| watch.watcher.request_progress()),
                 slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
                     slept?;
-                    (retry_pause, retry_at) = ((2 * retry_pause).min(PROGRESS_RETRY_MAX), None);
+                    retry_at = None;
                     self.watches.iter_mut().for_each(|watch| (watch.requested, watch.has_request) = (0, false));
                 }
                 confirmed = &mut confirming => {

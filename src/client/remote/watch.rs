@@ -19,11 +19,11 @@ use tonic::{Status, Streaming};
 use super::auth::{TOKEN_RETRIES_MAX, TokenVersion};
 use super::connections::MemberConnection;
 use super::failure::{CallFailure, classify};
-use super::{Backoff, RemoteBackend, with_leader};
-use crate::client::revision_of;
+use super::{RemoteBackend, with_leader};
 use crate::client::runtime::Task;
 use crate::client::seen_history::SeenHistory;
 use crate::client::watch::{EventKind, WatchEvent, WatchMessage, cancelled, decode};
+use crate::client::{RETRY_BACKOFF, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
@@ -168,7 +168,7 @@ impl WatchTask {
     }
 
     async fn run(mut self) {
-        let mut backoff = Backoff::new();
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let err = match self.remote.connection().await {
                 Err(err) => err,
@@ -189,7 +189,7 @@ impl WatchTask {
                         StreamEnd::Broken(err) => {
                             self.remote.shared.connections.discard(&connection);
                             if self.next > before {
-                                backoff = Backoff::new();
+                                backoff.reset();
                             }
                             err
                         }
@@ -197,7 +197,7 @@ impl WatchTask {
                 }
             };
             tracing::debug!(error = %err, next = self.next, "recreating a watch");
-            let pause = self.remote.timers.sleep(backoff.next());
+            let pause = self.remote.timers.sleep(backoff.next_jittered());
             tokio::select! {
                 paused = pause => if paused.is_err() { return },
                 () = self.messages.closed() => return,
