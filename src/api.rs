@@ -10,6 +10,7 @@
 //! | `kv`, `lease`, `watch`, `cluster`, `maintenance`, `downgrade`, `auth`, `health` | etcd's services |
 //! | `permissions` | authentication and authorization of callers |
 //! | `services`, `peer` | the methods of the client port and of the peer port |
+//! | `body`, `upgrade` | the bodies of plain HTTP messages; upgrades to WebSockets and to streams between members |
 //! | `http` | `/health`, `/metrics` and the like |
 //! | `gateway/` | the same services over HTTP and JSON |
 //! | `transport/` | listeners and connections |
@@ -24,6 +25,7 @@ use crate::error::{ApplyError, Error};
 use crate::member::Member;
 
 mod auth;
+mod body;
 mod cluster;
 mod downgrade;
 #[cfg_attr(not(feature = "gateway"), path = "api/gateway/off.rs")]
@@ -42,6 +44,7 @@ pub(crate) mod services;
 #[cfg(test)]
 mod testing;
 pub(crate) mod transport;
+mod upgrade;
 mod watch;
 
 #[cfg(feature = "internals")]

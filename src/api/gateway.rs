@@ -49,8 +49,8 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
+use super::body::{PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, Router, send_all};
-use super::http::body::{PIECE, RequestBody, ResponseBody};
 use super::limits::{ConnectionUsage, PartialBytes};
 use crate::error::Result;
 

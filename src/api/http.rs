@@ -27,8 +27,10 @@ use futures_util::future::BoxFuture;
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HeaderName, ORIGIN, UPGRADE};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 
+use super::body::{RequestBody, ResponseBody};
 use super::gateway::{self, Gateway};
 use super::limits::ConnectionUsage;
+use super::upgrade;
 use crate::error::Error;
 use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::peer::Transport;
@@ -36,12 +38,9 @@ use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem;
 
 mod access;
-pub(super) mod body;
 mod status;
-pub(super) mod upgrade;
 
 pub(crate) use access::Access;
-use body::{RequestBody, ResponseBody};
 pub(crate) use status::StatusPage;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");

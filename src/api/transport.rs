@@ -68,13 +68,14 @@ use tokio_util::task::TaskTracker;
 
 use super::grpc::Router;
 use super::http::Http;
-use super::http::upgrade::Session;
 use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
+use super::upgrade::Session;
 use crate::error::{Error, Result};
 use crate::tls::Acceptor;
 use crate::util::backoff::Backoff;
 
 mod authority;
+mod frame;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod headers;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http::{Request, Response};
 
-use super::http::body::{RequestBody, ResponseBody};
+use super::body::{RequestBody, ResponseBody};
 use super::limits::ConnectionUsage;
 
 /// Uninhabited: this build has no gateway.

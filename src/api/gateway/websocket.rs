@@ -36,7 +36,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::super::limits::ConnectionUsage;
 use super::{Gateway, PIECE, ResponseBody, WholeMessages};
-use crate::api::http::upgrade::{Session, switching_to};
+use crate::api::upgrade::{Session, switching_to};
 
 /// Maximum size of a client message, which is buffered before it can be counted against the memory limits. Larger requests must use plain
 /// HTTP.

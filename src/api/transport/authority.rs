@@ -17,9 +17,7 @@
 use bytes::{BufMut, BytesMut};
 use http::uri::Authority;
 
-use super::headers::{FRAME_HEAD, HEADERS};
-use super::http2::FRAME_MAX;
-use super::socket::PREFACE;
+use super::frame::{FRAME_HEAD, FRAME_MAX, HEADERS, PREFACE};
 
 /// HEADERS frame flags that insert bytes before the fields: one byte for PADDED, five for PRIORITY.
 const PADDED: u8 = 0x08;

@@ -8,8 +8,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::grpc::Router;
 use super::super::limits::{Limits, ServeOptions};
+use super::frame::PREFACE;
 use super::serve_pipe;
-use super::socket::PREFACE;
 use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::TxnRequest;

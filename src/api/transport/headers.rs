@@ -27,8 +27,7 @@ use std::io;
 use bytes::Buf;
 
 use super::super::limits::HeaderBytes;
-use super::http2::HEADER_LIST_MAX;
-use super::socket::PREFACE;
+use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE};
 
 /// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
@@ -43,8 +42,6 @@ const BLOCK_MAX: usize = 4 * HEADER_LIST_MAX as usize;
 const BATCH_FRAMES: usize = 1024;
 const BATCH_BYTES: usize = 4 << 20;
 
-pub(super) const FRAME_HEAD: usize = 9;
-pub(super) const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 4;
 

@@ -25,6 +25,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use super::super::grpc::{CallFuture, STREAM_STALL, done, send_all};
 use super::super::http::Http;
 use super::super::limits::{ConnectionUsage, OpenStream, WRITE_STALL};
+use super::frame::{FRAME_MAX, HEADER_LIST_MAX};
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::{App, PREFACE_TIMEOUT};
 use crate::util::sync::lock;
@@ -32,11 +33,6 @@ use crate::util::sync::lock;
 /// Maximum open streams per connection, unless configured lower. The limit is advertised, so the peer's library queues further requests. A
 /// stream beyond it is refused (RST_STREAM, REFUSED_STREAM).
 const STREAMS_MAX: u32 = 16_384;
-
-/// Maximum decoded size of one request's headers, as in Go: enough for any token. Larger requests get a 431, and a block many times as
-/// large (HEADERS with endless CONTINUATION) closes the connection. The total across requests is limited too: see
-/// [`headers`](super::headers).
-pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
 
 /// A request's headers are not counted up to this size, including [`FIELD_BYTES`] of overhead per field.
 const HEADERS_FREE: usize = 32 << 10;
@@ -65,10 +61,6 @@ const STREAM_WINDOW: u32 = 512 << 10;
 
 /// Flow control window per connection: enough for a few concurrent large requests at full speed.
 const CONNECTION_WINDOW: u32 = 2 << 20;
-
-/// The largest frame that is accepted: the smallest limit that the protocol allows, and the most that Go's gRPC sends. A frame is processed
-/// only when complete, so this also bounds the memory of an incomplete frame.
-pub(super) const FRAME_MAX: u32 = 16 << 10;
 
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
 const SEND_BUFFER: usize = 256 << 10;

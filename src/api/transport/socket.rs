@@ -24,6 +24,7 @@ use tokio::net::{TcpStream, UnixStream, tcp, unix};
 
 use super::super::limits::{ConnectionUsage, HeaderBytes};
 use super::authority::AuthorityFilter;
+use super::frame::PREFACE;
 use super::headers::HeaderMeter;
 use crate::tls::{self, ServerStream};
 use crate::util::sync::lock;
@@ -184,9 +185,6 @@ pub(super) struct ConnectionIo {
     filter: Option<AuthorityFilter>,
     filtered: BytesMut,
 }
-
-/// The first bytes of every HTTP/2 connection.
-pub(in crate::api) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 impl ConnectionIo {
     pub fn new(stream: SocketStream, usage: Arc<ConnectionUsage>) -> Self {

@@ -12,7 +12,7 @@ use super::super::testing::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, WINDOW_UPDATE, frame, frames, headers, hello,
 };
 use super::super::testing::*;
-use super::socket::PREFACE;
+use super::frame::PREFACE;
 use super::*;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
 

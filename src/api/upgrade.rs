@@ -15,7 +15,7 @@ use crate::util::sync::lock;
 
 /// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.
 #[derive(Clone)]
-pub(in crate::api) struct Session(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
+pub(super) struct Session(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 
 impl Session {
     pub fn new(session: BoxFuture<'static, ()>) -> Session {
@@ -29,7 +29,7 @@ impl Session {
 }
 
 /// The response that accepts an upgrade to a protocol.
-pub(in crate::api) fn switching_to(protocol: &'static str) -> Response<ResponseBody> {
+pub(super) fn switching_to(protocol: &'static str) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::whole(Bytes::new()));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().extend([(CONNECTION, HeaderValue::from_static("Upgrade")), (UPGRADE, HeaderValue::from_static(protocol))]);

@@ -10,16 +10,16 @@ use futures_util::stream::BoxStream;
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 
-use crate::api::limits::HeldBytes;
+use super::limits::HeldBytes;
 
 /// Chunk size of a response body. The body counts against the memory limits while its chunks are sent.
-pub(in crate::api) const PIECE: usize = 64 << 10;
+pub(super) const PIECE: usize = 64 << 10;
 
 /// The body of a request, from either version of HTTP.
-pub(in crate::api) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
+pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
 /// The body of a response.
-pub(in crate::api) enum ResponseBody {
+pub(super) enum ResponseBody {
     /// A complete body. If `held` is set, that guard accounts for the body's memory, and the body is yielded in chunks. Otherwise the code
     /// that sends the body does the accounting.
     Whole { bytes: Bytes, held: Option<HeldBytes> },

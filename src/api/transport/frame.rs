@@ -1,0 +1,19 @@
+//! Constants and size limits of HTTP/2's framing, shared by the connection and by the code that inspects its bytes before h2 does.
+
+/// The first bytes of every HTTP/2 connection.
+pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The size of a frame's header.
+pub(super) const FRAME_HEAD: usize = 9;
+
+/// The type of a HEADERS frame.
+pub(super) const HEADERS: u8 = 1;
+
+/// The largest frame that is accepted: the smallest limit that the protocol allows, and the most that Go's gRPC sends. A frame is processed
+/// only when complete, so this also bounds the memory of an incomplete frame.
+pub(super) const FRAME_MAX: u32 = 16 << 10;
+
+/// Maximum decoded size of one request's headers, as in Go: enough for any token. Larger requests get a 431, and a block many times as
+/// large (HEADERS with endless CONTINUATION) closes the connection. The total across requests is limited too: see
+/// [`headers`](super::headers).
+pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
