@@ -73,6 +73,7 @@ use crate::util::backoff::Backoff;
 mod admin;
 mod backend;
 mod election;
+mod events;
 mod forward;
 mod gate;
 mod in_process;
@@ -87,26 +88,29 @@ mod queue;
 mod records;
 mod remote;
 mod requests;
-mod router;
 mod runtime;
-mod seen_history;
 mod session;
 mod streamed;
 mod swap;
 mod tenure;
 mod transaction;
 mod watch;
+mod watch_source;
 
+use backend::router::RoutedWatch;
 use backend::{ClientBackend, Target};
+use events::decode;
 use in_process::{Identity, InProcess, InProcessWatch};
 use namespace::Namespace;
-use router::RoutedWatch;
-use seen_history::SeenHistory;
-use watch::{AnyWatch, WatchSource, decode};
+use remote::seen_history::SeenHistory;
+use watch::AnyWatch;
+use watch_source::WatchSource;
 
 pub use crate::config::TlsFiles;
+pub(crate) use backend::router::Router;
 pub use election::{Election, Leadership, Observer};
-pub(crate) use gate::{Gate, READ_ONLY};
+pub use events::{EventKind, WatchEvent, WatchMessage};
+pub(crate) use gate::Gate;
 pub use keys::{Key, Prefix};
 pub use list::{ListUpdate, ListWatch, Listing, Pages};
 pub use lock::Lock;
@@ -117,13 +121,15 @@ pub(crate) use queue::QueueCalls;
 pub use records::{Record, Records};
 pub(crate) use remote::{AuthChannel, AuthConnector, CallKind, ConnectionFault, TokenVersion};
 pub use remote::{Endpoints, RemoteOptions, Secret};
-pub(crate) use router::Router;
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;
 pub use swap::Swap;
 pub use tenure::{Candidacy, Registration, Tenure};
 pub use transaction::{Committed, Transaction};
-pub use watch::{EventKind, WatchEvent, WatchMessage, Watcher};
+pub use watch::Watcher;
+
+/// The prefix of every error message from a [`Gate`]. A remote client recognizes it in the errors of a proxy.
+pub(crate) const READ_ONLY: &str = "the store is read-only";
 
 /// The delays between attempts to reach the store. They are used with jitter, so that clients do not all retry at once.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));

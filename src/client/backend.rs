@@ -7,7 +7,6 @@ use tracing::Instrument;
 
 use super::in_process::InProcess;
 use super::remote::RemoteBackend;
-use super::router::Router;
 use super::runtime::Task;
 use super::{LeaseTime, Result};
 use crate::error::Error;
@@ -18,6 +17,10 @@ use crate::proto::etcdserverpb::{
     RangeRequest, RangeResponse, StatusResponse, TxnRequest, TxnResponse,
 };
 use crate::proto::internal::auth_change::Change;
+
+pub(super) mod router;
+
+use router::Router;
 
 #[derive(Clone)]
 pub(super) enum ClientBackend {

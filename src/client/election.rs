@@ -4,10 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::events::{EventKind, WatchEvent, WatchMessage};
 use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
 use super::session::Session;
 use super::streamed::{Source, Streamed, impl_stream};
-use super::watch::{EventKind, WatchEvent, WatchMessage, Watcher};
+use super::watch::Watcher;
 use super::{Client, Result, prefix_end};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, WatchCreateRequest};

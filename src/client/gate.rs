@@ -5,11 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::Mirror;
+use super::{Mirror, READ_ONLY};
 use crate::error::{Error, Result};
-
-/// The prefix of every error message from the gate.
-pub(crate) const READ_ONLY: &str = "the store is read-only";
 
 /// How long a serializable read waits for a server before the mirror answers it.
 pub(super) const MIRROR_DELAY: Duration = Duration::from_millis(500);

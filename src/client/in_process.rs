@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::watch::{WatchMessage, cancelled, message_of};
+use super::events::{WatchMessage, cancelled, message_of};
 use super::{LeaseTime, Result};
 use crate::api::kv::collect;
 use crate::api::maintenance::Backup;

@@ -2,9 +2,10 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::seen_history::SeenHistory;
+use super::events::{WatchEvent, WatchMessage, decode};
+use super::remote::seen_history::SeenHistory;
 use super::streamed::{Source, Streamed, impl_stream};
-use super::watch::{WatchEvent, WatchMessage, Watcher, decode};
+use super::watch::Watcher;
 use super::{Client, Result, first_key, prefix_range, revision_of};
 use crate::error::{Error, ErrorKind};
 use crate::proto::KeyValue;

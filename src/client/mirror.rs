@@ -21,10 +21,10 @@ use bytes::Bytes;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::events::decode;
 use super::namespace::Namespace;
 use super::requests::copied;
 use super::runtime::Task;
-use super::watch::decode;
 use super::{Client, prefix_end};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::member::{Health, Member};

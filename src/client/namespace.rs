@@ -11,7 +11,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::watch::{WatchEvent, WatchMessage, decode};
+use super::events::{WatchEvent, WatchMessage, decode};
 use super::{LeaseTime, Result, first_key, prefix_end};
 use crate::error::ApplyError;
 use crate::proto::EncodedKv;

@@ -34,10 +34,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use tokio::sync::oneshot;
 
 use super::backend::ClientBackend;
+use super::events::{EventKind, WatchMessage, decode};
 use super::key_locks::{KeyGuard, KeyLocks};
 use super::session::Session;
 use super::swap::first_of;
-use super::watch::{EventKind, WatchMessage, decode};
 use super::{Client, Result, prefix_end, revision_of};
 use crate::error::{Error, ErrorKind};
 use crate::proto::KeyValue;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::watch::EventKind;
+use super::events::EventKind;
 use super::{Client, Committed, Mirror, MirrorRead, MirrorView, Transaction, WatchEvent, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;

@@ -34,7 +34,6 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::runtime::{RuntimeShutdown, Task, Timers};
-use super::seen_history::SeenHistory;
 use super::{LeaseTime, RETRY_BACKOFF};
 use crate::api::maintenance::BACKUP;
 use crate::config::Url;
@@ -53,21 +52,22 @@ use crate::proto::etcdserverpb::{
 };
 use crate::util::sync::lock;
 use auth::TOKEN_RETRIES_MAX;
-use auth_channel::Forwarded;
+use auth::channel::Forwarded;
 use connections::{Connections, MemberConnection};
 use failure::{CallFailure, classify};
+use seen_history::SeenHistory;
 
 mod auth;
-mod auth_channel;
 mod by_path;
 mod connections;
 mod failure;
 mod options;
 pub(super) mod renew;
+pub(super) mod seen_history;
 pub(super) mod watch;
 
+pub(crate) use auth::channel::{AuthChannel, AuthConnector};
 pub(crate) use auth::{ConnectionFault, TokenVersion};
-pub(crate) use auth_channel::{AuthChannel, AuthConnector};
 pub use options::{Endpoints, RemoteOptions, Secret};
 
 /// The pause after a failed request for the member list.

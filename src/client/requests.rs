@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
+use super::events::decode;
 use super::prefix_range;
-use super::watch::decode;
 use crate::error::Result;
 use crate::proto::KeyValue;
 use crate::proto::authpb::{Permission, permission};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::watch::decode;
+use super::events::decode;
 use super::{Client, Result, revision_of};
 use crate::error::Error;
 use crate::proto::KeyValue;

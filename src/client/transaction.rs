@@ -22,8 +22,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::events::{WatchMessage, decode};
 use super::requests::copied;
-use super::watch::{WatchMessage, decode};
 use super::{Client, RETRY_BACKOFF, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::proto::KeyValue;

@@ -10,8 +10,8 @@ use std::task::{Context, Poll, Waker};
 use futures_util::StreamExt;
 
 use super::{LocalCopy, Mirror};
-use crate::client::seen_history::SeenHistory;
-use crate::client::watch::message_of;
+use crate::client::events::message_of;
+use crate::client::remote::seen_history::SeenHistory;
 use crate::client::{Client, WatchMessage, Watcher, first_key};
 use crate::error::Result;
 use crate::mvcc::watch::Session;

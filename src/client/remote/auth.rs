@@ -18,7 +18,6 @@ use std::sync::{Arc, Mutex};
 use http::HeaderValue;
 use tonic::{Code, Status};
 
-use super::auth_channel::AuthChannel;
 use super::failure::{CallFailure, classify};
 use super::options::Secret;
 use super::with_leader;
@@ -27,6 +26,10 @@ use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::util::sync::lock;
+
+pub(super) mod channel;
+
+use channel::AuthChannel;
 
 /// Maximum retries of a call or watch with a new token. After that the call fails, because either users and roles are changing too fast, or
 /// the server does not accept its own tokens.

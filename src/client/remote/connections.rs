@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch::Receiver;
 
-use super::auth_channel::{AuthChannel, AuthConnector};
+use super::auth::channel::{AuthChannel, AuthConnector};
 use super::{RemoteOptions, Timers};
 use crate::config::Url;
 use crate::error::{Error, Result};

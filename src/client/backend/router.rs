@@ -13,13 +13,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Client;
-use super::backend::ClientBackend;
-use super::in_process::{InProcess, InProcessWatch};
-use super::remote::RemoteBackend;
-use super::runtime::Timers;
-use super::seen_history::SeenHistory;
-use super::watch::{WatchMessage, WatchSource};
+use super::ClientBackend;
+use crate::client::Client;
+use crate::client::events::WatchMessage;
+use crate::client::in_process::{InProcess, InProcessWatch};
+use crate::client::remote::RemoteBackend;
+use crate::client::remote::seen_history::SeenHistory;
+use crate::client::runtime::Timers;
+use crate::client::watch_source::WatchSource;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::util::sync::{read, write};
@@ -30,12 +31,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Chooses the destination of a client's calls.
 pub(crate) struct Router {
     route: RwLock<Arc<Route>>,
-    pub(super) timers: Timers,
+    pub(in crate::client) timers: Timers,
     /// Whether a member that has stopped will be started again.
     restarts_member: bool,
 }
 
-pub(super) struct Route {
+pub(in crate::client) struct Route {
     pub member: Option<InProcess>,
     uses_member: bool,
     pub remote: RemoteBackend,
@@ -91,18 +92,18 @@ impl Router {
         std::mem::replace(&mut *current, Arc::new(next)).replaced.cancel();
     }
 
-    pub(super) fn route(&self) -> Arc<Route> {
+    pub(in crate::client) fn route(&self) -> Arc<Route> {
         read(&self.route).clone()
     }
 
     /// Whether a call that a stopped member has rejected can succeed on another server, or after the member restarts.
-    pub(super) fn can_fall_back(&self, route: &Route) -> bool {
+    pub(in crate::client) fn can_fall_back(&self, route: &Route) -> bool {
         self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints())
     }
 }
 
 /// A watch that follows its client's route.
-pub(super) struct RoutedWatch {
+pub(in crate::client) struct RoutedWatch {
     router: Arc<Router>,
     route: Arc<Route>,
     /// `start_revision` is the first revision that was not delivered, or 0 until the watch is created.

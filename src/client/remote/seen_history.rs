@@ -16,9 +16,9 @@
 
 use bytes::Bytes;
 
-use super::first_key;
-use super::remote::RemoteBackend;
-use super::watch::{EventKind, WatchEvent, WatchMessage, decode};
+use super::RemoteBackend;
+use crate::client::events::{EventKind, WatchEvent, WatchMessage, decode};
+use crate::client::first_key;
 use crate::error::{ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
@@ -28,7 +28,7 @@ const REPLAY_REVISIONS_MAX: i64 = 10_000;
 
 /// The facts about a store's history that a watch has learned.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SeenHistory {
+pub(in crate::client) struct SeenHistory {
     /// The cluster ID; 0 if unknown.
     pub cluster: u64,
     /// A revision that the store has reached; 0 before the watch is created.
@@ -108,7 +108,7 @@ impl SeenHistory {
     /// Returns the store's revision if its history differs from this one.
     ///
     /// # Errors
-    /// As [`Client::range`](super::Client::range).
+    /// As [`Client::range`](crate::Client::range).
     pub async fn find_divergence(&self, remote: &RemoteBackend, watch: &WatchCreateRequest) -> Result<Option<i64>> {
         if self.revision == 0 {
             return Ok(None);

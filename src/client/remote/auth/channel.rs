@@ -10,10 +10,9 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::Channel;
 
-use super::RemoteOptions;
-use super::auth::Credentials;
-use super::options::FILE_NAMES;
+use super::Credentials;
 use crate::channel::ChannelConnector;
+use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
 use crate::config::Url;
 use crate::error::Result;
 use crate::peer::unary::CLUSTER;
@@ -27,7 +26,7 @@ const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 
 /// The caller for whom a proxy makes a call.
 #[derive(Clone)]
-pub(super) struct Forwarded {
+pub(in crate::client::remote) struct Forwarded {
     pub token: Option<HeaderValue>,
     pub hides_certificate: bool,
 }
@@ -52,7 +51,7 @@ pub(crate) struct AuthChannel {
 
 impl AuthChannel {
     /// Replaces this handle's own credentials with those of a caller.
-    pub(super) fn forward(&mut self, caller: Forwarded) {
+    pub(in crate::client::remote) fn forward(&mut self, caller: Forwarded) {
         (self.credentials, self.forwarded) = (Credentials::new("", &Default::default()), Some(caller));
     }
 }

@@ -1,0 +1,93 @@
+//! The messages of a watch, and their conversion from a store's responses. All backends share them.
+
+use crate::error::{ApplyError, Error, Result};
+use crate::mvcc::Store;
+use crate::mvcc::watch::{Batch, WatchAnswer};
+use crate::proto::{EncodedKv, KeyValue};
+
+/// The kind of a [`WatchEvent`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventKind {
+    /// The key was written.
+    Put,
+    /// The key was deleted; `kv` has only the key and the revision.
+    Delete,
+}
+
+/// One change of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WatchEvent {
+    /// The kind of change.
+    pub kind: EventKind,
+    /// The key and value after the change.
+    pub kv: KeyValue,
+    /// The key and value before the change, if they were requested, existed, and were not compacted.
+    pub prev_kv: Option<KeyValue>,
+}
+
+/// A message of a [`Watcher`](super::Watcher).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WatchMessage {
+    /// Events in order, with all events of their revisions.
+    Events(Vec<WatchEvent>),
+    /// All events up to this revision were delivered.
+    Progress {
+        /// The revision.
+        revision: i64,
+    },
+    /// The watch has ended because its next revision was compacted, or the store was restored from a backup. Read the keys again, and watch
+    /// from there.
+    Compacted {
+        /// The oldest revision that a watch can start at. After a restore it is the store's revision, which may be lower than earlier ones.
+        revision: i64,
+    },
+}
+
+impl WatchMessage {
+    /// The revision of the last event or, for other messages, their `revision` field.
+    pub fn revision(&self) -> i64 {
+        match self {
+            WatchMessage::Events(events) => events.last().map_or(0, |event| event.kv.mod_revision),
+            WatchMessage::Progress { revision } | WatchMessage::Compacted { revision } => *revision,
+        }
+    }
+}
+
+/// Converts a watch response from an in-process store into events or a progress notification.
+pub(super) fn message_of(answer: &WatchAnswer, store: &Store) -> Result<WatchMessage> {
+    if answer.batches.is_empty() {
+        return Ok(WatchMessage::Progress { revision: answer.revision });
+    }
+    let mut events = Vec::new();
+    for event in answer.batches.iter().flat_map(|batch| &batch.events) {
+        let prev = if answer.prev_kv { Batch::prev(event, store)? } else { None };
+        events.push(WatchEvent {
+            kind: if event.delete { EventKind::Delete } else { EventKind::Put },
+            kv: decode(&event.kv)?,
+            prev_kv: prev.as_ref().map(decode).transpose()?,
+        });
+    }
+    Ok(WatchMessage::Events(events))
+}
+
+pub(super) fn decode(kv: &EncodedKv) -> Result<KeyValue> {
+    kv.decode().map_err(|err| Error::Failed(format!("failed to decode a key-value pair: {err}")))
+}
+
+/// The error for a watch that the server cancelled for a reason other than compaction. `immediately` means that the request itself was
+/// rejected.
+pub(super) fn cancelled(immediately: bool, reason: String) -> Error {
+    // etcd's message may be wrapped in a gRPC error.
+    match ApplyError::of_text(reason.rsplit_once(" desc = ").map_or(&*reason, |(_, text)| text)) {
+        Some(err) => err.into(),
+        None if immediately => Error::Config(reason),
+        None => {
+            Error::Refused { code: CANCELLED, message: if reason.is_empty() { "the server cancelled the watch".into() } else { reason } }
+        }
+    }
+}
+
+/// The gRPC status code `CANCELLED`.
+const CANCELLED: i32 = 1;
