@@ -37,8 +37,8 @@
 //! | `context`, `exchange`, `roster`, `record` | the state of a running node, and the messages by which nodes exchange their state |
 //! | `security`, `certificates` | TLS from files, or from the cluster's own CA |
 //! | `endpoint` | the etcd API on loopback, for a node with a [mirror](Node::mirror) |
-//! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
-//! | [`membership`], [`admin`], `replacement`, `placement` | changing which nodes are servers, by request or automatically |
+//! | `probe`, `pace`, [`availability`] | probes of the store, the servers and other nodes, and their rate |
+//! | [`membership`], [`admin`], `refusal`, `replacement`, `placement`, `steering` | changing which nodes are servers, by request or automatically |
 //! | `health`, `backups`, `restore` | the health page and metrics, backups, and restoring a cluster from a backup |
 //!
 //! # Invariants
@@ -89,13 +89,16 @@ mod lifecycle;
 mod member;
 pub mod membership;
 mod node;
+mod pace;
 mod placement;
 mod probe;
 mod record;
+mod refusal;
 mod replacement;
 mod restore;
 mod roster;
 mod security;
+mod steering;
 
 pub use self::availability::{Access, Availability};
 pub use self::bootstrap::paxos::Role;

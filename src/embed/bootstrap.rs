@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`paxos`] | the consensus: a state machine without clock, disk and network, which the tests exercise |
 //! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
-//! | `node_dir`, `state_file`, `saver` | the node's directory, its state in `kv-state.json`, and the thread that writes it |
+//! | `node_dir`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
 //!
@@ -61,6 +61,7 @@ pub(crate) mod client;
 pub(crate) mod driver;
 pub(crate) mod node_dir;
 pub mod paxos;
+pub(crate) mod record_file;
 mod report;
 pub(crate) mod saver;
 pub(crate) mod state_file;

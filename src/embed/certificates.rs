@@ -9,17 +9,12 @@
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
-use super::bootstrap::paxos::Role;
-use super::context::NodeContext;
 use super::record::RecordStore;
 use crate::error::{Error, Result};
 use crate::proto::node::Authority;
 use crate::status::unix_ms;
 use crate::tls::{self, NodeTls, Subject};
 use crate::util::sync::lock;
-
-/// The delay between successive servers' attempts to create the cluster's first CA, so that usually only one server creates it.
-const CREATION_STAGGER: Duration = Duration::from_secs(2);
 
 pub(super) struct Certificates {
     pub tls: NodeTls,
@@ -77,20 +72,6 @@ pub(super) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration)
         now,
         lifetime,
     )
-}
-
-/// Creates the cluster's first CA, if this node is a voting server and does not receive a CA from another server in time. If several
-/// servers create a CA concurrently, merging their records leaves only one.
-pub(super) async fn create_first_authority(node: &NodeContext) {
-    if node.certificates.is_none() || node.role() == Role::Client || node.driver.promotion.is_some() {
-        return;
-    }
-    let earlier = node.known().map_or(0, |known| known.servers.iter().filter(|server| server.node < node.me().node).count());
-    tokio::time::sleep(CREATION_STAGGER * earlier as u32).await;
-    if node.record.get(|record| record.generation()) == 0 {
-        node.log_failure("create the cluster's CA", add_authority(&node.record, Duration::ZERO).await);
-        node.apply_record();
-    }
 }
 
 /// Adds a CA of the next generation, which becomes active after `delay`.

@@ -344,7 +344,7 @@ impl EmbedConfig {
             if self.replace_after.is_some() {
                 return invalid("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
             }
-            let endpoint = super::endpoint::address(self);
+            let endpoint = self.endpoint_address();
             let is_own = |url: &&Url| url.listen_ip() == Some(endpoint.ip()) && url.port() == Some(endpoint.port());
             if let Some(url) = self.addr.iter().find(is_own).filter(|_| !self.mirror.is_empty()) {
                 return invalid(format!("KV_ADDR has {url}, where this node serves its mirror; change KV_CLIENT_PORT"));
@@ -558,6 +558,13 @@ impl EmbedConfig {
             None => SocketAddr::new(self.advertised_ip()?, port).to_string(),
         };
         node_url(&address, self.is_tls()).parse()
+    }
+
+    /// The address of the local [endpoint](super::endpoint). A node that listens on a loopback IP uses that IP, so that nodes on one
+    /// machine do not collide.
+    pub(super) fn endpoint_address(&self) -> SocketAddr {
+        let own = self.listen_ip.or_else(|| self.listening_ip().ok()).filter(IpAddr::is_loopback);
+        SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), self.client_port)
     }
 
     /// The address on which the node's ports listen.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -15,7 +16,7 @@ use super::bootstrap::wire;
 use super::certificates::{self, Certificates};
 use super::config::EmbedConfig;
 use super::member::nodes_of;
-use super::probe::pace::Slowdown;
+use super::pace::Slowdown;
 use super::record::RecordStore;
 use super::roster::{Contact, Roster};
 use crate::config::Url;
@@ -24,6 +25,9 @@ use crate::proto::node::Report;
 use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
+
+/// The delay between successive servers' attempts to create the cluster's first CA, so that usually only one server creates it.
+const CREATION_STAGGER: Duration = Duration::from_secs(2);
 
 /// The reason that a node cannot continue in its role, as learned from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -265,6 +269,20 @@ impl NodeContext {
             && let Some(unreported) = self.failures.admit()
         {
             tracing::warn!(error = %err, unreported, "failed to {operation}");
+        }
+    }
+
+    /// Creates the cluster's first CA, if this node is a voting server and does not receive a CA from another server in time. If several
+    /// servers create a CA concurrently, merging their records leaves only one.
+    pub async fn create_first_authority(&self) {
+        if self.certificates.is_none() || self.role() == Role::Client || self.driver.promotion.is_some() {
+            return;
+        }
+        let earlier = self.known().map_or(0, |known| known.servers.iter().filter(|server| server.node < self.me().node).count());
+        tokio::time::sleep(CREATION_STAGGER * earlier as u32).await;
+        if self.record.get(|record| record.generation()) == 0 {
+            self.log_failure("create the cluster's CA", certificates::add_authority(&self.record, Duration::ZERO).await);
+            self.apply_record();
         }
     }
 }

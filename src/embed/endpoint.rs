@@ -10,8 +10,6 @@
 //! | etcd, with `KV_TLS_*` only | as configured by `KV_TLS_*` | `KV_TLS_CERT` |
 //! | any other | nothing | plain text |
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-
 use super::bootstrap::client::node_url;
 use super::config::{Backend, EmbedConfig};
 use crate::api::Listener;
@@ -21,17 +19,11 @@ use crate::error::{Error, Result};
 use crate::proxy::{Proxy, ProxyPorts};
 use crate::tls::{self, NodeTls, Tls};
 
-/// The endpoint's address. A node that listens on a loopback IP uses that IP, so that nodes on one machine do not collide.
-pub(super) fn address(config: &EmbedConfig) -> SocketAddr {
-    let own = config.listen_ip.or_else(|| config.listening_ip().ok()).filter(IpAddr::is_loopback);
-    SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), config.client_port)
-}
-
 /// The URL on which a node's server has to listen in addition to its own address, if any.
 pub(super) fn server_url(config: &EmbedConfig) -> Result<Option<Url>> {
     let own = config.listening_ip()?;
     let is_needed = !config.mirror.is_empty() && !own.is_loopback() && !own.is_unspecified();
-    is_needed.then(|| node_url(&address(config).to_string(), config.is_tls()).parse()).transpose()
+    is_needed.then(|| node_url(&config.endpoint_address().to_string(), config.is_tls()).parse()).transpose()
 }
 
 /// Opens the endpoint of a node without a server. `own_ca` is set if the cluster has its own CA.
@@ -39,7 +31,7 @@ pub(super) fn server_url(config: &EmbedConfig) -> Result<Option<Url>> {
 /// # Errors
 /// `Io` for the port; `Config` for a certificate file.
 pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client: Client, mirror: Mirror) -> Result<ProxyPorts> {
-    let (address, mut server) = (address(config), config.member());
+    let (address, mut server) = (config.endpoint_address(), config.member());
     if config.backend == Backend::Etcd {
         server.client_transport_security = security_of_etcd(config, &server)?;
     }

@@ -32,7 +32,7 @@ use super::config::{Backend, EmbedConfig};
 use super::context::{Departure, NodeContext};
 use super::probe::nodes::NodeProber;
 use super::security::Security;
-use super::{backend_switch, certificates, health, membership};
+use super::{backend_switch, health, membership};
 use crate::api::Serving;
 use crate::error::{Error, Result};
 use crate::util::backoff::Backoff;
@@ -198,11 +198,7 @@ impl Supervisor<'_> {
         let prober = NodeProber::default();
         // These tasks already run while the server starts, because the server may need the CA from another server.
         let background = async {
-            tokio::join!(
-                prober.run(&node, &config, &outputs.foreign_clusters),
-                outputs.follow(&node),
-                certificates::create_first_authority(&node)
-            );
+            tokio::join!(prober.run(&node, &config, &outputs.foreign_clusters), outputs.follow(&node), node.create_first_authority());
             pending::<Infallible>().await
         };
         tokio::select! {

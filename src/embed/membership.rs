@@ -69,11 +69,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::admin::Admin;
 pub use super::bootstrap::paxos::MembershipChange;
-use super::bootstrap::paxos::Refusal;
 use super::config::EmbedConfig;
 use super::context::NodeContext;
-use crate::error::{Error, ErrorKind, Result};
-use crate::member::membership::promotion::{ineligible, reason};
+use crate::error::{Error, Result};
+use crate::member::membership::promotion::reason;
 
 pub(super) mod commands;
 pub(super) mod promote;
@@ -83,20 +82,6 @@ pub(super) mod sync;
 /// Maximum queued changes from the host. When full, the host waits.
 pub(super) const REQUESTS_MAX: usize = 4;
 
-/// Refusal reasons specific to nodes, in addition to those in [`reason`]; see the module docs.
-pub(super) const UNREACHABLE: &str = "Unreachable";
-const NO_CLUSTER: &str = "NoCluster";
-const OTHER_CLUSTER: &str = "OtherCluster";
-const NOT_A_CLIENT: &str = "NotAClient";
-const SAME_NODE: &str = "SameNode";
-pub(super) const AMBIGUOUS: &str = "Ambiguous";
-const NOT_ELIGIBLE: &str = "NotEligible";
-const NO_CLIENT: &str = "NoClient";
-pub(super) const NOT_A_NODE: &str = "NotANode";
-pub(super) const NO_OWN_CA: &str = "NoOwnCa";
-const FAILED: &str = "Failed";
-const NOT_EMBEDDED: &str = "NotEmbedded";
-
 /// A request of the host.
 pub(super) enum HostChange {
     Servers(MembershipChange),
@@ -105,20 +90,6 @@ pub(super) enum HostChange {
 
 /// A request of the host, and the channel for its outcome.
 pub(super) type HostRequest = (HostChange, oneshot::Sender<Result<()>>);
-
-/// The error of a node whose store is an external etcd.
-pub(super) fn not_embedded() -> Error {
-    ineligible(NOT_EMBEDDED, "the store is an external etcd, which manages its own members")
-}
-
-/// Converts an error into the form that is sent to another node.
-pub(super) fn refusal(err: Error) -> Refusal {
-    match err {
-        Error::Ineligible { reason, what } => Refusal { reason, what },
-        err if err.kind() == ErrorKind::OutcomeUnknown => Refusal { reason: String::new(), what: err.to_string() },
-        err => Refusal { reason: FAILED.into(), what: err.to_string() },
-    }
-}
 
 /// Executes the host's requests in turn, each with the node's `current` context. A request keeps running even if it causes a change of
 /// role.

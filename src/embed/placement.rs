@@ -1,4 +1,5 @@
-//! Placement: which nodes should be servers, and which server should lead. The rules here are pure; [`steering`] applies them.
+//! Placement: which nodes should be servers, and which server should lead. The rules here are pure; [`steering`](super::steering) applies
+//! them.
 //!
 //! Servers are spread over zones as evenly as the eligible nodes allow. A node without a zone ranks below a node in a zone with no server,
 //! and above a node in a zone that already has a server.
@@ -6,8 +7,6 @@
 use std::cmp::Reverse;
 
 use crate::proto::node::Report;
-
-pub(super) mod steering;
 
 /// The default of `KV_LEADER_PRIORITY`.
 pub(super) const DEFAULT_PRIORITY: u32 = 1;

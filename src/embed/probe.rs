@@ -8,13 +8,12 @@
 //! | peer port of all nodes | `nodes`: an [exchange](super::exchange) of reports, every one to ten seconds | the servers and their addresses, foreign clusters, certificates, candidates to replace a dead server |
 //!
 //! Each prober is one task, with one connection to each address. The clients of a large cluster poll less often, and keep fewer connections
-//! (`pace`).
+//! ([`pace`](super::pace)).
 
 mod connection;
 pub(super) mod foreign;
 mod latency;
 pub(super) mod nodes;
-pub(super) mod pace;
 pub(super) mod rediscovery;
 pub(super) mod status;
 pub(super) mod store;

@@ -1,11 +1,8 @@
 //! The cluster record: the cluster's origin, its CA, the nodes that were removed, and the older clusters that it has discovered.
 //!
 //! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
-//! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests differ.
-//!
-//! ```text
-//! cluster-record = RecordFile of proto/quorate/node.proto | CRC-32C of these bytes, big-endian
-//! ```
+//! Every node stores a copy in [`cluster-record`](record_file), and [merges](Record::merge) a server's copy into its own when their digests
+//! differ.
 //!
 //! # Invariants
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
@@ -14,7 +11,6 @@
 //! - A rotation of the CA is timed by the fastest clock among the servers, so that all nodes take each step together.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
@@ -23,20 +19,19 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::bootstrap::paxos::{NodeId, Role};
+use super::bootstrap::record_file;
 use super::bootstrap::saver::Saver;
 use super::bootstrap::wire::from_id;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::proto::node::{Authority, Pin, Record, RecordFile};
 use crate::status::unix_ms;
-use crate::storage::files::{read_existing, write_whole};
 use crate::tls::Trust;
 use crate::util::sync::lock;
 
 #[cfg(test)]
 mod tests;
 
-pub(super) const FILE: &str = "cluster-record";
-const FORMAT: u32 = 1;
+pub(super) use record_file::{FILE, write};
 
 /// The placeholder creation time of a cluster that was bootstrapped before records existed. It is older than any real time. A server that
 /// has lost its record uses it too, so in a merge any real time replaces it.
@@ -196,34 +191,6 @@ fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
     *own = all.into_iter().take(CLUSTERS_MAX).collect();
 }
 
-/// Reads the record file in a node's directory; `None` if there is none.
-///
-/// # Errors
-/// `Corrupt` or `Format` if the file is invalid; `Io`.
-pub(super) fn read(dir: &Path) -> Result<Option<RecordFile>> {
-    let path = dir.join(FILE);
-    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
-    let damaged = |what: String| Error::Corrupt { path: path.clone(), offset: None, what };
-    let checked = bytes.split_last_chunk().filter(|(content, checksum)| crc32c::crc32c(content) == u32::from_be_bytes(**checksum));
-    let (content, _) =
-        checked.ok_or_else(|| damaged("the checksum does not match; remove the file to fetch it from the servers".into()))?;
-    let file = RecordFile::decode(content).map_err(|err| damaged(err.to_string()))?;
-    if file.format > FORMAT {
-        return Err(Error::Format { path, what: format!("format version {} is newer than this release's, {FORMAT}", file.format) });
-    }
-    Ok(Some(file))
-}
-
-/// Replaces the record file in a node's directory.
-///
-/// # Errors
-/// `Io`.
-pub(super) fn write(dir: &Path, file: &RecordFile) -> Result<()> {
-    let mut bytes = RecordFile { format: FORMAT, ..file.clone() }.encode_to_vec();
-    bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-    write_whole(dir, FILE, &bytes)
-}
-
 /// A running node's copy of the record.
 pub(super) struct RecordStore {
     current: Mutex<RecordFile>,
@@ -289,7 +256,7 @@ impl RecordStore {
         let current = lock(&self.current).clone();
         if current != *stored {
             let file = current.clone();
-            self.saver.run(move |dir| write(dir.path(), &file)).await?;
+            self.saver.run(move |dir| record_file::write(dir.path(), &file)).await?;
             *lock(&self.stored_digest) = current.record.as_ref().map(Record::digest).unwrap_or_default();
             *stored = current;
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::bootstrap::paxos::{NodeId, NodeInfo};
-use super::probe::pace::Slowdown;
+use super::pace::Slowdown;
 use crate::proto::node::Report;
 use crate::util::sync::lock;
 

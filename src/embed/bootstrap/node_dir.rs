@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kv-state.json        the node's id and state; see `state_file`
-//! cluster-record       see `record`
+//! cluster-record       see `record_file`
 //! node.key             the node's private key, if the cluster has its own CA
 //! server/              a server's data
 //! mirror/              a client's copy of the keys in KV_MIRROR
@@ -21,9 +21,9 @@ use std::time::SystemTime;
 use chrono::{DateTime, Utc};
 
 use super::paxos::{NodeId, NodeState, Role, Unbound};
+use super::record_file;
 use super::state_file::{self, FILE};
 use super::wire::from_id;
-use crate::embed::record;
 use crate::error::{Error, Result};
 use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
@@ -161,14 +161,14 @@ pub(crate) fn create_id(path: &Path, with_key: bool) -> Result<NodeId> {
 
 fn create(path: &Path, record: &RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     let (node, state) = (create_id(path, options.with_key)?, NodeState::Unbound(Unbound::default()));
-    record::write(path, record)?;
+    record_file::write(path, record)?;
     state_file::write(path, node, &state)?;
     Ok((node, state))
 }
 
 /// Sets aside the data that an existing node no longer uses. Returns the node's id and state, which are new if it has left its cluster.
 fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
-    let file = record::read(path)?.unwrap_or_default();
+    let file = record_file::read(path)?.unwrap_or_default();
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
     let has_former_server = match &state {
         NodeState::Removed { cluster } if file.record.as_ref().is_some_and(|record| record.is_removed(node)) => {
@@ -196,7 +196,7 @@ fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, op
     stage(path, node, &[SERVER, KEY], options)?;
     let staging = path.join(STAGING);
     if !staging.join(FILE).exists() {
-        record::write(&staging, &RecordFile { record: file.record, ..RecordFile::default() })?;
+        record_file::write(&staging, &RecordFile { record: file.record, ..RecordFile::default() })?;
         state_file::write(&staging, node, state)?;
     }
     create(path, &RecordFile { has_joined: true, successor: file.successor, ..RecordFile::default() }, options)
@@ -287,17 +287,18 @@ mod tests {
         for (state, successor) in [(NodeState::Removed { cluster: 7 }, None), (bound(Role::Server), Some(8))] {
             let root = tempfile::tempdir().unwrap();
             let before = leave(root.path(), &options, &state, "old");
-            record::write(root.path(), &RecordFile { successor: successor.map(id).unwrap_or_default(), ..RecordFile::default() }).unwrap();
+            record_file::write(root.path(), &RecordFile { successor: successor.map(id).unwrap_or_default(), ..RecordFile::default() })
+                .unwrap();
             let (dir, state) = NodeDir::open(root.path(), &options).unwrap();
             assert!(dir.node() != before && matches!(state, NodeState::Unbound(_)));
-            let file = record::read(root.path()).unwrap().unwrap();
+            let file = record_file::read(root.path()).unwrap().unwrap();
             assert!(file.has_joined && from_id(&file.successor) == successor);
             assert_eq!(marks_aside(root.path(), SERVER), ["old"]);
         }
         let root = tempfile::tempdir().unwrap();
         let mut record = Record::default();
         record.remove_node(leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old"), SystemTime::now());
-        record::write(root.path(), &RecordFile { record: Some(record), ..RecordFile::default() }).unwrap();
+        record_file::write(root.path(), &RecordFile { record: Some(record), ..RecordFile::default() }).unwrap();
         assert!(matches!(NodeDir::open(root.path(), &options), Err(Error::Removed)) && root.path().join(SERVER).exists());
     }
 

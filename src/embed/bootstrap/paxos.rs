@@ -49,13 +49,13 @@ pub use self::join::JOIN_TICKS;
 use self::join::KnownClusters;
 pub use self::message::{NodeRequest, NodeResponse};
 use self::policy::BootstrapPolicy;
-pub use self::promotion::{MembershipChange, NodeStanding, PromotionGrant, Refusal};
 use self::proposer::ClusterProposal;
 pub use self::proposer::{ATTEMPT_TICKS, RANK_TICKS};
 #[cfg(test)]
 pub(crate) use self::types::node_info;
 pub use self::types::{
-    Ballot, ClusterView, Decision, Effect, EntryStatus, JOIN_MAX, JoinList, NodeId, NodeInfo, NodeState, Role, Unbound, quorum,
+    Ballot, ClusterView, Decision, EntryStatus, JOIN_MAX, JoinList, MembershipChange, NodeId, NodeInfo, NodeStanding, NodeState,
+    PromotionGrant, Refusal, Role, Unbound, quorum,
 };
 
 /// Ticks between `Hello` messages to every listed node. The unanswered messages of a proposal are resent at the same interval.
@@ -63,6 +63,21 @@ pub const HELLO_TICKS: u64 = 2;
 
 /// Ticks after which a node that does not answer no longer counts as ready.
 pub const FRESH_TICKS: u64 = 15;
+
+/// An action for the driver to execute. See the [module docs](self) for the contract.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Effect {
+    /// Persist this state, replacing the previous one.
+    Save(NodeState),
+    /// Answer the request that is being handled.
+    Answer(NodeResponse),
+    /// Send a request to the entry of the list with this index.
+    Ask { at: usize, ask: NodeRequest },
+    /// The node belongs to a cluster from now on.
+    Bound,
+    /// A node of another cluster was found. Nothing is changed: an operator must investigate.
+    Conflict { ours: u128, theirs: u128 },
+}
 
 /// The last response from an entry of the list.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{MembershipChange, NO_CLIENT, NO_OWN_CA, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, execute_or_forward, refusal};
+use super::{MembershipChange, execute_or_forward};
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Refusal, Role};
 use crate::embed::bootstrap::wire;
@@ -13,6 +13,7 @@ use crate::embed::certificates;
 use crate::embed::context::NodeContext;
 use crate::embed::placement::Placement;
 use crate::embed::record::ACTIVATION_DELAY;
+use crate::embed::refusal::{NO_CLIENT, NO_OWN_CA, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, refusal};
 use crate::embed::roster::Contact;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};

@@ -6,12 +6,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 
 use super::commands::change_record;
-use super::{AMBIGUOUS, MembershipChange, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE, promote};
+use super::{MembershipChange, promote};
 use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, host_port};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeResponse, NodeStanding};
 use crate::embed::config::address;
 use crate::embed::context::NodeContext;
 use crate::embed::probe::nodes::PeerAnswer;
+use crate::embed::refusal::{AMBIGUOUS, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE};
 use crate::embed::roster::Contact;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};

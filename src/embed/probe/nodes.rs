@@ -15,7 +15,7 @@
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
-//! The clients of a large cluster [stretch](super::pace) these intervals.
+//! The clients of a large cluster [stretch](crate::embed::pace) these intervals.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
@@ -30,11 +30,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::foreign::{ForeignCluster, ForeignClusterLog};
-use super::pace::Slowdown;
 use crate::embed::bootstrap::client::{NodeClient, REQUEST_TIMEOUT, Reply};
 use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeResponse, NodeStanding, Role};
 use crate::embed::config::EmbedConfig;
 use crate::embed::context::NodeContext;
+use crate::embed::pace::Slowdown;
 use crate::util::sync::lock;
 
 /// How often the schedule is checked.

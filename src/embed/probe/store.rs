@@ -5,7 +5,7 @@
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
 //! ```
 //!
-//! The clients of a large cluster [stretch](super::pace) both intervals while the store is healthy.
+//! The clients of a large cluster [stretch](crate::embed::pace) both intervals while the store is healthy.
 //!
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
@@ -21,12 +21,12 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use super::connection::{ProbeFailure, ReadAnswer, StoreConnection, read_request};
 use super::latency::{Latencies, Peer, ServerTable};
-use super::pace::Slowdown;
 use super::status::ClientStatus;
 use crate::client::{AuthConnector, Client, Gate, Router};
 use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, RECOVERED, Tracker};
 use crate::embed::bootstrap::client::CONNECT_TIMEOUT;
 use crate::embed::context::NodeContext;
+use crate::embed::pace::Slowdown;
 use crate::member::Member;
 use crate::metrics::Counters;
 use crate::metrics::node::EndpointFigures;

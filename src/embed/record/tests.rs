@@ -1,8 +1,10 @@
 use std::time::UNIX_EPOCH;
 
 use super::super::bootstrap::node_dir::{DirOptions, NodeDir};
+use super::super::bootstrap::record_file::{FORMAT, read};
 use super::super::bootstrap::wire::id;
 use super::*;
+use crate::error::Error;
 use crate::proto::node::Origin;
 
 fn at(seconds: u64) -> SystemTime {

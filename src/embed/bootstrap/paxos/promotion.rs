@@ -13,63 +13,7 @@
 //! - A promotion is replaced only by a promotion with a higher Raft log index. A client that receives a replayed old promotion considers
 //!   itself promoted until its next start, when it discovers that the member was removed.
 
-use super::{ClusterView, Effect, NodeResponse, NodeState, PaxosNode, Role};
-
-/// The Raft membership granted to a promoted node.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PromotionGrant {
-    /// The node's member id.
-    pub member: u64,
-    /// The servers' cluster id.
-    pub cluster: u64,
-    /// The index of a Raft log entry at which the node is a member. The promotion with the higher index is newer.
-    pub since: u64,
-}
-
-/// The standing of a node within its cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum NodeStanding {
-    /// A client.
-    Client,
-    /// A client that was promoted, and becomes a server at its next start.
-    Enlisted,
-    /// A server.
-    Server,
-}
-
-/// A change of the servers: see [`membership`](crate::embed::membership). Nodes are identified by address, and servers by name, address or
-/// id.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum MembershipChange {
-    /// Promotes these nodes, all in one change.
-    Grow {
-        /// The `host:port` of each node.
-        nodes: Vec<String>,
-    },
-    /// Promotes a node, and removes a server.
-    Replace {
-        /// The server to remove.
-        server: String,
-        /// The node to promote.
-        by: String,
-        /// Replace the server even if it is alive.
-        even_alive: bool,
-    },
-    /// Removes a server.
-    Remove {
-        /// The server to remove.
-        server: String,
-    },
-}
-
-/// Why a [`MembershipChange`] was not made, or why its outcome is unknown.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Refusal {
-    /// A stable, machine-readable reason. If empty, it is not known whether the change was made.
-    pub reason: String,
-    /// A description of the problem, with the node or server concerned and what to do.
-    pub what: String,
-}
+use super::{ClusterView, Effect, NodeResponse, NodeStanding, NodeState, PaxosNode, PromotionGrant, Role};
 
 impl PaxosNode {
     /// The membership granted to this node, if it was promoted.

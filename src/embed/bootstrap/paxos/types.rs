@@ -5,9 +5,6 @@ use std::fmt;
 
 use sha2::{Digest, Sha256};
 
-use super::PromotionGrant;
-use super::message::{NodeRequest, NodeResponse};
-
 /// Maximum entries in a JOIN list. Longer lists are rejected, because every entry is polled continuously.
 pub const JOIN_MAX: usize = 64;
 
@@ -87,7 +84,63 @@ impl fmt::Display for Role {
     }
 }
 
-/// A node's persistent state. See [`Effect::Save`].
+/// The Raft membership granted to a promoted node.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PromotionGrant {
+    /// The node's member id.
+    pub member: u64,
+    /// The servers' cluster id.
+    pub cluster: u64,
+    /// The index of a Raft log entry at which the node is a member. The promotion with the higher index is newer.
+    pub since: u64,
+}
+
+/// The standing of a node within its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum NodeStanding {
+    /// A client.
+    Client,
+    /// A client that was promoted, and becomes a server at its next start.
+    Enlisted,
+    /// A server.
+    Server,
+}
+
+/// A change of the servers: see [`membership`](crate::embed::membership). Nodes are identified by address, and servers by name, address or
+/// id.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum MembershipChange {
+    /// Promotes these nodes, all in one change.
+    Grow {
+        /// The `host:port` of each node.
+        nodes: Vec<String>,
+    },
+    /// Promotes a node, and removes a server.
+    Replace {
+        /// The server to remove.
+        server: String,
+        /// The node to promote.
+        by: String,
+        /// Replace the server even if it is alive.
+        even_alive: bool,
+    },
+    /// Removes a server.
+    Remove {
+        /// The server to remove.
+        server: String,
+    },
+}
+
+/// Why a [`MembershipChange`] was not made, or why its outcome is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Refusal {
+    /// A stable, machine-readable reason. If empty, it is not known whether the change was made.
+    pub reason: String,
+    /// A description of the problem, with the node or server concerned and what to do.
+    pub what: String,
+}
+
+/// A node's persistent state. See [`Effect::Save`](super::Effect::Save).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeState {
     /// The node belongs to no cluster yet.
@@ -155,7 +208,7 @@ pub struct JoinList {
 }
 
 impl JoinList {
-    /// A list of normalized addresses. [`Effect::Ask`] names an entry by its index.
+    /// A list of normalized addresses. [`Effect::Ask`](super::Effect::Ask) names an entry by its index.
     pub fn new(entries: Vec<String>, servers: usize) -> JoinList {
         let mut sorted: Vec<&String> = entries.iter().collect();
         sorted.sort();
@@ -174,21 +227,6 @@ impl JoinList {
 /// remembers the decision if another has lost its disk. With three or fewer listed nodes, the quorum is all of them.
 pub fn quorum(listed: usize) -> usize {
     listed.min((listed + 2).div_ceil(2))
-}
-
-/// An action for the driver to execute. See the [module docs](super) for the contract.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Effect {
-    /// Persist this state, replacing the previous one.
-    Save(NodeState),
-    /// Answer the request that is being handled.
-    Answer(NodeResponse),
-    /// Send a request to the entry of the list with this index.
-    Ask { at: usize, ask: NodeRequest },
-    /// The node belongs to a cluster from now on.
-    Bound,
-    /// A node of another cluster was found. Nothing is changed: an operator must investigate.
-    Conflict { ours: u128, theirs: u128 },
 }
 
 /// The status of an entry of the list.

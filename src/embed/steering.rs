@@ -1,4 +1,5 @@
-//! The leader's part in placement: it moves servers to spread them over zones, and transfers leadership to a server with a higher priority.
+//! The leader's part in [placement](super::placement): it moves servers to spread them over zones, and transfers leadership to a server
+//! with a higher priority.
 //!
 //! # Invariants
 //! - One server moves at a time, and only while all servers are up. The old server is removed only once its successor votes.
@@ -11,13 +12,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Placement, next_move};
-use crate::embed::bootstrap::client::host_port;
-use crate::embed::context::NodeContext;
-use crate::embed::member::promoted_node;
-use crate::embed::membership::requests::{find_client, promotion};
-use crate::embed::replacement::decide::{FailedPromotions, LeadershipTimer};
-use crate::embed::roster::Contact;
+use super::bootstrap::client::host_port;
+use super::context::NodeContext;
+use super::member::promoted_node;
+use super::membership::requests::{find_client, promotion};
+use super::placement::{Placement, next_move};
+use super::replacement::decide::{FailedPromotions, LeadershipTimer};
+use super::roster::Contact;
 use crate::member::Member;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,7 +32,7 @@ const HOLD_MIN: Duration = Duration::from_secs(2);
 const HOLD_MAX: Duration = Duration::from_secs(120);
 
 /// Moves servers while this server leads, until the future is dropped.
-pub(in crate::embed) async fn move_servers(member: &Member, node: &NodeContext, replace_after: Option<Duration>) {
+pub(super) async fn move_servers(member: &Member, node: &NodeContext, replace_after: Option<Duration>) {
     let settle = replace_after.map_or(SETTLE_TIME, |after| after.min(SETTLE_TIME));
     let (mut timer, mut failures) = (LeadershipTimer::default(), FailedPromotions::default());
     loop {
@@ -72,7 +73,7 @@ pub(in crate::embed) async fn move_servers(member: &Member, node: &NodeContext, 
 }
 
 /// Transfers the leadership to the fit server with the highest priority, until the future is dropped.
-pub(in crate::embed) async fn follow_priorities(member: &Member, node: &NodeContext, own_priority: u32) {
+pub(super) async fn follow_priorities(member: &Member, node: &NodeContext, own_priority: u32) {
     let (mut hold, mut last_transfer) = (HOLD_MIN, Instant::now());
     let mut fit_since: BTreeMap<u64, Instant> = BTreeMap::new();
     loop {
