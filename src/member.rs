@@ -69,12 +69,12 @@ use snapshot_server::SnapshotServer;
 use transfer::LeadershipTransfer;
 use users::Users;
 
-pub(crate) use context::{Health, MemberOptions};
+pub(crate) use context::{Health, MemberOptions, UserOptions};
 pub(crate) use leadership::{Contact, is_learner};
 pub(crate) use membership::directory::MemberInfo;
 pub(crate) use peer_monitor::{OTHER_DATA, REMOVED};
 pub(crate) use requests::RangeAnswer;
-pub(crate) use users::{Unidentified, UserOptions};
+pub(crate) use users::Unidentified;
 
 mod batcher;
 mod catch_up_queue;

@@ -44,6 +44,7 @@ use crate::storage::{Backend, Record, Revision};
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::sort_yielding;
 
+pub(crate) mod budget;
 #[cfg(any(test, fuzzing))]
 mod check;
 pub(crate) mod claims;

@@ -9,7 +9,7 @@
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
 //! | [`apply`] | applies entries to the state |
 //! | [`config`] | openraft's settings |
-//! | [`network`], [`rpc`], [`replication`] | clients of the other members; Raft's messages; pipelined appends |
+//! | [`network`], [`rpc`] | clients of the other members; Raft's messages, and pipelined appends |
 //! | [`commit_notice`] | delays the appends that only announce a commit |
 //! | [`transfer`] | snapshots from one member to another |
 //! | [`restored`] | the initial state of a cluster that is restored from a backup |
@@ -47,7 +47,6 @@ pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod network;
-mod replication;
 pub(crate) mod restored;
 pub(crate) mod rpc;
 pub(crate) mod seed;

@@ -23,7 +23,7 @@ use tokio_util::task::TaskTracker;
 
 use super::leadership::LeaderTracker;
 use super::node_controls::NodeControls;
-use super::users::UserOptions;
+use crate::auth::TokenProvider;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Counters;
@@ -53,6 +53,15 @@ pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A commit that the leader reports is passed to Raft only if it is fewer than this many entries past the end of the local log. While the
 /// disk is stalled, Raft queues a response to each report, and a member that lags this far gains nothing from the reports.
 const REPORTED_AHEAD_MAX: u64 = 256;
+
+/// The part of the configuration that concerns users.
+#[derive(Clone, Debug)]
+pub(crate) struct UserOptions {
+    pub tokens: Arc<TokenProvider>,
+    pub bcrypt_cost: u32,
+    /// Whether a client without a token is identified by the common name in its certificate.
+    pub by_certificate: bool,
+}
 
 /// The configuration settings that a member's components use.
 #[derive(Clone, Debug)]

@@ -24,6 +24,7 @@ use super::proposer::{Pending, costlier_branch};
 use crate::auth::Caller;
 use crate::auth::store::AuthStore;
 use crate::error::{ApplyError, Error, Result};
+use crate::mvcc::budget::ANSWER_BYTES_MAX;
 use crate::mvcc::hash::KvHash;
 use crate::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
 use crate::mvcc::read_txn::{self, Evaluated, Started};
@@ -41,7 +42,7 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{ClusterVersion, Command};
 use crate::raft::Reply;
 use crate::raft::apply::TTL_IS_FINAL;
-use crate::raft::transfer::write::SnapshotStart;
+use crate::raft::machine::snapshots::SnapshotStart;
 use crate::util::environment;
 use crate::util::sync::{lock, read};
 
@@ -322,7 +323,7 @@ impl Member {
     }
 }
 
-/// Whether the response to a command may exceed [`txn::ANSWER_BYTES_MAX`], assuming that no key-value pair is larger than `pair_bytes`.
+/// Whether the response to a command may exceed [`ANSWER_BYTES_MAX`], assuming that no key-value pair is larger than `pair_bytes`.
 fn may_have_large_response(op: &Op, pair_bytes: usize) -> bool {
     let bytes = |range_end: &[u8]| if range_end.is_empty() { pair_bytes } else { usize::MAX };
     let bytes_max = match op {
@@ -338,7 +339,7 @@ fn may_have_large_response(op: &Op, pair_bytes: usize) -> bool {
         }),
         _ => 0,
     };
-    bytes_max > txn::ANSWER_BYTES_MAX
+    bytes_max > ANSWER_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -26,8 +26,8 @@ use super::context::MemberContext;
 use crate::error::{Error, Result};
 use crate::proto::peer::{GetSnapshotRequest, GetSnapshotResponse};
 use crate::raft::log_id_to_proto;
+use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::transfer::OutgoingSnapshot;
-use crate::raft::transfer::write::SnapshotStart;
 
 /// How long a snapshot waits for the next chunk request before it is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

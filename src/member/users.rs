@@ -42,15 +42,6 @@ use crate::util::sync::{lock, read};
 /// How long a member may take to report whether it supports users.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The part of the configuration that concerns users.
-#[derive(Clone, Debug)]
-pub(crate) struct UserOptions {
-    pub tokens: Arc<TokenProvider>,
-    pub bcrypt_cost: u32,
-    /// Whether a client without a token is identified by the common name in its certificate.
-    pub by_certificate: bool,
-}
-
 /// Why a caller could not be identified.
 pub(crate) enum Unidentified {
     InvalidToken,

@@ -13,7 +13,7 @@ use crate::error::ApplyError;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 
-use super::txn::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
+use super::budget::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
 
 /// The maximum number of matches that one check visits, where a match is a put whose key lies in a later range. A Txn with more matches is
 /// refused as having too many operations. A single path through a Txn would exceed [`ANSWER_BYTES_MAX`] before reaching this limit, so only

@@ -26,8 +26,8 @@ use crate::proto::{EncodedKv, KeyValue};
 use crate::storage::history::Reader;
 use crate::storage::{Record, Revision};
 
+use super::budget::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::index::{KeyIndex, KeyState, Meta};
-use super::txn::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
 /// The maximum total size of the values that one Range holds in memory, in bytes. Values beyond this limit are fetched again when the

@@ -17,9 +17,10 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 
+use super::budget::{ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED};
 use super::index::KeyState;
 use super::range::{InlineBudget, RangeScan};
-use super::txn::{self, ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED, Tally};
+use super::txn::{self, Tally};
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState};
 
 /// The outcome of a read-only Txn, and its operation counts for the metrics.

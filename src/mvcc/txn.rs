@@ -34,6 +34,7 @@ use crate::proto::etcdserverpb::{
     ResponseOp, TxnRequest, TxnResponse,
 };
 
+use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
@@ -42,56 +43,6 @@ use super::{KeyRange, Store, Writer, own_reads};
 /// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
 pub(crate) const NESTING_MAX: usize = 32;
-
-/// Maximum bytes of key-value pairs in the response to one Txn or DeleteRange. The pairs are held in memory until the response is sent
-/// because, unlike the pairs of a Range, they cannot be fetched a second time. A request that needs more is refused before it has changed
-/// anything.
-pub(crate) const ANSWER_BYTES_MAX: usize = 48 << 20;
-
-/// The number of pairs that a response may have without being measured beforehand. No pair is larger than a request, so with the
-/// default `max-request-bytes` (1.5 MiB) these pairs total at most about `ANSWER_BYTES_MAX`. With a higher limit they can exceed it.
-pub(super) const PAIRS_UNMEASURED: usize = 32;
-
-/// Memory overhead charged for each pair of a response, in addition to its encoding. The value must not change, because it affects the
-/// outcome of apply.
-pub(super) const PAIR_OVERHEAD_BYTES: usize = 96;
-
-/// The maximum cost of evaluating one Txn: visiting a key costs 1, and reading a record costs [`READ_COST`]. This is about a second of
-/// work; a Txn that needs more is refused as having too many operations before it has changed anything. All members evaluate the Txn at the
-/// same log position, so all of them refuse it.
-const WORK_MAX: usize = 8 << 20;
-
-/// The cost of reading a record, in addition to the cost of visiting its key.
-pub(super) const READ_COST: usize = 8;
-
-/// The cost of a key that a range finds: `count`, `measure` and `execute` each visit it.
-pub(super) const VISIT_COST: usize = 3;
-
-/// The work and response bytes that one Txn may still use.
-pub(super) struct Budget {
-    work: usize,
-    bytes: usize,
-}
-
-impl Budget {
-    pub(super) fn new() -> Budget {
-        Budget { work: WORK_MAX, bytes: ANSWER_BYTES_MAX }
-    }
-
-    /// Charges work to the budget.
-    pub(super) fn work(&mut self, work: usize) -> Result<()> {
-        let left = self.work.checked_sub(work);
-        // If the budget is exceeded, the work up to the limit has still been done, so the tally must count it.
-        self.work = left.unwrap_or(0);
-        left.map(drop).ok_or_else(|| ApplyError::TooManyOps.into())
-    }
-
-    /// Charges response bytes to the budget.
-    pub(super) fn answer(&mut self, bytes: usize) -> Result<()> {
-        self.bytes = self.bytes.checked_sub(bytes).ok_or(ApplyError::ResponseTooLarge)?;
-        Ok(())
-    }
-}
 
 /// Operation counts, as etcd counts them: operations inside a Txn count like those outside, a compare counts as a Range, and a DeleteRange
 /// counts once, however many keys it deletes.
@@ -409,7 +360,7 @@ fn range_in(writer: &mut Writer<'_>, request: &RangeRequest) -> Result<RangeResp
 pub(crate) fn txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<TxnResponse> {
     let mut budget = Budget::new();
     let response = txn_within(writer, request, lease_exists, &mut budget);
-    writer.tally.work += (WORK_MAX - budget.work) as u64;
+    writer.tally.work += budget.work_used() as u64;
     response
 }
 
@@ -431,7 +382,7 @@ fn txn_within(
 /// Executes the writes of a Txn that etcd has already applied or will apply. Builds no response, and does not enforce the limits on work
 /// and response size, which etcd does not have.
 pub(crate) fn unanswered_txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<()> {
-    for op in checked_branches(writer, request, lease_exists, &mut Budget { work: usize::MAX, bytes: usize::MAX })?.ops {
+    for op in checked_branches(writer, request, lease_exists, &mut Budget::unlimited())?.ops {
         match op {
             Request::RequestPut(put) => drop(do_put(writer, put)?),
             Request::RequestDeleteRange(delete) => unanswered_delete(writer, delete)?,

@@ -31,9 +31,11 @@ use crate::util::sync::{lock, read, write};
 
 use super::alarms::Alarms;
 use super::members::Members;
-use super::transfer::SnapshotTransfers;
-use super::transfer::write::SnapshotStart;
 use super::{LogId, SnapshotMeta, StoredMembership, log_id_from_proto, stored_membership_from_proto, stored_membership_to_proto};
+
+pub(crate) mod snapshots;
+
+use snapshots::{SnapshotStart, SnapshotTransfers};
 
 /// Metadata keys. They are stored on disk and must not change.
 pub(super) const META_LEASE: &[u8] = b"lease/";

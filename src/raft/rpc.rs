@@ -27,10 +27,13 @@ use crate::util::environment::{self, Fault};
 use super::apply::SnapshotHandle;
 use super::commit_notice::coalesce;
 use super::network::{Acknowledged, MemberClient, Network};
-use super::replication::pipeline;
 use super::{
     LogId, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto,
 };
+
+mod replication;
+
+use replication::pipeline;
 
 /// The number of election timeouts that a member may take to respond after receiving a message, for example when its disk is slow. A late
 /// reply still counts; a member that is gone is detected much sooner, because its streams fall silent.

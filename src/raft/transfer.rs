@@ -17,8 +17,6 @@
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,11 +24,10 @@ use bytes::Bytes;
 use crate::error::{Error, Result};
 use crate::storage::dir;
 use crate::util::environment;
-use crate::util::sync::lock;
 
 use super::LogId;
-use super::machine::Clock;
-use write::{SnapshotStart, SnapshotWriter};
+use super::machine::snapshots::{RunningTransfer, SnapshotStart};
+use write::SnapshotWriter;
 
 pub(crate) mod build;
 pub(crate) mod etcd;
@@ -43,45 +40,6 @@ const CHUNK_BYTES: usize = 512 << 10;
 
 /// How long the receiver may take to write a chunk once it has arrived. After that, the chunk is sent again.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long the log is retained after a transfer, as in etcd: the receiver still needs the entries written meanwhile.
-const RELEASE_DELAY: Duration = Duration::from_secs(30);
-
-/// Tracks outgoing snapshots, for which the log is retained.
-pub(crate) struct SnapshotTransfers {
-    clock: Clock,
-    running: AtomicUsize,
-    /// The time until which the log is retained for members that have received a snapshot.
-    keep_log_until: Mutex<Duration>,
-}
-
-impl SnapshotTransfers {
-    pub fn new(clock: Clock) -> Self {
-        SnapshotTransfers { clock, running: AtomicUsize::new(0), keep_log_until: Mutex::default() }
-    }
-
-    /// Whether the log must be retained, because a member would otherwise need another snapshot.
-    pub fn need_log(&self) -> bool {
-        self.running.load(Ordering::Relaxed) > 0 || (self.clock)() < *lock(&self.keep_log_until)
-    }
-}
-
-/// Counts a transfer as running until dropped.
-struct RunningTransfer(Arc<SnapshotTransfers>);
-
-impl RunningTransfer {
-    fn new(transfers: Arc<SnapshotTransfers>) -> RunningTransfer {
-        transfers.running.fetch_add(1, Ordering::Relaxed);
-        RunningTransfer(transfers)
-    }
-}
-
-impl Drop for RunningTransfer {
-    fn drop(&mut self) {
-        *lock(&self.0.keep_log_until) = (self.0.clock)() + RELEASE_DELAY;
-        self.0.running.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// A snapshot being sent or served by this member: the latest chunk, and the writer that produces the next chunk.
 pub(crate) struct OutgoingSnapshot {

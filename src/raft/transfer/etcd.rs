@@ -31,11 +31,12 @@ use crate::mvcc::Pin;
 use crate::proto::etcdserverpb::Member;
 use crate::raft::alarms::META_ALARM;
 use crate::raft::machine::META_LEASE;
+use crate::raft::machine::snapshots::SnapshotStart;
 use crate::snapshot::CHUNK;
 use crate::storage::Revision;
 use crate::storage::history::RECORD_OVERHEAD;
 
-use super::write::{STEP_BYTES, SnapshotStart};
+use super::write::STEP_BYTES;
 
 /// The length of a revision key, including the deletion marker.
 const REVISION_BYTES: usize = 18;

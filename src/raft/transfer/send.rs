@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::write::SnapshotStart;
 use super::{CHUNK_TIMEOUT, OutgoingSnapshot};
 use crate::error::Error;
 use crate::proto::peer::install_snapshot_response::Outcome;
 use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest};
+use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::util::environment;

@@ -15,8 +15,7 @@
 //!   that is requested during the scan waits for it.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one item.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
@@ -25,26 +24,14 @@ use crate::mvcc::Pin;
 use crate::snapshot::{Encoder, Header, Item, LogPosition};
 use crate::storage::Revision;
 
-use super::{CHUNK_BYTES, SnapshotTransfers};
-use crate::raft::machine::Position;
+use super::CHUNK_BYTES;
+use crate::raft::machine::snapshots::SnapshotStart;
 
 /// Bytes produced per step, which takes about a third of a millisecond. The next step runs once these have been consumed.
 pub(super) const STEP_BYTES: usize = 128 << 10;
 
 /// The size of a snapshot's trailing SHA-256.
 const CHECKSUM_BYTES: usize = 32;
-
-/// The state captured at the start of a snapshot.
-pub(crate) struct SnapshotStart {
-    pub pin: Pin,
-    /// Pins the history between the last compaction and `pin`.
-    pub floor: Pin,
-    pub compacted: i64,
-    pub position: Position,
-    /// The metadata, by name.
-    pub metas: BTreeMap<Vec<u8>, Bytes>,
-    pub transfers: Arc<SnapshotTransfers>,
-}
 
 /// Encodes a snapshot in bounded steps.
 pub(crate) struct SnapshotWriter {

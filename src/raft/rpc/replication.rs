@@ -14,9 +14,9 @@ use futures_util::{FutureExt, Stream, StreamExt, stream};
 use openraft::raft::AppendEntriesRequest;
 use prost::Message;
 
-use super::TypeConfig;
-use super::rpc::append_to_proto;
+use super::append_to_proto;
 use crate::proto::peer::AppendRequest;
+use crate::raft::TypeConfig;
 
 /// The maximum bytes and number of appends in flight to one member. Beyond either limit, the next append waits for a reply.
 const WINDOW_BYTES: usize = 8 << 20;
