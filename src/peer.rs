@@ -12,7 +12,7 @@
 //! | module | job |
 //! |---|---|
 //! | [`method`] | the methods, and their lanes |
-//! | [`frame`], [`stream`] | the wire format of a stream; a stream's calls, pings and shutdown |
+//! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
 //! | [`link`] | the streams to one member, and the task that dials them |
 //! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
 //! | `round_trips` | a connection's latest round-trip times |
@@ -54,7 +54,6 @@ mod link;
 mod method;
 mod resolver;
 mod round_trips;
-mod stream;
 #[cfg(test)]
 mod tests;
 pub(crate) mod unary;

@@ -44,17 +44,19 @@ use crate::status::{NotesSource, StatusSource};
 use crate::tls::Tls;
 use crate::util::sync::lock;
 
-pub(crate) use bootstrap::{IdScheme, Origin, Promotion, bootstrap_identity, initial_members};
+pub(crate) use bootstrap::{IdScheme, Promotion, bootstrap_identity, initial_members};
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
-pub(crate) use member::OpenMember;
 #[cfg(feature = "testing")]
-pub(crate) use memory::{MemoryData, MemoryMember};
+pub(crate) use member::memory::{MemoryData, MemoryMember};
+pub(crate) use member::{OpenMember, Origin};
 pub(crate) use state::load_state_machine;
 #[cfg(feature = "simulation")]
 pub(crate) use state::{OpenError, check_log_matches};
 
+mod bind;
 mod bootstrap;
+mod concurrency;
 mod discovery;
 mod election;
 mod force_new_cluster;
@@ -63,8 +65,6 @@ mod gauges;
 mod listen;
 mod lock;
 mod member;
-#[cfg(feature = "testing")]
-mod memory;
 mod misplaced;
 mod recovery;
 #[cfg(feature = "dns")]
@@ -72,7 +72,7 @@ mod srv;
 mod state;
 mod status;
 
-pub(crate) use listen::bind_all;
+pub(crate) use bind::bind_all;
 #[cfg(feature = "dns")]
 pub(crate) use srv::service_urls;
 

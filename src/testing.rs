@@ -34,7 +34,8 @@ mod faults;
 mod nodes;
 mod port;
 
-pub use cluster::{Checkpoint, TestCluster, TestOptions, TestServer, TestTls};
+pub use certificates::TestTls;
+pub use cluster::{Checkpoint, TestCluster, TestOptions, TestServer};
 pub use control_api::ControlApi;
 pub use controls::Controls;
 pub use faults::Fault;

@@ -47,6 +47,7 @@ mod generated;
 mod identity;
 pub(crate) mod key;
 mod node;
+mod node_config;
 mod peer_address;
 pub(crate) mod pem_file;
 mod reason;

@@ -20,7 +20,6 @@ use super::address::Addresses;
 use super::handshake::{self, DialError, Opened};
 use super::resolver::Resolver;
 use super::round_trips::RoundTrips;
-use super::stream::{self, Stream};
 use super::{CallError, Local, Method, Request, stopping, unary};
 use crate::channel::peer::PeerChannel;
 use crate::config::Url;
@@ -28,6 +27,10 @@ use crate::metrics::peers::PeerMetrics;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Lane};
 use crate::util::sync::lock;
+
+mod stream;
+
+use stream::Stream;
 
 const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
 
@@ -210,7 +213,7 @@ impl Link {
         lock(&self.state).condition.clone()
     }
 
-    pub(super) fn set_condition(&self, condition: Condition) {
+    fn set_condition(&self, condition: Condition) {
         let mut state = lock(&self.state);
         state.condition = state.stream(Lane::Control).is_some().then_some(condition);
     }
@@ -221,7 +224,7 @@ impl Link {
         lock(&self.state).streams.iter().filter(|stream| stream.lane() == Lane::Log).filter_map(|stream| stream.transferred()).max()
     }
 
-    pub(super) fn report_refusal(&self, status: &Status) {
+    fn report_refusal(&self, status: &Status) {
         if let (Code::FailedPrecondition, Ok(handler)) = (status.code(), self.local.handler()) {
             handler.refused(self.id, status.message());
         }
@@ -301,7 +304,7 @@ impl Link {
         }
     }
 
-    pub(super) fn route_changes(&self) -> watch::Receiver<()> {
+    fn route_changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
@@ -361,14 +364,14 @@ impl Link {
 
     /// Replaces the streams of these lanes that have received nothing recently. An idle stream cannot detect that its network path has
     /// failed or that the member has closed it, so both are detected through the control lane.
-    pub(super) fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
+    fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
     /// Replaces all streams that one side has dialed if they are silent while a stream dialed by the other side works. `overdue` is the
     /// time by which a ping is late. Nothing is replaced until it exceeds two round trips, because a retransmission may take that long.
-    pub(super) fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
+    fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);
         let round_trip = streams.iter().map(|stream| stream.round_trip()).max().unwrap_or_default();
@@ -387,7 +390,7 @@ impl Link {
     }
 
     /// Takes a stream out of use, and begins to close it gracefully.
-    pub(super) fn retire(&self, stream: &Stream, reason: Status) {
+    fn retire(&self, stream: &Stream, reason: Status) {
         stream.say_goodbye(reason);
         self.detach(stream);
     }

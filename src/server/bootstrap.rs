@@ -34,20 +34,6 @@ use crate::storage::dir::Identity;
 const JOIN_ELECTIONS: u32 = 20;
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 
-/// The source of the identity of a member without data.
-#[derive(Clone, Debug)]
-pub(crate) enum Origin {
-    /// The identity is derived from the configuration.
-    Configured,
-    /// The identity is derived from the decision with which the embedded mode bootstrapped the cluster.
-    Founder,
-    /// The identity was assigned by the embedded servers that added this member.
-    Promoted(Promotion),
-    /// The member belongs to the test server.
-    #[cfg(feature = "testing")]
-    Memory(super::MemoryMember),
-}
-
 /// How the ids of initial members and of their cluster are derived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum IdScheme {

@@ -20,7 +20,7 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::DRAIN;
-use super::listen::bind_all;
+use super::bind::bind_all;
 use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
 use crate::channel::ChannelConnector;
 use crate::config::{Config, ETCD_VERSION, Url};

@@ -9,19 +9,19 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::bind::bind_all;
 use super::gauges::{alarms, gauges};
 use super::status::MemberStatus;
-use super::{DRAIN, NodeHooks, OpenMember, Origin, lock};
+use super::{DRAIN, NodeHooks, OpenMember, Origin, concurrency};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
 use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::member::Member;
 use crate::metrics::Metrics;
 use crate::proto::stream::Problem;
-use crate::tls::Acceptor;
 
 /// The open listeners of a member.
 pub(super) struct Listeners {
@@ -113,7 +113,7 @@ impl OpenMember {
         metrics.set_alarm_source(alarms(&self.member));
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
-        let grpc = Arc::new(lock::add_methods(grpc, &api).interceptor(interceptor));
+        let grpc = Arc::new(concurrency::add_methods(grpc, &api).interceptor(interceptor));
         let http = |hosts: &[String]| {
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
             Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)
@@ -166,41 +166,6 @@ impl OpenMember {
         self.member.publish(client_urls);
         Ok(Listeners { api, status, client_addrs, peer_addrs, serving, serving_peers, metrics, threads })
     }
-}
-
-/// Binds all URLs. `https` URLs use TLS, and an address with both an `http` and an `https` URL accepts both. With `shared`, other processes
-/// may listen on the same ports. With `offers_tls`, every `http` URL accepts TLS too.
-pub(crate) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool, offers_tls: bool) -> Result<Vec<Listener>> {
-    let mut listeners: Vec<Listener> = Vec::new();
-    for (at, url) in urls.iter().enumerate() {
-        // Two URLs may share an address if one is `http` and the other is `https`.
-        if let (Some(first), Some(tls)) = (urls.iter().take(at).position(|other| other.is_same_address(url)), tls) {
-            let second = listeners[first].with_either(tls)?;
-            listeners.push(second);
-            continue;
-        }
-        let listener = match (url.socket_path(), url.listen_ip(), url.port()) {
-            (Some(path), _, _) => Listener::unix(path).await?,
-            // Bind both address families, unless an IPv6 URL needs the same port for itself.
-            (None, Some(ip), Some(port)) if ip.is_unspecified() && !(ip.is_ipv4() && has_ipv6(urls, port)) => {
-                Listener::on_all_addresses(SocketAddr::new(ip, port), shared).await?
-            }
-            (None, Some(ip), Some(port)) => Listener::tcp(SocketAddr::new(ip, port), shared).await?,
-            _ => return Err(Error::Config(format!("cannot listen on {url}: it has no address"))),
-        };
-        listeners.push(match (url.is_tls(), tls) {
-            (false, Some(tls)) if offers_tls => listener.with_optional_tls(tls.clone()),
-            (false, _) => listener,
-            (true, Some(tls)) => listener.with_tls(tls.clone()),
-            // Validation rejects this earlier; this arm ensures that the URL is never served in plain text.
-            (true, None) => return Err(Error::Config(format!("cannot listen on {url}: no certificate is configured for it"))),
-        });
-    }
-    Ok(listeners)
-}
-
-fn has_ipv6(urls: &[Url], port: u16) -> bool {
-    port != 0 && urls.iter().any(|url| url.port() == Some(port) && url.listen_ip().is_some_and(|ip| ip.is_ipv6()))
 }
 
 /// The configured addresses of the TCP listeners, with their bound ports.

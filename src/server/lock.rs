@@ -13,13 +13,11 @@
 
 use tonic::Code;
 
-use crate::api::{Api, CallInfo, Router, status};
+use crate::api::status;
 use crate::client::{Client, QueueCalls};
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::DeleteRangeRequest;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-
-use super::election;
 
 /// The TTL, in seconds, of the lease granted to a request that names no lease, as in etcd.
 const LEASE_TTL: i64 = 60;
@@ -27,24 +25,7 @@ const LEASE_TTL: i64 = 60;
 /// etcd's error text for a lease that expired while its owner waited for a lock.
 const SESSION_EXPIRED: &str = "mutex: session is expired";
 
-/// Adds the methods of the Lock and Election services to the router of a client port. Each method acts with the permissions of its caller.
-pub(super) fn add_methods(router: Router, api: &Api) -> Router {
-    const LOCK: &str = "v3lockpb.Lock";
-    const ELECTION: &str = "v3electionpb.Election";
-    let client = |api: &Api, call: CallInfo| Client::local_for(call.credentials(), api.member.clone(), api.clone());
-    let locking = QueueCalls::default();
-    let campaigning = locking.clone();
-    router
-        .unary(LOCK, "Lock", api, move |api, call, request| lock(client(&api, call), locking.clone(), request))
-        .unary(LOCK, "Unlock", api, move |api, call, request| unlock(client(&api, call), request))
-        .unary(ELECTION, "Campaign", api, move |api, call, request| election::campaign(client(&api, call), campaigning.clone(), request))
-        .unary(ELECTION, "Proclaim", api, move |api, call, request| election::proclaim(client(&api, call), request))
-        .unary(ELECTION, "Leader", api, move |api, call, request| election::leader(client(&api, call), request))
-        .server_stream(ELECTION, "Observe", None, api, move |api, call, request| election::observe(client(&api, call), request))
-        .unary(ELECTION, "Resign", api, move |api, call, request| election::resign(client(&api, call), request))
-}
-
-async fn lock(client: Client, calls: QueueCalls, request: LockRequest) -> Result<LockResponse> {
+pub(super) async fn lock(client: Client, calls: QueueCalls, request: LockRequest) -> Result<LockResponse> {
     let locked = client.while_serving(async {
         let lease = lease_or_new(&client, request.lease).await?;
         client.lead_queue(&calls, &request.name, lease, None).await
@@ -54,7 +35,7 @@ async fn lock(client: Client, calls: QueueCalls, request: LockRequest) -> Result
 }
 
 /// Deletes the given key, even if it is not a lock key. As in etcd, it is not an error if the key is already gone.
-async fn unlock(client: Client, request: UnlockRequest) -> Result<UnlockResponse> {
+pub(super) async fn unlock(client: Client, request: UnlockRequest) -> Result<UnlockResponse> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     let deleted = client.delete_with(delete).await.map_err(|err| without_code(err, SESSION_EXPIRED))?;
     Ok(UnlockResponse { header: deleted.header })

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::bootstrap::{self, IdScheme, Origin, initial_identity, initial_members_with, join_cluster, join_promoted};
+use super::bootstrap::{self, IdScheme, Promotion, initial_identity, initial_members_with, join_cluster, join_promoted};
 use super::discovery::discover;
 use super::state::{OpenError, StateOpener};
 use super::{from_etcd, recovery};
@@ -35,6 +35,23 @@ use crate::storage::replace::check_not_interrupted;
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
 use crate::util::sync::lock;
+
+#[cfg(feature = "testing")]
+pub(super) mod memory;
+
+/// The source of the identity of a member without data.
+#[derive(Clone, Debug)]
+pub(crate) enum Origin {
+    /// The identity is derived from the configuration.
+    Configured,
+    /// The identity is derived from the decision with which the embedded mode bootstrapped the cluster.
+    Founder,
+    /// The identity was assigned by the embedded servers that added this member.
+    Promoted(Promotion),
+    /// The member belongs to the test server.
+    #[cfg(feature = "testing")]
+    Memory(memory::MemoryMember),
+}
 
 /// The components from which a member is assembled.
 pub(crate) struct MemberParts {
@@ -308,7 +325,7 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
 }
 
 /// A barrier that delays writing the state until everything appended to the log is durable.
-pub(super) fn log_barrier_of(wal: &Arc<Wal>) -> LogBarrier {
+fn log_barrier_of(wal: &Arc<Wal>) -> LogBarrier {
     let wal = wal.clone();
     LogBarrier(Arc::new(move || {
         let (done, wait) = std::sync::mpsc::sync_channel(1);

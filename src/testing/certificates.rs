@@ -2,9 +2,17 @@
 
 use std::fs::File;
 
-use super::TestTls;
 use crate::config::{TlsFiles, TransportSecurity};
 use crate::error::{Error, Result};
+
+/// The TLS mode for client connections. The certificates are issued by a generated CA.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TestTls {
+    /// The members present certificates.
+    Server,
+    /// Clients need a certificate too. The generated client certificate identifies the user `root`.
+    Mutual,
+}
 
 #[derive(Default)]
 pub(super) struct Certificates {

@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::certificates::Certificates;
+use super::certificates::{Certificates, TestTls};
 use super::controls::{Controls, block_on, until};
 use super::port::Port;
 use crate::auth::Caller;
@@ -27,15 +27,6 @@ use crate::server::{MemoryData, MemoryMember, Origin, Server};
 
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";
-
-/// The TLS mode for client connections. The certificates are issued by a generated CA.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TestTls {
-    /// The members present certificates.
-    Server,
-    /// Clients need a certificate too. The generated client certificate identifies the user `root`.
-    Mutual,
-}
 
 /// The options of a [`TestCluster`].
 #[derive(Clone, Debug)]

@@ -25,6 +25,9 @@ use tokio::time::Instant;
 use crate::error::Result;
 use crate::util::sync::lock;
 
+/// Maximum size of a certificate or key file; larger files are refused. An operating system's full CA bundle is about a fifth of this.
+pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
+
 /// Minimum time between checks. A replaced certificate is in use by the first handshake after this interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -22,8 +22,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use super::certificate;
-use super::files::read_up_to;
-use super::settings::FILE_BYTES_MAX;
+use super::files::{FILE_BYTES_MAX, read_up_to};
 use crate::config::Url;
 use crate::error::{Error, Result};
 use crate::storage::files::write_whole;

@@ -13,7 +13,7 @@ use rustls::{ClientConfig, DistinguishedName, ServerConfig, SupportedProtocolVer
 
 use super::certificate;
 use super::chain::TrustedCertificates;
-use super::files::read_up_to;
+use super::files::{FILE_BYTES_MAX, read_up_to};
 use super::generated::KeyPairFiles;
 use super::key::CertificateKey;
 use super::revocation::RevokedSerials;
@@ -22,9 +22,6 @@ use super::verify::{AllowedNames, ClientVerifier, ServerVerifier};
 use crate::config::tls::{FileNames, cipher_suite};
 use crate::config::{Config, TlsFiles, TlsVersion, TransportSecurity};
 use crate::error::{Error, Result};
-
-/// Maximum size of a certificate or key file; larger files are refused. An operating system's full CA bundle is about a fifth of this.
-pub(super) const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum size of a revocation list file, about 400,000 certificates; larger files are refused.
 const CRL_BYTES_MAX: u64 = 16 << 20;

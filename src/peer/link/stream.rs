@@ -31,10 +31,11 @@ use tokio::time::{Instant, MissedTickBehavior, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::frame::{self, Decoder, Header, kind};
-use super::handshake::Opened;
-use super::round_trips::RoundTrips;
-use super::{CallError, Link, MESSAGE_BYTES_MAX, Method, stopping};
+use super::Link;
+use crate::peer::frame::{self, Decoder, Header, kind};
+use crate::peer::handshake::Opened;
+use crate::peer::round_trips::RoundTrips;
+use crate::peer::{CallError, MESSAGE_BYTES_MAX, Method, stopping};
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
 use crate::util::sync::lock;
 

@@ -3,15 +3,15 @@
 use std::net::TcpListener;
 use std::sync::Arc;
 
-use super::bootstrap::{IdScheme, bootstrap_identity};
-use super::member::{MemberParts, OpenMember, log_barrier_of};
-use super::state::{OpenError, check_log_matches, load_state_machine};
+use super::{MemberParts, OpenMember, log_barrier_of};
 use crate::api::intercept::Interceptor;
 use crate::auth::TokenProvider;
 use crate::config::{Config, ETCD_VERSION};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::raft::machine::Clock;
+use crate::server::bootstrap::{IdScheme, bootstrap_identity};
+use crate::server::state::{OpenError, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
