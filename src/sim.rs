@@ -3,19 +3,19 @@
 //!
 //! The members are real: [`OpenMember::assemble`] connects the same components as in a server. Only their environment is simulated:
 //!
-//! | outside | in a simulation |
+//! | resource | simulated by |
 //! |---|---|
 //! | time | tokio's paused clock, which jumps to the next timer when all tasks are idle |
 //! | randomness, threads | [`environment`]: a seeded generator, tasks |
 //! | the log's disk | [`SimDisk`], under the real log code: at a power cut, each unsynced sector may or may not survive |
 //! | the state's storage | [`Mem`]: at a power cut, a prefix of the unsynced batches survives |
-//! | faults of the disks | [`DiskFault`]: slow, stalled or full |
+//! | disk faults | [`DiskFault`]: slow, stalled or full |
 //! | peer connections, name lookups | [`net`]: the bytes of streams and unary calls, delayed, held back, or lost with their connection |
 //! | the system clock | for leases, a clock that runs somewhat fast or slow on each member |
 //!
 //! ```text
 //! run(seed, fault, |cluster| async move {
-//!     cluster.start(0); ...                             members start, crash, pause, are cut off
+//!     cluster.start(0); ...                             start, crash, pause or partition members
 //!     cluster.at(0, |client| async move { ... }).await  a client's call at member 0; `None` if the member terminates first
 //! })
 //! ```
@@ -25,7 +25,7 @@
 //! random numbers (used to wake the watchers of a value), which tokio allows only with `--cfg tokio_unstable`. Without that flag the
 //! simulation is still valid, but a seed may not reproduce a run.
 //!
-//! # What is not simulated
+//! # Not simulated
 //! HTTP, TLS and TCP below the transport, sled, received snapshot files (they are real), broken disks, and clock jumps. Election timers run
 //! at the same rate everywhere.
 
@@ -98,7 +98,7 @@ pub fn run<T, F: Future<Output = T>>(seed: u64, fault: Option<Fault>, dir: &Path
         scenario(cluster).await
     });
     set_simulated_network(None);
-    // Drops the remaining members here, where their timers are still valid.
+    // Drop the remaining members here, while their timers are still valid.
     drop(runtime);
     result
 }
@@ -129,25 +129,25 @@ impl Default for HostConditions {
 
 /// A simulated cluster: the members, their disks, the network and the trace.
 pub struct Cluster {
-    began: Instant,
+    started: Instant,
     dir: PathBuf,
     net: Net,
-    inner: Mutex<SimState>,
+    state: Mutex<SimState>,
 }
 
 struct SimState {
     rng: StdRng,
     slots: Vec<Slot>,
     trace: Trace,
-    /// Unexpected failures: a member that stopped, or did not start; two leaders of one term.
-    wrong: Vec<String>,
+    /// Unexpected failures, such as a member that stopped or failed to start, or two leaders in one term.
+    failures: Vec<String>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
     /// How long a member that is being promoted may make no progress; `None` disables supervision.
     promote_timeout: Option<Duration>,
 }
 
-/// A member's slot, whether it is running or not.
+/// A member's configuration and disks, which outlive its process.
 struct Slot {
     config: Config,
     host: HostConditions,
@@ -163,18 +163,20 @@ struct Slot {
     removed: bool,
 }
 
-/// A member that was started.
+/// The process of a member, from its start until it terminates.
 struct RunningMember {
     process: Arc<Process>,
-    gone: CancellationToken,
+    /// Cancelled when the process terminates.
+    terminated: CancellationToken,
     stepper: Option<Arc<Stepper>>,
     /// Set once the member is ready.
-    up: Option<Up>,
+    ready: Option<ReadyMember>,
 }
 
+/// A member that has finished starting, and its in-process client.
 #[derive(Clone)]
-struct Up {
-    running: Arc<Member>,
+struct ReadyMember {
+    member: Arc<Member>,
     client: Client,
     // Keeps the member alive.
     _opened: Arc<OpenMember>,
@@ -193,69 +195,69 @@ impl Cluster {
         // Use a different seed, so that this sequence differs from the members' own random numbers.
         let mut rng = StdRng::seed_from_u64(seed ^ 0x5eed);
         let net = Net::new(StdRng::from_rng(&mut rng));
-        let inner = SimState {
+        let state = SimState {
             rng,
             slots: Vec::new(),
             trace: Trace::default(),
-            wrong: Vec::new(),
+            failures: Vec::new(),
             leaders: BTreeMap::new(),
             promote_timeout: None,
         };
-        let cluster = Arc::new(Cluster { began: Instant::now(), dir: dir.to_owned(), net, inner: Mutex::new(inner) });
+        let cluster = Arc::new(Cluster { started: Instant::now(), dir: dir.to_owned(), net, state: Mutex::new(state) });
         set_simulated_network(Some(Box::new(net::Dialer(Arc::downgrade(&cluster)))));
         cluster
     }
 
-    fn inner(&self) -> MutexGuard<'_, SimState> {
-        lock(&self.inner)
+    fn state(&self) -> MutexGuard<'_, SimState> {
+        lock(&self.state)
     }
 
     /// The time since the simulation started.
     pub fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 
-    /// The network.
+    /// The simulated network.
     pub fn net(&self) -> &Net {
         &self.net
     }
 
-    /// Keeps the trace as text, too.
+    /// Records the text of each later event, in addition to hashing it.
     pub fn keep_lines(&self) {
-        self.inner().trace.lines = Some(Vec::new());
+        self.state().trace.lines = Some(Vec::new());
     }
 
     /// Adds an event to the trace.
-    pub fn note(&self, what: &str) {
+    pub fn note(&self, event: &str) {
         let now = self.now();
-        let trace = &mut self.inner().trace;
+        let trace = &mut self.state().trace;
         trace.events += 1;
         trace.hasher.write_u128(now.as_nanos());
-        trace.hasher.write(what.as_bytes());
+        trace.hasher.write(event.as_bytes());
         if let Some(lines) = &mut trace.lines {
-            lines.push(format!("{:10.3} {what}", now.as_secs_f64() * 1e3));
+            lines.push(format!("{:10.3} {event}", now.as_secs_f64() * 1e3));
         }
     }
 
     /// The hash of all events, and their number.
     pub fn trace(&self) -> (u64, u64) {
-        let trace = &self.inner().trace;
+        let trace = &self.state().trace;
         (trace.hasher.finish(), trace.events)
     }
 
-    /// The trace as text, if it was kept.
+    /// The text of the trace; empty unless [`keep_lines`](Self::keep_lines) was called.
     pub fn lines(&self) -> Vec<String> {
-        self.inner().trace.lines.clone().unwrap_or_default()
+        self.state().trace.lines.clone().unwrap_or_default()
     }
 
-    /// Unexpected failures.
+    /// The unexpected failures so far.
     pub fn wrong(&self) -> Vec<String> {
-        self.inner().wrong.clone()
+        self.state().failures.clone()
     }
 
-    fn blame(&self, what: String) {
-        self.note(&what);
-        self.inner().wrong.push(what);
+    fn record_failure(&self, failure: String) {
+        self.note(&failure);
+        self.state().failures.push(failure);
     }
 
     // ---- Members
@@ -273,30 +275,30 @@ impl Cluster {
     pub fn found(&self, members: usize, config: &Config) {
         let all: Vec<usize> = (0..members).collect();
         for member in 0..members {
-            self.place(member, &all, ClusterState::New, config);
+            self.add_slot(member, &all, ClusterState::New, config);
         }
     }
 
     /// Creates a slot for a member that will join `others`. Returns its index.
     pub fn joiner(&self, others: &[usize], config: &Config) -> usize {
-        let member = self.inner().slots.len();
+        let member = self.state().slots.len();
         let all: Vec<usize> = others.iter().copied().chain([member]).collect();
-        self.place(member, &all, ClusterState::Existing, config);
+        self.add_slot(member, &all, ClusterState::Existing, config);
         member
     }
 
-    fn place(&self, member: usize, all: &[usize], state: ClusterState, config: &Config) {
+    fn add_slot(&self, member: usize, all: &[usize], cluster_state: ClusterState, config: &Config) {
         let mut config = config.clone();
         config.name = Self::name(member);
         let mut initial = String::new();
-        for one in all {
-            let _ = write!(initial, "{}{}={}", if initial.is_empty() { "" } else { "," }, Self::name(*one), Self::peer_url(*one));
+        for other in all {
+            let _ = write!(initial, "{}{}={}", if initial.is_empty() { "" } else { "," }, Self::name(*other), Self::peer_url(*other));
         }
         config.initial_cluster = initial;
-        config.initial_cluster_state = state;
-        let mut inner = self.inner();
-        let disk = SimDisk::new(inner.rng.random());
-        inner.slots.push(Slot {
+        config.initial_cluster_state = cluster_state;
+        let mut state = self.state();
+        let disk = SimDisk::new(state.rng.random());
+        state.slots.push(Slot {
             config,
             host: HostConditions::default(),
             disk,
@@ -312,30 +314,30 @@ impl Cluster {
 
     /// The number of slots.
     pub fn places(&self) -> usize {
-        self.inner().slots.len()
+        self.state().slots.len()
     }
 
     /// Sets a member's host conditions, effective from its next start.
     pub fn surround(&self, member: usize, host: HostConditions) {
-        if let Some(slot) = self.inner().slots.get_mut(member) {
+        if let Some(slot) = self.state().slots.get_mut(member) {
             slot.host = host;
         }
     }
 
-    /// Starts a member that is not running, retrying until it can start.
+    /// Starts a member that is not running, and retries until startup succeeds.
     pub fn start(self: &Arc<Self>, member: usize) {
-        let (process, gone) = {
-            let mut inner = self.inner();
-            let Some(slot) = inner.slots.get_mut(member).filter(|slot| slot.running.is_none() && !slot.removed) else { return };
+        let (process, terminated) = {
+            let mut state = self.state();
+            let Some(slot) = state.slots.get_mut(member).filter(|slot| slot.running.is_none() && !slot.removed) else { return };
             slot.starts += 1;
             let process = Process::new(member as u64 * STARTS_MAX + slot.starts);
-            let gone = CancellationToken::new();
+            let terminated = CancellationToken::new();
             process.stall_state_disk(slot.disk_fault.borrow().stalls_state());
             slot.is_powered_off = false;
             slot.disk.power_on();
             slot.mem = slot.mem.reopened();
-            slot.running = Some(RunningMember { process: process.clone(), gone: gone.clone(), stepper: None, up: None });
-            (process, gone)
+            slot.running = Some(RunningMember { process: process.clone(), terminated: terminated.clone(), stepper: None, ready: None });
+            (process, terminated)
         };
         self.note(&format!("member {member} starts"));
         let starting = tokio::spawn(process.enter(open(self.clone(), member)));
@@ -344,19 +346,19 @@ impl Cluster {
         tokio::spawn(async move {
             let opened = tokio::select! {
                 biased;
-                () = gone.cancelled() => return,
+                () = terminated.cancelled() => return,
                 opened = starting => opened.unwrap_or_else(|err| Err(Error::failed(err))),
             };
             let err = match opened {
-                Ok(up) => {
-                    let mut health = up.running.health();
-                    if let Some(running) = cluster.inner().slots.get_mut(member).and_then(|slot| slot.running.as_mut()) {
-                        running.up = Some(up);
+                Ok(ready) => {
+                    let mut health = ready.member.health();
+                    if let Some(running) = cluster.state().slots.get_mut(member).and_then(|slot| slot.running.as_mut()) {
+                        running.ready = Some(ready);
                     }
                     cluster.note(&format!("member {member} is up"));
                     let ended = tokio::select! {
                         biased;
-                        () = gone.cancelled() => return,
+                        () = terminated.cancelled() => return,
                         ended = health.wait_for(|health| !matches!(health, Health::Running)) => ended.map(|health| health.clone()),
                     };
                     match ended {
@@ -366,20 +368,20 @@ impl Cluster {
                 }
                 Err(err) => err,
             };
-            let again = matches!(err, Error::Config(_));
+            let should_retry = matches!(err, Error::Config(_));
             match err {
                 Error::Removed => {
                     cluster.note(&format!("member {member} was removed, and stops"));
-                    if let Some(slot) = cluster.inner().slots.get_mut(member) {
+                    if let Some(slot) = cluster.state().slots.get_mut(member) {
                         slot.removed = true;
                     }
                 }
                 // No other member has responded to this member yet.
                 Error::Config(_) => cluster.note(&format!("member {member} cannot start yet")),
-                err => cluster.blame(format!("member {member} has stopped by itself: {err}")),
+                err => cluster.record_failure(format!("member {member} has stopped by itself: {err}")),
             }
             cluster.end(member, End::Killed);
-            if again {
+            if should_retry {
                 tokio::time::sleep(START_RETRY).await;
                 cluster.start(member);
             }
@@ -388,13 +390,13 @@ impl Cluster {
 
     /// Terminates a member immediately.
     pub fn end(&self, member: usize, how: End) {
-        let mut inner = self.inner();
-        let SimState { rng, slots, .. } = &mut *inner;
+        let mut state = self.state();
+        let SimState { rng, slots, .. } = &mut *state;
         let Some(slot) = slots.get_mut(member) else { return };
         let Some(running) = slot.running.take() else { return };
         slot.is_powered_off = how == End::PowerLoss;
         running.process.kill();
-        running.gone.cancel();
+        running.terminated.cancel();
         match how {
             End::Killed => {
                 // Writes in flight may or may not survive.
@@ -413,14 +415,14 @@ impl Cluster {
                 mem.crash(keep);
             }
         }
-        drop(inner);
+        drop(state);
         self.note(&format!("member {member} ends: {how:?}"));
     }
 
     /// Suspends all tasks of a member until it is [resumed](Self::resume), while time keeps passing.
     pub fn pause(&self, member: usize) {
         self.note(&format!("member {member} is paused"));
-        if let Some(running) = self.inner().slots.get(member).and_then(|slot| slot.running.as_ref()) {
+        if let Some(running) = self.state().slots.get(member).and_then(|slot| slot.running.as_ref()) {
             running.process.pause();
         }
     }
@@ -428,63 +430,63 @@ impl Cluster {
     /// Resumes a paused member.
     pub fn resume(&self, member: usize) {
         self.note(&format!("member {member} is resumed"));
-        if let Some(running) = self.inner().slots.get(member).and_then(|slot| slot.running.as_ref()) {
+        if let Some(running) = self.state().slots.get(member).and_then(|slot| slot.running.as_ref()) {
             running.process.resume();
         }
     }
 
     /// Whether a member was started and has not terminated.
     pub fn is_running(&self, member: usize) -> bool {
-        self.inner().slots.get(member).is_some_and(|slot| slot.running.is_some())
+        self.state().slots.get(member).is_some_and(|slot| slot.running.is_some())
     }
 
-    /// Whether a member was removed from the cluster, and knows it.
+    /// Whether a member has stopped because it was removed from the cluster.
     pub fn is_removed(&self, member: usize) -> bool {
-        self.inner().slots.get(member).is_some_and(|slot| slot.removed)
+        self.state().slots.get(member).is_some_and(|slot| slot.removed)
     }
 
     /// How many times a member was started.
     pub fn starts(&self, member: usize) -> u64 {
-        self.inner().slots.get(member).map_or(0, |slot| slot.starts)
+        self.state().slots.get(member).map_or(0, |slot| slot.starts)
     }
 
     /// A member's id, once it has one.
     pub fn id(&self, member: usize) -> Option<u64> {
-        self.inner().slots.get(member)?.identity.as_ref().map(|identity| identity.member_id)
+        self.state().slots.get(member)?.identity.as_ref().map(|identity| identity.member_id)
     }
 
     fn is_powered_off(&self, member: usize) -> bool {
-        self.inner().slots.get(member).is_some_and(|slot| slot.is_powered_off)
+        self.state().slots.get(member).is_some_and(|slot| slot.is_powered_off)
     }
 
     /// The token that is cancelled when a running member terminates.
-    fn gone(&self, member: usize) -> Option<CancellationToken> {
-        Some(self.inner().slots.get(member)?.running.as_ref()?.gone.clone())
+    fn termination_token(&self, member: usize) -> Option<CancellationToken> {
+        Some(self.state().slots.get(member)?.running.as_ref()?.terminated.clone())
     }
 
-    fn up(&self, member: usize) -> Option<(Up, Arc<Process>, CancellationToken)> {
-        let inner = self.inner();
-        let running = inner.slots.get(member)?.running.as_ref()?;
-        Some((running.up.clone()?, running.process.clone(), running.gone.clone()))
+    fn ready_member(&self, member: usize) -> Option<(ReadyMember, Arc<Process>, CancellationToken)> {
+        let state = self.state();
+        let running = state.slots.get(member)?.running.as_ref()?;
+        Some((running.ready.clone()?, running.process.clone(), running.terminated.clone()))
     }
 
-    /// The leader of the highest term, among the members that are up.
+    /// The leader of the highest term, among the members that are ready.
     pub fn leader(&self) -> Option<usize> {
-        let ups: Vec<(usize, Arc<Member>)> = (0..self.places())
-            .filter_map(|member| Some((member, self.up(member)?.0.running)))
+        let leaders: Vec<(usize, Arc<Member>)> = (0..self.places())
+            .filter_map(|member| Some((member, self.ready_member(member)?.0.member)))
             .filter(|(_, running)| running.leadership.is_leader())
             .collect();
-        ups.into_iter().max_by_key(|(_, running)| running.leadership.term()).map(|(member, _)| member)
+        leaders.into_iter().max_by_key(|(_, running)| running.leadership.term()).map(|(member, _)| member)
     }
 
-    /// Calls a member through an in-process client. `None` if the member is not up, or terminates before it responds.
+    /// Calls a member through an in-process client. `None` if the member is not ready, or terminates before it responds.
     pub async fn at<T, F>(&self, member: usize, call: impl FnOnce(Client) -> F) -> Option<T>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let (up, process, gone) = self.up(member)?;
-        run_in(&process, &gone, call(up.client)).await
+        let (ready, process, terminated) = self.ready_member(member)?;
+        run_in(&process, &terminated, call(ready.client)).await
     }
 
     async fn call_at<T, F>(&self, member: usize, call: impl FnOnce(Arc<Member>) -> F) -> Option<T>
@@ -492,11 +494,11 @@ impl Cluster {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let (up, process, gone) = self.up(member)?;
-        run_in(&process, &gone, call(up.running)).await
+        let (ready, process, terminated) = self.ready_member(member)?;
+        run_in(&process, &terminated, call(ready.member)).await
     }
 
-    /// Adds `member` through member `at`. Returns the new id; `None` if `at` is gone.
+    /// Adds `member` through member `at`. Returns the new id; `None` if `at` is down.
     pub async fn member_add(&self, at: usize, member: usize, learner: bool) -> Option<Result<u64>> {
         self.call_at(at, move |running| async move { running.membership.add(&[Self::peer_url(member)], learner).await }).await
     }
@@ -513,7 +515,7 @@ impl Cluster {
 
     /// Makes every member supervise promotions from its next start, as embedded servers do.
     pub fn supervise_promotions(&self, limit: Duration) {
-        self.inner().promote_timeout = Some(limit);
+        self.state().promote_timeout = Some(limit);
     }
 
     /// Adds servers in one change through member `at`, optionally replacing one.
@@ -526,43 +528,43 @@ impl Cluster {
 
     /// The voter sets in a member's log (two in a joint membership), and whether that membership is committed.
     pub fn voting(&self, member: usize) -> Option<(Vec<BTreeSet<u64>>, bool)> {
-        Some(self.up(member)?.0.running.membership.voter_sets())
+        Some(self.ready_member(member)?.0.member.membership.voter_sets())
     }
 
     /// Waits until a member's latest membership (or its committed membership, if `is_committed` is set) is joint. Returns `None` if the
-    /// member is gone.
+    /// member is down.
     pub async fn until_joint(&self, member: usize, is_committed: bool) -> Option<()> {
         self.call_at(member, move |running| async move { running.membership.until_joint(is_committed).await }).await
     }
 
-    /// Transfers the leadership from a member to another.
+    /// Transfers leadership from member `at` to the member with the id `to`.
     pub async fn move_leader(&self, at: usize, to: u64) -> Option<Result<()>> {
         self.call_at(at, move |running| async move { running.transfer.move_leader(to).await }).await
     }
 }
 
 /// Runs a call in a member's process. `None` if the process terminates first.
-async fn run_in<T, F>(process: &Arc<Process>, gone: &CancellationToken, what: F) -> Option<T>
+async fn run_in<T, F>(process: &Arc<Process>, terminated: &CancellationToken, call: F) -> Option<T>
 where
     T: Send + 'static,
     F: Future<Output = T> + Send + 'static,
 {
     // Dropping the client's future cancels the call.
-    let call = AbortOnDropHandle::new(tokio::spawn(process.enter(what)));
+    let task = AbortOnDropHandle::new(tokio::spawn(process.enter(call)));
     tokio::select! {
         biased;
-        () = gone.cancelled() => None,
-        outcome = call => outcome.ok(),
+        () = terminated.cancelled() => None,
+        outcome = task => outcome.ok(),
     }
 }
 
 /// Starts a member, within its process.
-async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
+async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
     let missing = || Error::Failed("there is no such member".into());
     let (config, host, disk, mem, identity, seed) = {
-        let mut inner = cluster.inner();
-        let seed: u64 = inner.rng.random();
-        let slot = inner.slots.get(member).ok_or_else(missing)?;
+        let mut state = cluster.state();
+        let seed: u64 = state.rng.random();
+        let slot = state.slots.get(member).ok_or_else(missing)?;
         (slot.config.clone(), slot.host.clone(), slot.disk.clone(), slot.mem.reopened(), slot.identity.clone(), seed)
     };
     let identity = match identity {
@@ -579,8 +581,8 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
         cluster.note(&format!("member {member} finds a torn write"));
     }
     let disk_faults = {
-        let mut inner = cluster.inner();
-        let slot = inner.slots.get_mut(member).ok_or_else(missing)?;
+        let mut state = cluster.state();
+        let slot = state.slots.get_mut(member).ok_or_else(missing)?;
         slot.identity = Some(identity.clone());
         slot.running.as_mut().ok_or(Error::Stopped)?.stepper = Some(stepper.clone());
         slot.disk_fault.subscribe()
@@ -589,8 +591,8 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let mut rng = StdRng::seed_from_u64(seed);
     let disk_time = move || disks::sync(disk_faults.clone(), Duration::from_millis(rng.random_range(from..=to)));
     tokio::spawn(environment::owned(stepper.clone().drive(disk_time)));
-    let (began, rate) = (Instant::now(), host.rate);
-    let clock: Clock = Arc::new(move || began.elapsed().mul_f64(rate));
+    let (started, rate) = (Instant::now(), host.rate);
+    let clock: Clock = Arc::new(move || started.elapsed().mul_f64(rate));
     let member_dir = cluster.dir.join(Cluster::name(member));
     std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;
     let log_barrier = LogBarrier(Arc::new(move || stepper.drain()));
@@ -607,9 +609,9 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<Up> {
     let info = Info { client_urls: client_urls.clone(), watch_progress_interval: config.watch_progress_notify_interval };
     let api = Api { member: running.clone(), info: Arc::new(info), stop: CancellationToken::new(), snapshots: Arc::new(Semaphore::new(1)) };
     running.publish(client_urls);
-    let limit = cluster.inner().promote_timeout;
+    let limit = cluster.state().promote_timeout;
     if let Some(limit) = limit {
         running.membership.set_promotion_timeout(limit);
     }
-    Ok(Up { client: Client::local(running.clone(), api), running, _opened: Arc::new(assembled) })
+    Ok(ReadyMember { client: Client::local(running.clone(), api), member: running, _opened: Arc::new(assembled) })
 }

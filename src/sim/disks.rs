@@ -38,8 +38,8 @@ pub(super) async fn sync(mut faults: watch::Receiver<DiskFault>, usual: Duration
 impl Cluster {
     /// Sets the fault of a member's disks.
     pub fn set_disk_fault(&self, member: usize, fault: DiskFault) {
-        let inner = self.inner();
-        let Some(slot) = inner.slots.get(member) else { return };
+        let state = self.state();
+        let Some(slot) = state.slots.get(member) else { return };
         if slot.disk_fault.send_replace(fault) == fault {
             return;
         }
@@ -48,7 +48,7 @@ impl Cluster {
         if let Some(running) = &slot.running {
             running.process.stall_state_disk(fault.stalls_state());
         }
-        drop(inner);
+        drop(state);
         self.note(&format!("the disks of member {member}: {fault:?}"));
     }
 }

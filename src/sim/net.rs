@@ -178,8 +178,8 @@ impl Net {
         while is_cut() {
             self.changed.notified().await;
             // The retransmission delay.
-            let again = lock(&self.inner).rng.random_range(1..=400);
-            sleep(Duration::from_millis(again)).await;
+            let retry_ms = lock(&self.inner).rng.random_range(1..=400);
+            sleep(Duration::from_millis(retry_ms)).await;
         }
     }
 
@@ -244,7 +244,7 @@ async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path,
         sleep(Duration::from_secs(10)).await;
         return Err(io::ErrorKind::TimedOut.into());
     }
-    let start = cluster.up(path.to).map(|_| cluster.starts(path.to));
+    let start = cluster.ready_member(path.to).map(|_| cluster.starts(path.to));
     cluster.net.travel(path.back(), 0).await;
     Ok((path, start.ok_or(io::ErrorKind::ConnectionRefused)?))
 }
@@ -256,8 +256,8 @@ fn observe_call(cluster: &Cluster, from: usize, method: Method, message: &[u8]) 
         return;
     }
     let Ok(AppendRequest { vote: Some(vote), .. }) = AppendRequest::decode(message) else { return };
-    let other = *cluster.inner().leaders.entry(vote.term).or_insert(vote.node);
+    let other = *cluster.state().leaders.entry(vote.term).or_insert(vote.node);
     if other != vote.node || cluster.id(from).is_some_and(|id| id != vote.node) {
-        cluster.blame(format!("term {} has two leaders, {other:x} and {:x}, sent by member {from}", vote.term, vote.node));
+        cluster.record_failure(format!("term {} has two leaders, {other:x} and {:x}, sent by member {from}", vote.term, vote.node));
     }
 }

@@ -32,20 +32,21 @@ const BREAK_SHARE: u32 = 8;
 /// Connects to the member at `url`. Returns `None` if either member does not support streams.
 pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) -> io::Result<Option<Box<dyn ByteStream>>> {
     let cluster = cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-    let dialer_gone = cluster.gone(from).ok_or(io::ErrorKind::NotConnected)?;
+    let dialer_terminated = cluster.termination_token(from).ok_or(io::ErrorKind::NotConnected)?;
     let (path, start) = super::connect(&cluster, from, &url).await?;
-    let (up, process, gone) = cluster.up(path.to).filter(|_| cluster.starts(path.to) == start).ok_or(io::ErrorKind::ConnectionReset)?;
+    let (ready, process, terminated) =
+        cluster.ready_member(path.to).filter(|_| cluster.starts(path.to) == start).ok_or(io::ErrorKind::ConnectionReset)?;
     if cluster.net.host(from).is_unary_only || cluster.net.host(path.to).is_unary_only {
         return Ok(None);
     }
     cluster.note(&format!("{from}->{} stream", path.to));
     let ((dialer, near), (listener, far)) = (tokio::io::duplex(SOCKET_BYTES), tokio::io::duplex(SOCKET_BYTES));
-    tokio::spawn(process.enter(async move { up.running.transport().accept(Box::new(listener), None).await }));
-    tokio::spawn(carry(cluster, path, (near, dialer_gone), (far, gone)));
+    tokio::spawn(process.enter(async move { ready.member.transport().accept(Box::new(listener), None).await }));
+    tokio::spawn(carry(cluster, path, (near, dialer_terminated), (far, terminated)));
     Ok(Some(Box::new(dialer)))
 }
 
-/// The network's end of a socket, and the token that is cancelled when its process is gone.
+/// The network's end of a socket, and the token that is cancelled when its process terminates.
 type Socket = (DuplexStream, CancellationToken);
 
 /// Carries both directions until the connection has ended.

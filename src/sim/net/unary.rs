@@ -53,7 +53,8 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         observe_call(&cluster, from, method, &call.message);
     }
     if call.message.len() > MESSAGE_BYTES_MAX {
-        cluster.blame(format!("member {from} sends {method} of {} bytes, which exceeds the message size limit", call.message.len()));
+        cluster
+            .record_failure(format!("member {from} sends {method} of {} bytes, which exceeds the message size limit", call.message.len()));
     }
     let breaks = cluster.net.breaks(path, 1);
     let arrives = !breaks || cluster.net.coin();
@@ -62,9 +63,9 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         if !arrives {
             return Err(broken());
         }
-        let (up, process, gone) = cluster.up(to).filter(|_| cluster.starts(to) == start).ok_or_else(broken)?;
+        let (ready, process, terminated) = cluster.ready_member(to).filter(|_| cluster.starts(to) == start).ok_or_else(broken)?;
         cluster.note(&format!("{from}->{to} {method} arrives"));
-        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&up.running, call).await }));
+        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&ready.member, call).await }));
         let given_up = async {
             reply.closed().await;
             // Half of the time, the cancellation is sent to the receiver, and may arrive before the handler has finished.
@@ -76,7 +77,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         tokio::select! {
             biased;
             answer = &mut handled => answer.unwrap_or_else(|_| Err(broken())),
-            () = gone.cancelled() => Err(broken()),
+            () = terminated.cancelled() => Err(broken()),
             () = given_up => {
                 handled.abort();
                 Err(broken())
