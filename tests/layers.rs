@@ -16,6 +16,13 @@ const KNOWN_CYCLES: &[(&str, &str)] = &[
     ("api::gateway", "api::transport"),
     // A mirror is fed by watchers, and a proxy's watcher may be served by a mirror.
     ("client::watch", "client::mirror"),
+    // `store` defines the interface of a backup store, and also opens its implementations and their files.
+    ("backup::store", "backup::bucket"),
+    ("backup::store", "backup::directory"),
+    ("backup::format", "backup::store"),
+    // `settings` defines the values that flags set, and also parses the flags and prints their help.
+    ("cli::settings", "cli::help"),
+    ("cli::settings", "cli::server_flags"),
 ];
 
 /// The row of each module in the table of layers.
