@@ -20,8 +20,7 @@ const KNOWN_CYCLES: &[(&str, &str)] = &[
     ("backup::store", "backup::bucket"),
     ("backup::store", "backup::directory"),
     ("backup::format", "backup::store"),
-    // `settings` defines the values that flags set, and also parses the flags and prints their help.
-    ("cli::settings", "cli::help"),
+    // `settings` defines the values that flags set, and also parses the flags.
     ("cli::settings", "cli::server_flags"),
 ];
 

@@ -310,7 +310,7 @@ mod tests {
     use super::*;
     use crate::bolt::{BoltWriter, BucketSize};
     use crate::lease::Lease;
-    use crate::proto::mvccpb::KeyValue;
+    use crate::proto::KeyValue;
     use crate::raft::transfer::etcd::StoredLease;
     use crate::snapshot;
     use crate::storage::replace::RESTORING;
