@@ -43,7 +43,11 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
             continue;
         };
         // Go takes any value for the help flag.
-        rewritten.push(if matches!(flag.split('=').next(), Some("h" | "help")) { "--help".into() } else { format!("--{flag}") });
+        rewritten.push(match flag.split('=').next() {
+            Some("h") => "-h".into(),
+            Some("help") => "--help".into(),
+            _ => format!("--{flag}"),
+        });
         if command.get_arguments().any(|known| known.get_long() == Some(flag) && known.is_allow_hyphen_values_set()) {
             rewritten.extend(args.next());
         }
@@ -60,6 +64,10 @@ fn describe(mut error: clap::Error) -> String {
         if boolean(word).is_ok() {
             return format!("unexpected argument '{word}'; a boolean flag is set with --flag={word}");
         }
+    }
+    // clap takes any word after a member's flags for a subcommand.
+    if let Some(word) = error.get(ContextKind::InvalidSubcommand).filter(|_| error.kind() == ErrorKind::ArgumentConflict) {
+        return format!("unexpected argument '{}'; a command comes before all flags", word.to_string().escape_debug());
     }
     error.remove(ContextKind::Usage);
     // This tip explains how to pass an unknown flag as an operand, which is rarely the intention.

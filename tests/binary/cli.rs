@@ -48,7 +48,7 @@ fn help_and_version_go_to_stdout() {
     for args in [["--help"], ["-h"], ["-help"]] {
         let (code, stdout, stderr) = run(&args);
         assert_eq!((code, stderr.as_str()), (0, ""));
-        assert!(stdout.contains("--listen-client-urls <LIST>") && stdout.contains("[default: http://localhost:2379]"), "{stdout}");
+        assert!(stdout.contains("--listen-client-urls <LIST>") && stdout.contains("http://localhost:2379]"), "{stdout}");
     }
     let (code, stdout, stderr) = run(&["--version"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
