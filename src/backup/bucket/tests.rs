@@ -129,7 +129,7 @@ fn requests_go_through_the_configured_proxy() {
 
     for (endpoint, request_line, error) in [
         ("http://store.invalid:9000", "HEAD http://store.invalid:9000/bucket/x HTTP/1.1", "407"),
-        ("https://store.invalid", "CONNECT store.invalid:443 HTTP/1.1", "proxy authentication required"),
+        ("https://store.invalid", "CONNECT store.invalid:443 HTTP/1.1", "proxy authorization required"),
     ] {
         let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = proxy.local_addr().unwrap();
