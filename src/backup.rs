@@ -17,8 +17,10 @@
 //! let mut backup_config = BackupConfig::new(at("backups"));
 //! backup_config.schedule = Some("0 */12 * * *".into());
 //! let backups = Backups::start(&server, backup_config)?;
-//! let backup = backups.back_up().await?; // and one at noon and at midnight assert_eq!((backup.revision, backups.status().await?.backups),
-//! (2, vec![backup.clone()])); backups.shutdown().await; server.shutdown().await?;
+//! let backup = backups.back_up().await?; // and one at noon and at midnight
+//! assert_eq!((backup.revision, backups.status().await?.backups), (2, vec![backup.clone()]));
+//! backups.shutdown().await;
+//! server.shutdown().await?;
 //!
 //! // Offline, and without the old cluster, whose data is moved aside.
 //! let restored = restore(&backup.path, &RestoreOptions::new(at("data")))?;
