@@ -271,6 +271,7 @@ impl TestCluster {
         self.clear_faults();
         slots.iter_mut().try_for_each(Slot::listen)?;
         join_all(slots.iter_mut().map(Slot::stop)).await;
+        slots.iter().for_each(Slot::drop_waiting_peers);
         slots.iter_mut().enumerate().for_each(|(at, slot)| slot.data = Arc::new(data(at)));
         self.launch(&mut slots).await
     }
@@ -296,6 +297,15 @@ impl Slot {
         let listener = |at: usize| self.lent[at].upgrade().map_or_else(|| self.ports[at].listen().map(Arc::new), Ok);
         self.listeners = Some([listener(0)?, listener(1)?]);
         Ok(())
+    }
+
+    /// Closes the connections in the peer port's accept queue. They may carry requests from members that have since stopped. Once the
+    /// cluster's data is replaced, such a request would bring a term and entries from a history that no longer exists.
+    fn drop_waiting_peers(&self) {
+        if let Some([_, peer_listener]) = &self.listeners {
+            // The listener is non-blocking, so this ends when the queue is empty.
+            while peer_listener.accept().is_ok() {}
+        }
     }
 
     async fn start(&mut self, controls: &Arc<Controls>) -> Result<()> {
