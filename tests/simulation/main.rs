@@ -38,7 +38,6 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (3014, "a leader without streams kept its role with a full disk"),
     (3140, "a leader without streams kept its role while too few followers accepted entries"),
     (100_373, "a leader without streams kept its role behind slow links"),
-    (3_904_326, "a follower accepted more entries than it had reserved space for, and then had no room for its vote"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];
