@@ -601,17 +601,17 @@ impl Wal {
         if state.low.is_some() {
             return Room::Exhausted;
         }
-        // A new log starts with small segments. If the next segment is too small for the entry, have it replaced before accepting the
-        // entry.
+        // If the next segment is too small for these entries, have it replaced before accepting them. Otherwise they could end up waiting for
+        // a full disk, and a vote must not be queued behind them.
         let alone = bytes as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        let is_outgrown = alone <= segment_bytes && state.next.as_ref().is_some_and(|next| next.capacity < alone);
+        let is_outgrown = state.next.as_ref().map_or(state.room, |next| next.capacity) < alone;
         if is_outgrown {
             state.wanted = state.wanted.max(alone);
-            self.shared.space.notify_one();
+            self.shared.wake_space();
         }
         let is_preparing = is_outgrown || (state.next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
-        // An entry that is larger than a segment gets a segment of its own. It is accepted once no other entries are queued or pending.
+        // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.
         if is_preparing || state.queued_bytes + pending as u64 > 0 { Room::Pending } else { Room::Available }
     }
 

@@ -170,10 +170,21 @@ impl WalShared {
         drop(state);
         if asleep {
             self.work.notify_one();
-            #[cfg(feature = "simulation")]
-            if let Some(stepper) = &self.stepper {
-                stepper.notify_one();
-            }
+            self.wake_stepper();
+        }
+    }
+
+    /// Wakes the space thread.
+    pub(super) fn wake_space(&self) {
+        self.space.notify_one();
+        self.wake_stepper();
+    }
+
+    /// In a simulation, one task does the work of both threads.
+    fn wake_stepper(&self) {
+        #[cfg(feature = "simulation")]
+        if let Some(stepper) = &self.stepper {
+            stepper.notify_one();
         }
     }
 

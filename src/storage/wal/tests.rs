@@ -220,7 +220,6 @@ fn room_counts_only_reserved_space() {
     wait_for_next_segment(&wal);
     assert_eq!(wal.room_for(1000, SEGMENT / 2), Room::Available);
     assert_eq!(wal.room_for(1000, SEGMENT), Room::Pending, "earlier entries must be written first");
-    assert_eq!(wal.room_for(4 * SEGMENT, 0), Room::Available, "a single entry may exceed a segment");
     // Fill the second segment while the outcome of preparing the third is unknown.
     disk.hold_creates(true);
     let mut index = 0;
@@ -242,6 +241,27 @@ fn room_counts_only_reserved_space() {
     // An election still fits: a vote, and the new leader's first entry.
     durable(|done| wal.save_vote("vote".into(), done)).unwrap();
     durable(|done| wal.append(vec![entry(2, index, Bytes::new())], done)).unwrap();
+}
+
+#[test]
+fn entries_larger_than_a_segment_are_accepted_only_with_reserved_space() {
+    const SEGMENT: usize = 64 << 10;
+    for (free, expected) in [(0, Room::Exhausted), (u64::MAX, Room::Available)] {
+        let disk = SimDisk::new(6);
+        let (wal, _) = open(&disk, options(SEGMENT as u64)).unwrap();
+        wait_for_next_segment(&wal);
+        disk.set_free(free);
+        while wal.room_for(4 * SEGMENT, 0) == Room::Pending {
+            std::thread::yield_now();
+        }
+        assert_eq!(wal.room_for(4 * SEGMENT, 0), expected);
+        disk.set_free(0);
+        if expected == Room::Available {
+            let batch = (0..64).map(|index| entry(1, index, vec![1; SEGMENT / 16])).collect();
+            durable(|done| wal.append(batch, done)).unwrap();
+        }
+        durable(|done| wal.save_vote("vote".into(), done)).unwrap();
+    }
 }
 
 #[test]
