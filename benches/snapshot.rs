@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
-use harness::bench::{self, Result, fill, percentile, retry};
+use harness::bench::{self, Result, fill, percentile};
 use harness::build::put;
 use harness::ports::free_port;
 use harness::trio::url;
-use harness::{Process, TIMEOUT, Usage};
+use harness::{Process, TIMEOUT, Usage, retry};
 use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
@@ -184,11 +184,11 @@ impl<'a> Single<'a> {
             Program::Node => self.command(&self.args.quorate, &["embed"]),
         };
         let process = Process::silent(&mut command);
-        let write = async || {
+        let write = async || -> Result<Channel> {
             let channel = Channel::from_shared(client.clone())?.timeout(TIMEOUT).connect().await?;
             KvClient::new(channel.clone()).put(put("ready", "")).await?;
             Ok(channel)
         };
-        Ok((process, retry(POLL, TIMEOUT, write).await.map_err(|error| format!("{command:?} does not respond: {error}"))?))
+        Ok((process, retry(TIMEOUT, POLL, write).await.map_err(|error| format!("{command:?} does not respond: {error}"))?))
     }
 }

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::bench::{self, percentile, retry};
-use harness::{Client, Process, TestServer, Usage, free_addresses};
+use harness::bench::{self, percentile};
+use harness::{Client, Process, TestServer, Usage, free_addresses, retry};
 
 /// Long enough for the background work after startup to finish.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -103,6 +103,6 @@ async fn measure_members(samples: &mut Samples, program: &'static str, binary: &
 
 async fn first_put(address: SocketAddr) {
     let client = Client::at(address);
-    let put = async || Ok(client.put("key", "value").await?);
-    retry(Duration::from_millis(1), Duration::from_secs(60), put).await.expect("the member accepts a put");
+    let put = async || client.put("key", "value").await;
+    retry(Duration::from_secs(60), Duration::from_millis(1), put).await.expect("the member accepts a put");
 }

@@ -19,10 +19,9 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
-use harness::bench::retry;
 use harness::ports::free_port;
 use harness::trio::url;
-use harness::{Process, Usage, log_tail, read_log};
+use harness::{Process, Usage, log_tail, read_log, retry};
 use quorate::proto::etcdserverpb::{StatusRequest, StatusResponse};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -256,7 +255,7 @@ impl Cluster {
                 None => within(ATTEMPT_LIMIT, "read", read_once(endpoint)).await.map(|()| None),
                 log => Ok(log),
             };
-            match block_on(retry(POLL, START_LIMIT, attempt)) {
+            match block_on(retry(START_LIMIT, POLL, attempt)) {
                 Ok(None) => {}
                 Ok(Some(log)) => return Err(format!("{} exited early:\n{}", self.name, log_tail(&read_log(&log))).into()),
                 Err(error) => return Err(format!("{} at {endpoint} does not respond: {error}", self.name).into()),

@@ -3,7 +3,6 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use clap::Parser;
 use clap::builder::RangedU64ValueParser;
@@ -60,18 +59,6 @@ pub fn parse<A: Parser>(name: &str, words: impl Iterator<Item = String>) -> std:
 /// A parser for numbers from 1 up.
 pub fn positive<T: TryFrom<u64>>() -> RangedU64ValueParser<T> {
     RangedU64ValueParser::new().range(1..)
-}
-
-/// Repeats `attempt` until it succeeds, or returns its last error after `timeout`. Use this instead of [`crate::eventually()`] when the wait
-/// is the measurement: `interval` is its resolution.
-pub async fn retry<T>(interval: Duration, timeout: Duration, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let began = Instant::now();
-    loop {
-        match attempt().await {
-            Err(_) if began.elapsed() < timeout => tokio::time::sleep(interval).await,
-            result => return result,
-        }
-    }
 }
 
 /// An exact percentile, rounded up to the next sample. Panics without samples, or if one is NaN.

@@ -46,6 +46,17 @@ pub async fn until_within(expectation: &str, timeout: Duration, mut condition: i
     }
 }
 
+/// Like [`until`], but polls until `attempt` returns a value.
+pub async fn until_some<T>(expectation: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let mut value = None;
+    until(expectation, async || {
+        value = attempt().await;
+        value.is_some()
+    })
+    .await;
+    value.expect("the last attempt succeeded")
+}
+
 /// Repeats `attempt` until it succeeds, and returns the last error after `timeout`. It neither panics nor cancels an attempt, so the caller
 /// can heal a fault or save its records first.
 pub async fn retry<T, E>(timeout: Duration, interval: Duration, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {

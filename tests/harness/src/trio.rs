@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::ports::free_port;
-use crate::{Clients, Kind, Process, log_tail, pb, read_log, serves, until};
+use crate::{Clients, Kind, Process, log_tail, pb, read_log, serves, until, until_some};
 
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
 
@@ -107,6 +107,19 @@ impl Trio {
     pub async fn leader(&self, at: usize) -> (u64, u64) {
         let status = self.clients(at).await.maintenance.status(pb::StatusRequest {}).await.expect("a status").into_inner();
         (status.header.expect("a header").member_id, status.leader)
+    }
+
+    /// Waits until one of `members` is the leader, and returns it.
+    pub async fn leader_among(&self, members: &[usize]) -> usize {
+        until_some("a leader", async || {
+            for &at in members {
+                if matches!(self.leader(at).await, (id, leader) if id == leader) {
+                    return Some(at);
+                }
+            }
+            None
+        })
+        .await
     }
 
     /// Waits until the condition holds.
