@@ -39,10 +39,12 @@
 //! | `backup` | creates backups, one at a time, and reports the results |
 //! | `schedule` | when the next backup is due |
 //! | `store` | the store interface, and backup names |
+//! | `location` | opens the store or backup at a path or URL |
 //! | `directory` | a directory as a store: fsync, locking |
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
 //! | `retention` | which backups are removed |
 //! | `format` | the contents of a backup |
+//! | `restorable` | reads a backup or etcd's data for a restore |
 //! | `restore` | turns a backup into the data directory of a member of a new cluster |
 //!
 //! # Invariants
@@ -85,7 +87,9 @@ mod format;
 #[cfg(feature = "object-store")]
 mod http;
 mod inspect;
+mod location;
 mod offline;
+mod restorable;
 mod restore;
 mod retention;
 mod schedule;
@@ -128,7 +132,7 @@ pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
 /// # Errors
 /// The errors of [`list`], and `Config` for an unknown option.
 pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
-    let store = store::store_to_read(dir.as_ref(), options)?;
+    let store = location::store_to_read(dir.as_ref(), options)?;
     Ok(Listing { backups: store.list()?, last_try: store.read_last_try() })
 }
 
@@ -145,7 +149,7 @@ pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
 /// # Errors
 /// The errors of [`list_verified`], and `Config` for an unknown option.
 pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
-    let store = store::store_to_read(dir.as_ref(), options)?;
+    let store = location::store_to_read(dir.as_ref(), options)?;
     let mut listing = Listing { backups: store.list()?, last_try: store.read_last_try() };
     for backup in &mut listing.backups {
         backup.soundness = match store.open(&backup.name).and_then(|source| format::verify(source, &backup.path)) {
@@ -256,7 +260,7 @@ impl Backups {
     pub(crate) fn shared(client: Client, config: BackupConfig, counters: Arc<Counters>, runs_schedule: RunsSchedule) -> Result<Backups> {
         config.validate()?;
         let stop = CancellationToken::new();
-        let store = store::store(&config, true, &stop)?;
+        let store = location::store(&config, true, &stop)?;
         counters.backups.begin(SystemTime::now(), None);
         Backups::run(client, config, Some(counters), (store, stop), None, runs_schedule)
     }
@@ -265,7 +269,7 @@ impl Backups {
     fn exclusive(client: Client, config: BackupConfig, counters: Option<(Arc<Counters>, u64)>) -> Result<Backups> {
         config.validate()?;
         let stop = CancellationToken::new();
-        let store = store::store(&config, false, &stop)?;
+        let store = location::store(&config, false, &stop)?;
         let now = SystemTime::now();
         // An object store may be slow to respond, and must not block this thread.
         let is_remote = BackupLocation::is_object_store(&config.dir);

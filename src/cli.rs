@@ -32,6 +32,7 @@
 //! - Flags for features that are not supported are rejected; see `server_flags.rs` for the rule.
 
 mod args;
+mod assignments;
 mod backup;
 mod commands;
 mod corrections;
@@ -62,12 +63,13 @@ use clap::ArgMatches;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use args::{Matched, match_args, required, utf8};
+use assignments::{ServerArgs, apply, etcd_variables, flag_of_variable, from_env};
 pub use backup::{BackupCommand, RestoreCommand};
 pub use log::PrintLog;
 pub use log_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 pub use node::NodeCommand;
 pub use proxy::ProxyCommand;
-use settings::{ServerArgs, ServerSettings, apply, etcd_variables, flag_of_variable, from_env};
+use settings::ServerSettings;
 pub use test_server::TestServerCommand;
 pub use tracing_config::TracingConfig;
 pub(crate) use yaml::plain_entries;

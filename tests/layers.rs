@@ -16,12 +16,6 @@ const KNOWN_CYCLES: &[(&str, &str)] = &[
     ("api::gateway", "api::transport"),
     // A mirror is fed by watchers, and a proxy's watcher may be served by a mirror.
     ("client::watch", "client::mirror"),
-    // `store` defines the interface of a backup store, and also opens its implementations and their files.
-    ("backup::store", "backup::bucket"),
-    ("backup::store", "backup::directory"),
-    ("backup::format", "backup::store"),
-    // `settings` defines the values that flags set, and also parses the flags.
-    ("cli::settings", "cli::server_flags"),
 ];
 
 /// The row of each module in the table of layers.
@@ -37,12 +31,12 @@ fn modules_use_only_lower_layers() {
     let rank = layers();
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let is_missing = |name: &&&str| !src.join(name).is_dir() && !src.join(format!("{name}.rs")).is_file();
-    let mut wrong: Vec<_> = rank.keys().filter(is_missing).map(|name| format!("`{name}` is in the table, but is no module")).collect();
+    let mut violations: Vec<_> = rank.keys().filter(is_missing).map(|name| format!("`{name}` is in the table, but is no module")).collect();
     for file in rust_files(&src) {
         let relative = file.strip_prefix(&src).unwrap();
         let own = relative.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs");
         let Some(&own_rank) = rank.get(own) else {
-            wrong.push(format!("{} has no place in the layers", relative.display()));
+            violations.push(format!("{} has no place in the layers", relative.display()));
             continue;
         };
         let text = fs::read_to_string(&file).unwrap();
@@ -51,15 +45,17 @@ fn modules_use_only_lower_layers() {
             for used in uses(code) {
                 match rank.get(used.as_str()) {
                     Some(&used_rank) if used == own || used_rank < own_rank => {}
-                    Some(_) => wrong.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1)),
+                    Some(_) => violations.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1)),
                     // Items that `lib.rs` re-exports at the crate root: errors and the configuration.
                     None if used.starts_with(char::is_uppercase) => {}
-                    None => wrong.push(format!("{}:{} uses `{used}`, which has no place in the layers", relative.display(), number + 1)),
+                    None => {
+                        violations.push(format!("{}:{} uses `{used}`, which has no place in the layers", relative.display(), number + 1))
+                    }
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]

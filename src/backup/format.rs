@@ -1,18 +1,12 @@
-//! The backup format: a [snapshot](crate::snapshot), as returned by `Client::backup` and the Snapshot RPC. etcd snapshots can also be
-//! restored.
+//! The backup format: a [snapshot](crate::snapshot), as returned by `Client::backup` and the Snapshot RPC.
 
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use crate::bolt;
 use crate::client::Client;
-use crate::config::RestoreOptions;
 use crate::error::Result;
-use crate::etcd_data::EtcdSnapshot;
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::snapshot::{Decoder, Item, Summary};
-
-use super::store::open;
+use crate::snapshot::{Decoder, Summary};
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
@@ -54,50 +48,4 @@ pub(super) fn verify(source: impl Read, path: &Path) -> Result<Summary> {
 /// The same errors as [`verify`].
 pub(super) fn reader<R: Read>(source: R, path: &Path) -> Result<Decoder<BufReader<R>>> {
     Decoder::new(BufReader::with_capacity(READ_BYTES, source), path)
-}
-
-/// A source to restore from. It yields metadata first, then the history. Items are unverified until all have been read.
-pub(super) enum Restorable {
-    Backup(Box<Decoder<BufReader<BackupSource>>>),
-    /// A local etcd snapshot or data directory.
-    Etcd(Box<EtcdSnapshot>),
-}
-
-impl Restorable {
-    /// # Errors
-    /// The same errors as [`verify`].
-    pub fn open(file: &Path, options: &RestoreOptions) -> Result<Restorable> {
-        if file.is_dir() || bolt::is_bolt(file) {
-            return EtcdSnapshot::open(file, !options.skip_hash_check).map(|snapshot| Restorable::Etcd(Box::new(snapshot)));
-        }
-        Ok(Restorable::Backup(Box::new(reader(open(file, &options.store_options)?, file)?)))
-    }
-
-    /// The newest revision in the source.
-    pub fn revision(&self) -> i64 {
-        match self {
-            Restorable::Backup(backup) => backup.header().revision,
-            Restorable::Etcd(snapshot) => snapshot.revision(),
-        }
-    }
-
-    /// # Errors
-    /// The same errors as [`verify`].
-    pub fn next_item(&mut self) -> Result<Option<Item>> {
-        match self {
-            Restorable::Backup(backup) => backup.next_item(),
-            Restorable::Etcd(snapshot) => snapshot.next_item(),
-        }
-    }
-
-    /// Reads the remaining items, and returns a summary.
-    ///
-    /// # Errors
-    /// The same errors as [`verify`].
-    pub fn finish(&mut self) -> Result<Summary> {
-        match self {
-            Restorable::Backup(backup) => backup.finish(),
-            Restorable::Etcd(snapshot) => snapshot.finish(),
-        }
-    }
 }

@@ -27,8 +27,8 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::format::Restorable;
 use super::offline::OfflineState;
+use super::restorable::Restorable;
 use crate::auth::Caller;
 use crate::auth::store::META_ENABLED;
 use crate::config::{Config, RestoreOptions, Url};

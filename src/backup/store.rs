@@ -1,4 +1,4 @@
-//! Where backups are stored: a [`BackupStore`] is a [`BackupDirectory`] or, with the cargo feature `object-store`, a bucket.
+//! Where backups are stored: a [`BackupStore`] is a directory or, with the cargo feature `object-store`, a bucket.
 //!
 //! ```text
 //! quorate-20261123T044012.345Z-r900.backup      complete and verified: only then does a file get this name
@@ -9,24 +9,20 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, NaiveDateTime, SubsecRound, Utc};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-#[cfg(feature = "object-store")]
-use super::bucket::Bucket;
-use super::directory::BackupDirectory;
 use super::format::BackupSource;
-use crate::config::{BackupConfig, BackupLocation, StoreOptions};
 use crate::error::{Error, Result};
 use crate::util::sync::lock;
 
 pub(super) const LAST_TRY: &str = "last-try";
-const PREFIX: &str = "quorate-";
-const SUFFIX: &str = ".backup";
+pub(super) const PREFIX: &str = "quorate-";
+pub(super) const SUFFIX: &str = ".backup";
 
 /// Timestamp format of backup names. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
@@ -93,57 +89,6 @@ pub(super) trait BackupWriter: Send {
     /// `Io` if storing fails; `Stopped` if `stop` is cancelled; `Failed` if the revision is too low; `Corrupt` or `Format` if the backup
     /// does not read back as it was written.
     fn finish(self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo>;
-}
-
-/// Opens a store for writing. A directory is locked immediately, unless `is_shared`. `stop` cancels requests to a bucket.
-///
-/// # Errors
-/// `Config` for an invalid location or option. A directory that is not shared can also fail with `Locked` or `Io`.
-pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
-    Ok(match BackupLocation::parse(&config.dir)? {
-        BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path)),
-        BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?),
-        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, stop)?,
-    })
-}
-
-/// Opens a store for reading.
-///
-/// # Errors
-/// `Config` for an invalid location or option.
-pub(super) fn store_to_read(location: &Path, options: &StoreOptions) -> Result<Arc<dyn BackupStore>> {
-    Ok(match BackupLocation::parse(location)? {
-        BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path)),
-        BackupLocation::ObjectStore(url) => bucket(&url, options, &CancellationToken::new())?,
-    })
-}
-
-/// Opens one backup, given its path or URL.
-///
-/// # Errors
-/// `Config` for an invalid URL or option; `Io` if the backup cannot be opened.
-pub(super) fn open(file: &Path, options: &StoreOptions) -> Result<BackupSource> {
-    match BackupLocation::parse(file)? {
-        BackupLocation::Directory(path) => open_file(&path),
-        BackupLocation::ObjectStore(url) => {
-            let parts = url.rsplit_once('/').filter(|(store, _)| BackupLocation::is_object_store(Path::new(store)));
-            let Some((store, name)) = parts else {
-                return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}")));
-            };
-            bucket(store, options, &CancellationToken::new())?.open(name)
-        }
-    }
-}
-
-#[cfg(feature = "object-store")]
-fn bucket(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
-    Ok(Arc::new(Bucket::open(url, options, stop)?))
-}
-
-/// This is never called, because without the feature an object store URL is not parsed as a location.
-#[cfg(not(feature = "object-store"))]
-fn bucket(url: &str, _: &StoreOptions, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
-    Err(Error::Config(format!("{url} is the URL of an object store, which this build does not support (cargo feature `object-store`)")))
 }
 
 pub(super) fn open_file(path: &Path) -> Result<BackupSource> {

@@ -10,8 +10,9 @@
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
+use super::assignments::Assignment;
 use super::flag::{Flag, FlagEffect, ValueKind};
-use super::settings::{Assignment, ServerSettings};
+use super::settings::ServerSettings;
 use super::{Note, server_flags};
 use crate::error::{Error, Result};
 

@@ -31,8 +31,6 @@ use crate::util::sync::lock;
 #[cfg(test)]
 mod tests;
 
-pub(super) use record_file::{FILE, write};
-
 /// The placeholder creation time of a cluster that was bootstrapped before records existed. It is older than any real time. A server that
 /// has lost its record uses it too, so in a merge any real time replaces it.
 pub(super) const CREATED_BEFORE_RECORDS: u64 = 1;

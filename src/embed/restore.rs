@@ -35,11 +35,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use super::backend_switch;
 use super::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
-use super::bootstrap::{node_dir, state_file};
+use super::bootstrap::{node_dir, record_file, state_file};
 use super::config::{Backend, EmbedConfig};
 use super::member::{raft_cluster_id, token};
-use super::{backend_switch, record};
 use crate::backup::{RestoreOptions, Restored, restore_as};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, Record, RecordFile};
@@ -51,7 +51,7 @@ use crate::storage::replace::free_names;
 const RESTORING: &str = "restoring";
 
 /// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.
-const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record::FILE, node_dir::KEY, backend_switch::MARKER];
+const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record_file::FILE, node_dir::KEY, backend_switch::MARKER];
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,7 +116,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };
         let adopts = if options.rejoin { lost_clusters(data_dir, &restored)? } else { Vec::new() };
         let origin = Some(Origin { created_ms: unix_ms(SystemTime::now()), is_restored: true, adopts });
-        record::write(&working, &RecordFile { record: Some(Record { origin, ..Record::default() }), ..RecordFile::default() })?;
+        record_file::write(&working, &RecordFile { record: Some(Record { origin, ..Record::default() }), ..RecordFile::default() })?;
         state_file::write(&working, node, &NodeState::Bound { role: Role::Server, known })?;
         Ok((restored, swap_in(data_dir, &working)?))
     };

@@ -1,7 +1,7 @@
 use std::time::UNIX_EPOCH;
 
 use super::super::bootstrap::node_dir::{DirOptions, NodeDir};
-use super::super::bootstrap::record_file::{FORMAT, read};
+use super::super::bootstrap::record_file::{FILE, FORMAT, read, write};
 use super::super::bootstrap::wire::id;
 use super::*;
 use crate::error::Error;

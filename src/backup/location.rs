@@ -1,0 +1,65 @@
+//! Opens the store or the backup at a location: a path or, with the cargo feature `object-store`, a URL.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+#[cfg(feature = "object-store")]
+use super::bucket::Bucket;
+use super::directory::BackupDirectory;
+use super::format::BackupSource;
+use super::store::{BackupStore, PREFIX, SUFFIX, open_file};
+use crate::config::{BackupConfig, BackupLocation, StoreOptions};
+use crate::error::{Error, Result};
+
+/// Opens a store for writing. A directory is locked immediately, unless `is_shared`. `stop` cancels requests to a bucket.
+///
+/// # Errors
+/// `Config` for an invalid location or option. A directory that is not shared can also fail with `Locked` or `Io`.
+pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    Ok(match BackupLocation::parse(&config.dir)? {
+        BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path)),
+        BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?),
+        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, stop)?,
+    })
+}
+
+/// Opens a store for reading.
+///
+/// # Errors
+/// `Config` for an invalid location or option.
+pub(super) fn store_to_read(location: &Path, options: &StoreOptions) -> Result<Arc<dyn BackupStore>> {
+    Ok(match BackupLocation::parse(location)? {
+        BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path)),
+        BackupLocation::ObjectStore(url) => bucket(&url, options, &CancellationToken::new())?,
+    })
+}
+
+/// Opens one backup, given its path or URL.
+///
+/// # Errors
+/// `Config` for an invalid URL or option; `Io` if the backup cannot be opened.
+pub(super) fn open(file: &Path, options: &StoreOptions) -> Result<BackupSource> {
+    match BackupLocation::parse(file)? {
+        BackupLocation::Directory(path) => open_file(&path),
+        BackupLocation::ObjectStore(url) => {
+            let parts = url.rsplit_once('/').filter(|(store, _)| BackupLocation::is_object_store(Path::new(store)));
+            let Some((store, name)) = parts else {
+                return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}")));
+            };
+            bucket(store, options, &CancellationToken::new())?.open(name)
+        }
+    }
+}
+
+#[cfg(feature = "object-store")]
+fn bucket(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    Ok(Arc::new(Bucket::open(url, options, stop)?))
+}
+
+/// This is never called, because without the feature an object store URL is not parsed as a location.
+#[cfg(not(feature = "object-store"))]
+fn bucket(url: &str, _: &StoreOptions, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    Err(Error::Config(format!("{url} is the URL of an object store, which this build does not support (cargo feature `object-store`)")))
+}

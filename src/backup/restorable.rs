@@ -1,0 +1,58 @@
+//! One reader for the sources of a restore: a backup, or etcd's snapshot or data directory.
+
+use std::io::BufReader;
+use std::path::Path;
+
+use super::format::{BackupSource, reader};
+use super::location::open;
+use crate::bolt;
+use crate::config::RestoreOptions;
+use crate::error::Result;
+use crate::etcd_data::EtcdSnapshot;
+use crate::snapshot::{Decoder, Item, Summary};
+
+/// A source to restore from. It yields metadata first, then the history. Items are unverified until all have been read.
+pub(super) enum Restorable {
+    Backup(Box<Decoder<BufReader<BackupSource>>>),
+    /// A local etcd snapshot or data directory.
+    Etcd(Box<EtcdSnapshot>),
+}
+
+impl Restorable {
+    /// # Errors
+    /// The same errors as [`verify`](super::format::verify).
+    pub fn open(file: &Path, options: &RestoreOptions) -> Result<Restorable> {
+        if file.is_dir() || bolt::is_bolt(file) {
+            return EtcdSnapshot::open(file, !options.skip_hash_check).map(|snapshot| Restorable::Etcd(Box::new(snapshot)));
+        }
+        Ok(Restorable::Backup(Box::new(reader(open(file, &options.store_options)?, file)?)))
+    }
+
+    /// The newest revision in the source.
+    pub fn revision(&self) -> i64 {
+        match self {
+            Restorable::Backup(backup) => backup.header().revision,
+            Restorable::Etcd(snapshot) => snapshot.revision(),
+        }
+    }
+
+    /// # Errors
+    /// The same errors as [`verify`](super::format::verify).
+    pub fn next_item(&mut self) -> Result<Option<Item>> {
+        match self {
+            Restorable::Backup(backup) => backup.next_item(),
+            Restorable::Etcd(snapshot) => snapshot.next_item(),
+        }
+    }
+
+    /// Reads the remaining items, and returns a summary.
+    ///
+    /// # Errors
+    /// The same errors as [`verify`](super::format::verify).
+    pub fn finish(&mut self) -> Result<Summary> {
+        match self {
+            Restorable::Backup(backup) => backup.finish(),
+            Restorable::Etcd(snapshot) => snapshot.finish(),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The sources of a server's settings: flags and environment variables.
+//!
+//! Each source, and the configuration file too, yields [`Assignment`]s: the flag, the value as text, and how the user wrote it. [`apply`]
+//! stores them, so that a value is parsed by the same code wherever it comes from.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+
+use clap::{Arg, ArgMatches};
+
+use super::args::{given, utf8};
+use super::flag::{Flag, FlagEffect};
+use super::settings::ServerSettings;
+use super::{Note, server_flags};
+use crate::error::Result;
+
+/// A value for a flag.
+pub(super) struct Assignment {
+    pub flag: &'static Flag<ServerSettings>,
+    /// The flag's name as the user wrote it: `--name`, `ETCD_NAME`, or the key in the file.
+    pub source: String,
+    pub value: String,
+    /// Whether the value was given by the deprecated name with the prefix `experimental-`.
+    pub is_deprecated: bool,
+}
+
+/// The command line of a server.
+#[derive(Default)]
+pub(super) struct ServerArgs {
+    pub wants_version: bool,
+    pub assignments: Vec<Assignment>,
+    pub config_file: Option<String>,
+}
+
+impl ServerArgs {
+    /// Declares the deprecated flag names that occur in `args`. Any flag may have the prefix `experimental-`, so declaring all such names
+    /// would double the number of flags.
+    pub fn deprecated_flags(args: &[String]) -> impl Iterator<Item = Arg> {
+        let names: BTreeSet<&str> = args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next()).collect();
+        names.into_iter().filter_map(|name| {
+            let (flag, is_deprecated) = server_flags::find(name)?;
+            is_deprecated.then(|| flag.kind.arg(name.to_owned()).hide(true))
+        })
+    }
+
+    pub fn parse(matches: &ArgMatches) -> Result<ServerArgs> {
+        let mut parsed = ServerArgs::default();
+        // Values are also parsed here, so that an invalid flag is reported even if a configuration file overrides it.
+        let mut discarded = ServerSettings::default();
+        for (name, value) in given(matches) {
+            let Some((flag, is_deprecated)) = server_flags::find(name) else { continue };
+            let (source, value) = (format!("--{name}"), value.to_owned());
+            flag.apply(&mut discarded, &source, &value)?;
+            match (&flag.effect, flag.name) {
+                (FlagEffect::Command, "config-file") => parsed.config_file = Some(value).filter(|path| !path.is_empty()),
+                (FlagEffect::Command, _) => parsed.wants_version = flag.kind.same(&value, "true"),
+                _ => parsed.assignments.push(Assignment { flag, source, value, is_deprecated }),
+            }
+        }
+        Ok(parsed)
+    }
+}
+
+/// The variables that begin with `ETCD_` and are not empty, sorted.
+pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BTreeMap<String, String>> {
+    let mut variables = BTreeMap::new();
+    for (name, value) in env {
+        let Ok(name) = name.into_string() else { continue };
+        // etcd reads ETCD_UNSUPPORTED_ARCH on platforms that it does not support officially; it has no meaning here.
+        if name.starts_with("ETCD_") && name != "ETCD_UNSUPPORTED_ARCH" && !value.is_empty() {
+            let value = if flag_of_variable(&name).is_some() { utf8(value, &name)? } else { String::new() };
+            variables.insert(name, value);
+        }
+    }
+    Ok(variables)
+}
+
+/// The flag that a variable sets, and whether the variable uses a deprecated name.
+pub(super) fn flag_of_variable(variable: &str) -> Option<(&'static Flag<ServerSettings>, bool)> {
+    let name = variable.strip_prefix("ETCD_").filter(|name| !name.contains(|c: char| c.is_ascii_lowercase() || c == '-'))?;
+    server_flags::find(&name.to_ascii_lowercase().replace('_', "-"))
+        .filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command) || flag.name == "config-file")
+}
+
+/// Returns the assignments for the variables that are not overridden by a flag.
+pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment], notes: &mut Vec<Note>) -> Vec<Assignment> {
+    let mut assignments: BTreeMap<&'static str, Assignment> = BTreeMap::new();
+    for (variable, value) in variables {
+        let Some((flag, is_deprecated)) = flag_of_variable(&variable) else {
+            notes.push(Note::warning(format!("unrecognized environment variable {variable}")));
+            continue;
+        };
+        if let Some(winner) = flags.iter().rev().find(|assignment| assignment.flag.name == flag.name) {
+            notes.push(Note::warning(format!("environment variable {variable} is shadowed by flag {}", winner.source)));
+            continue;
+        }
+        notes.push(Note::info(format!("recognized and used environment variable {variable}")));
+        // The current name takes precedence over the deprecated one, regardless of their sort order.
+        if !is_deprecated || !assignments.contains_key(flag.name) {
+            assignments.insert(flag.name, Assignment { flag, source: variable, value, is_deprecated });
+        }
+    }
+    assignments.into_values().collect()
+}
+
+/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name.
+pub(super) fn apply(settings: &mut ServerSettings, notes: &mut Vec<Note>, assignments: &[Assignment]) -> Result<()> {
+    for (at, Assignment { flag, source, value, is_deprecated }) in assignments.iter().enumerate() {
+        flag.apply(settings, source, value)?;
+        if assignments[at + 1..].iter().all(|later| later.flag.name != flag.name) {
+            flag.check_supported(source, value)?;
+        }
+        if let FlagEffect::Ignored(why) = flag.effect
+            && !flag.is_default(value)
+        {
+            notes.push(Note::warning(format!("{source} is ignored: {why}")));
+        }
+        if matches!(flag.effect, FlagEffect::Set(_)) && flag.kind.is_negative_duration(value) {
+            notes.push(Note::warning(format!("{source} is negative; using 0 instead")));
+        }
+        if *is_deprecated {
+            notes.push(Note::warning(format!("{source} is deprecated; use {}", flag.name)));
+        }
+    }
+    Ok(())
+}
