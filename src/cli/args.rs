@@ -24,7 +24,9 @@ pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matche
     let args = with_two_dashes(&command, args);
     match command.try_get_matches_from_mut(args) {
         Ok(matches) => Ok(Matched::Command(matches)),
-        Err(help) if help.kind() == ErrorKind::DisplayHelp => Ok(Matched::Help(help.to_string())),
+        Err(help) if matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) => {
+            Ok(Matched::Help(help.to_string()))
+        }
         Err(error) => Err(Error::Config(describe(error))),
     }
 }

@@ -111,6 +111,7 @@ pub(super) fn command() -> Command {
     Command::new("grpc-proxy")
         .about("Serve the etcd API in front of a cluster, optionally from a local copy of some keys.")
         .long_about(DESCRIPTION)
+        .arg_required_else_help(true)
         // Not a subcommand, because etcd also accepts flags before it.
         .arg(operand("COMMAND", "The only command is `grpc-proxy start`.").value_parser(["start"]))
         .args(flag::args(FLAGS))
