@@ -223,7 +223,7 @@ impl Cluster {
     }
 
     /// Records the text of each later event, in addition to hashing it.
-    pub fn keep_lines(&self) {
+    pub fn record_events(&self) {
         self.state().trace.lines = Some(Vec::new());
     }
 
@@ -245,13 +245,13 @@ impl Cluster {
         (trace.hasher.finish(), trace.events)
     }
 
-    /// The text of the trace; empty unless [`keep_lines`](Self::keep_lines) was called.
+    /// The text of the trace; empty unless [`record_events`](Self::record_events) was called.
     pub fn lines(&self) -> Vec<String> {
         self.state().trace.lines.clone().unwrap_or_default()
     }
 
     /// The unexpected failures so far.
-    pub fn wrong(&self) -> Vec<String> {
+    pub fn failures(&self) -> Vec<String> {
         self.state().failures.clone()
     }
 
@@ -272,7 +272,7 @@ impl Cluster {
     }
 
     /// Creates slots for the initial members, without starting them.
-    pub fn found(&self, members: usize, config: &Config) {
+    pub fn add_founders(&self, members: usize, config: &Config) {
         let all: Vec<usize> = (0..members).collect();
         for member in 0..members {
             self.add_slot(member, &all, ClusterState::New, config);
@@ -280,7 +280,7 @@ impl Cluster {
     }
 
     /// Creates a slot for a member that will join `others`. Returns its index.
-    pub fn joiner(&self, others: &[usize], config: &Config) -> usize {
+    pub fn add_joiner(&self, others: &[usize], config: &Config) -> usize {
         let member = self.state().slots.len();
         let all: Vec<usize> = others.iter().copied().chain([member]).collect();
         self.add_slot(member, &all, ClusterState::Existing, config);
@@ -313,12 +313,12 @@ impl Cluster {
     }
 
     /// The number of slots.
-    pub fn places(&self) -> usize {
+    pub fn slot_count(&self) -> usize {
         self.state().slots.len()
     }
 
     /// Sets a member's host conditions, effective from its next start.
-    pub fn surround(&self, member: usize, host: HostConditions) {
+    pub fn set_host_conditions(&self, member: usize, host: HostConditions) {
         if let Some(slot) = self.state().slots.get_mut(member) {
             slot.host = host;
         }
@@ -472,7 +472,7 @@ impl Cluster {
 
     /// The leader of the highest term, among the members that are ready.
     pub fn leader(&self) -> Option<usize> {
-        let leaders: Vec<(usize, Arc<Member>)> = (0..self.places())
+        let leaders: Vec<(usize, Arc<Member>)> = (0..self.slot_count())
             .filter_map(|member| Some((member, self.ready_member(member)?.0.member)))
             .filter(|(_, running)| running.leadership.is_leader())
             .collect();
@@ -527,7 +527,7 @@ impl Cluster {
     }
 
     /// The voter sets in a member's log (two in a joint membership), and whether that membership is committed.
-    pub fn voting(&self, member: usize) -> Option<(Vec<BTreeSet<u64>>, bool)> {
+    pub fn voter_sets(&self, member: usize) -> Option<(Vec<BTreeSet<u64>>, bool)> {
         Some(self.ready_member(member)?.0.member.membership.voter_sets())
     }
 

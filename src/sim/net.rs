@@ -236,7 +236,7 @@ impl SimulatedNetwork for Dialer {
 
 /// Opens a TCP connection to a URL. Returns its path, and the start count of the accepting member.
 async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path, u64)> {
-    let to = (0..cluster.places()).find(|member| Cluster::peer_url(*member) == url);
+    let to = (0..cluster.slot_count()).find(|member| Cluster::peer_url(*member) == url);
     let path = Path::dialed(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
     cluster.net.travel(path, 0).await;
     if cluster.is_powered_off(path.to) {

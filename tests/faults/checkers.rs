@@ -47,7 +47,7 @@ fn register_histories() {
     for history in right {
         assert!(is_linearizable(history), "{history:?}");
     }
-    let wrong: &[&[(u64, Option<u64>, Register)]] = &[
+    let invalid: &[&[(u64, Option<u64>, Register)]] = &[
         &[(0, Some(1), Read(7))],
         &[(0, Some(1), Write(1)), (2, Some(3), Read(0))],
         &[(0, Some(9), Write(1)), (1, Some(2), Read(1)), (3, Some(4), Read(0))],
@@ -57,7 +57,7 @@ fn register_histories() {
         // The write takes effect only once.
         &[(0, None, Write(1)), (1, Some(2), Read(1)), (3, Some(4), Write(2)), (5, Some(6), Read(1))],
     ];
-    for history in wrong {
+    for history in invalid {
         assert!(!is_linearizable(history), "{history:?}");
     }
 }
@@ -202,7 +202,7 @@ fn world(rng: &mut StdRng) -> World {
 fn run_checkers(world: &World) -> (Vec<String>, Vec<String>) {
     let verdict = log::judge(&world.log, &world.ops);
     let search_errors = kv::check(&world.ops, world.log.base, &world.log.start, Some(&verdict.effects));
-    (verdict.wrong, search_errors)
+    (verdict.violations, search_errors)
 }
 
 #[test]
@@ -395,10 +395,10 @@ const CORRUPTIONS: &[(&str, bool, Corruption)] = &[
 fn corrupted_histories_are_rejected() {
     let mut tried: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in 0..1_000 {
-        for (name, by_search, wrong) in CORRUPTIONS {
+        for (name, by_search, corrupt) in CORRUPTIONS {
             let mut rng = StdRng::seed_from_u64(seed);
             let mut world = world(&mut rng);
-            if !wrong(&mut world, &mut rng) {
+            if !corrupt(&mut world, &mut rng) {
                 continue;
             }
             *tried.entry(name).or_default() += 1;
@@ -431,7 +431,7 @@ fn member_revision_regression_is_detected() {
     let change = |value| vec![Change { key: "b".into(), value: Some(value) }];
     let log = Log { base: 1, start: BTreeMap::new(), revisions: [(2, change(1)), (3, change(2))].into(), end: 3 };
     let lost = [1, 2].map(|value| Op { outcome: Outcome::Unknown, request: Request::put("b", value), ..peek(0, 0, 0) });
-    let log_errors = |ops: &[Op]| log::judge(&log, &[&lost, ops].concat()).wrong;
+    let log_errors = |ops: &[Op]| log::judge(&log, &[&lost, ops].concat()).violations;
     assert_eq!(log_errors(&[peek(5, 2, 0), peek(7, 2, 0), peek(9, 3, 0)]), Vec::<String>::new());
     // After a restart a member may lag behind its earlier revision.
     assert_eq!(log_errors(&[peek(5, 3, 0), peek(7, 2, 1)]), Vec::<String>::new());
@@ -516,22 +516,22 @@ fn corrupted_watch_histories_are_rejected() {
         let with_events: Vec<usize> = (0..history.len()).filter(|at| matches!(history[*at], Told::Events(..))).collect();
         for name in CORRUPTIONS {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut wrong = history.clone();
+            let mut corrupted = history.clone();
             let Some(&at) = with_events.choose(&mut rng) else { continue };
             let Told::Events(header, mut events) = history[at].clone() else { panic!("chosen above") };
             match name {
-                "lost response" => drop(wrong.remove(at)),
-                "duplicate response" => wrong.insert(at, history[at].clone()),
+                "lost response" => drop(corrupted.remove(at)),
+                "duplicate response" => corrupted.insert(at, history[at].clone()),
                 "reordered responses" => match with_events.iter().find(|other| **other > at) {
-                    Some(other) => wrong.swap(at, *other),
+                    Some(other) => corrupted.swap(at, *other),
                     None => continue,
                 },
                 "split revision" => {
                     let Some(cut) = (1..events.len()).find(|cut| events[cut - 1].revision == events[*cut].revision) else { continue };
-                    wrong[at] = Told::Events(header, events[..cut].to_vec());
-                    wrong.insert(at + 1, Told::Events(header, events[cut..].to_vec()));
+                    corrupted[at] = Told::Events(header, events[..cut].to_vec());
+                    corrupted.insert(at + 1, Told::Events(header, events[cut..].to_vec()));
                 }
-                "early bookmark" => wrong.insert(at, Told::Progress(events[0].revision)),
+                "early bookmark" => corrupted.insert(at, Told::Progress(events[0].revision)),
                 _ => {
                     match name {
                         "lost event" => drop(events.remove(rng.random_range(0..events.len()))),
@@ -541,13 +541,13 @@ fn corrupted_watch_histories_are_rejected() {
                         "missing previous value" => events[0].before = None,
                         _ => events[0].change.value = Some(1_000),
                     }
-                    wrong[at] = Told::Events(header, events);
+                    corrupted[at] = Told::Events(header, events);
                 }
             }
             *tried.entry(name).or_default() += 1;
             // A watcher that lost events requests them again, so its later streams are no evidence of an error.
-            let found = watch::check(&wrong, &log, 6, scope);
-            assert!(found.iter().any(|wrong| !wrong.contains("fix the test")), "{name}, seed {seed}: {wrong:#?} {log:#?}");
+            let found = watch::check(&corrupted, &log, 6, scope);
+            assert!(found.iter().any(|violation| !violation.contains("fix the test")), "{name}, seed {seed}: {corrupted:#?} {log:#?}");
         }
     }
     assert!(tried.len() == CORRUPTIONS.len() && tried.values().all(|times| *times > 300), "{tried:?}");

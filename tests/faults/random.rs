@@ -116,16 +116,16 @@ fn test(plan: Plan, name: &str, rounds: u64) {
             // Each round has its own seed, so that the number of random choices in one round does not affect the next round.
             let mut rng = StdRng::seed_from_u64(rng.random());
             let mut seen = Seen::default();
-            let mut wrong = run.round(plan, &mut rng, &mut seen).await.err().into_iter().collect::<Vec<_>>();
-            wrong.append(&mut seen.wrong);
-            if !wrong.is_empty() {
-                let left = run.save_records(seed, round, &wrong, &seen);
-                let shown: String = wrong.iter().take(5).map(|wrong| format!("  {wrong}\n")).collect();
+            let mut violations = run.round(plan, &mut rng, &mut seen).await.err().into_iter().collect::<Vec<_>>();
+            violations.append(&mut seen.violations);
+            if !violations.is_empty() {
+                let left = run.save_records(seed, round, &violations, &seen);
+                let shown: String = violations.iter().take(5).map(|violation| format!("  {violation}\n")).collect();
                 panic!(
                     "round {round}: {} violations, starting with\n{shown}the records are in {}\n\
                      to reproduce: QUORATE_FAULT_SEED={seed} QUORATE_FAULT_ROUNDS={rounds} cargo test --test faults random::{name} \
                      -- --nocapture",
-                    wrong.len(),
+                    violations.len(),
                     left.display()
                 );
             }
@@ -212,7 +212,7 @@ struct Seen {
     told: Vec<Vec<Told>>,
     notes: Vec<String>,
     errors: BTreeMap<String, u64>,
-    wrong: Vec<String>,
+    violations: Vec<String>,
 }
 
 #[derive(Default)]
@@ -324,7 +324,7 @@ impl Run {
         if outcome.is_ok() {
             outcome = self.gather(plan, rng, seen).await.and_then(|()| self.cluster.check_running());
         }
-        seen.wrong.extend(self.record.take_violations());
+        seen.violations.extend(self.record.take_violations());
         seen.notes = self.record.take_notes();
         seen.ops.extend(self.record.take_ops());
         seen.errors = self.record.take_errors();
@@ -378,7 +378,7 @@ impl Run {
             while watch::next_revision(&self.record.told(at), self.base + 1) <= end {
                 if began.elapsed() > TIMEOUT {
                     let next = watch::next_revision(&self.record.told(at), self.base + 1);
-                    seen.wrong.push(format!("watcher {at} did not receive revision {next}; the store is at {end}"));
+                    seen.violations.push(format!("watcher {at} did not receive revision {next}; the store is at {end}"));
                     break;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -390,7 +390,7 @@ impl Run {
         for (at, mirror) in self.mirrors.iter().enumerate() {
             match mirror.check(&seen.log).await {
                 Ok(states) => self.sums.mirrored += states,
-                Err(wrong) => seen.wrong.push(format!("mirror {at}: {wrong}")),
+                Err(error) => seen.violations.push(format!("mirror {at}: {error}")),
             }
         }
         // Logs that are purged early lack the first entries.
@@ -411,9 +411,9 @@ impl Run {
             let are_equal = hashes.windows(2).all(|pair| pair[0].1.compacted == pair[1].1.compacted);
             if are_equal || is_last {
                 if !are_equal {
-                    seen.wrong.push(format!("members have different compaction revisions: {hashes:?}"));
+                    seen.violations.push(format!("members have different compaction revisions: {hashes:?}"));
                 }
-                seen.wrong.extend(check_hashes(&hashes));
+                seen.violations.extend(check_hashes(&hashes));
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -466,13 +466,13 @@ impl Run {
                     told.sort_unstable();
                     if order.get(revision) != Some(&told) {
                         let has = order.get(revision);
-                        seen.wrong
+                        seen.violations
                             .push(format!("revision {revision}: the log of member {at} has {has:?}, but a watcher received {told:?}"));
                     }
                 }
                 if order.len() != seen.log.revisions.len() {
                     let (has, told) = (order.len(), seen.log.revisions.len());
-                    seen.wrong.push(format!("the log of member {at} has {has} revisions, but a watcher received {told}"));
+                    seen.violations.push(format!("the log of member {at} has {has} revisions, but a watcher received {told}"));
                 }
                 self.sums.ordered += order.len();
                 return Ok(());
@@ -493,11 +493,12 @@ impl Run {
         seen.sent = seen.ops.len();
         seen.ops.extend(std::mem::take(&mut self.lost));
         let verdict = log::judge(&seen.log, &seen.ops);
-        seen.wrong.extend(kv::check(&seen.ops, seen.log.base, &seen.log.start, Some(&verdict.effects)));
-        seen.wrong.extend(verdict.wrong);
+        seen.violations.extend(kv::check(&seen.ops, seen.log.base, &seen.log.start, Some(&verdict.effects)));
+        seen.violations.extend(verdict.violations);
         for (at, told) in seen.told.iter().enumerate() {
-            let wrong = watch::check(told, &seen.log, seen.log.base + 1, load::scope(at));
-            seen.wrong.extend(wrong.into_iter().map(|wrong| format!("watcher {at}, at member {}: {wrong}", at % MEMBERS)));
+            let violations = watch::check(told, &seen.log, seen.log.base + 1, load::scope(at));
+            seen.violations
+                .extend(violations.into_iter().map(|violation| format!("watcher {at}, at member {}: {violation}", at % MEMBERS)));
             self.sums.watched += told.iter().map(|told| if let Told::Events(_, events) = told { events.len() } else { 0 }).sum::<usize>();
         }
         let is_lost = |op: &Op, effect: &Option<i64>| op.outcome == Outcome::Unknown && !op.request.writes.is_empty() && effect.is_none();
@@ -506,7 +507,7 @@ impl Run {
     }
 
     /// Writes all records of a failed round to a directory.
-    fn save_records(&self, seed: u64, round: u64, wrong: &[String], seen: &Seen) -> PathBuf {
+    fn save_records(&self, seed: u64, round: u64, violations: &[String], seen: &Seen) -> PathBuf {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("faults-{seed}-{round}"));
         std::fs::create_dir_all(&dir).expect("a directory for the records");
         let mut text = String::new();
@@ -517,7 +518,7 @@ impl Run {
         };
         let mut ops: Vec<&Op> = seen.ops.iter().collect();
         ops.sort_by_key(|op| op.call);
-        part("violations", &mut wrong.iter().cloned());
+        part("violations", &mut violations.iter().cloned());
         part("faults, ms", &mut seen.notes.iter().cloned());
         part("errors that clients saw", &mut seen.errors.iter().map(|(error, times)| format!("{times} x {error}")));
         part("operations: sent, answered (ms)", &mut ops.iter().map(|op| format!("{op:?}")));

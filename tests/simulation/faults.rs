@@ -41,7 +41,7 @@ pub fn network_conditions(rng: &mut StdRng) -> NetworkConditions {
 /// Picks the leader more often than not, and otherwise a random member.
 fn victim(cluster: &Cluster, rng: &mut StdRng) -> usize {
     let leader = cluster.leader().filter(|_| rng.random_ratio(1, 2));
-    leader.unwrap_or_else(|| rng.random_range(0..cluster.places()))
+    leader.unwrap_or_else(|| rng.random_range(0..cluster.slot_count()))
 }
 
 async fn rest(rng: &mut StdRng, from: u64, to: u64) {
@@ -59,18 +59,18 @@ pub async fn crashes(record: Arc<Record>, mut rng: StdRng, until: Duration) {
             0..45 => {
                 cluster.end(member, if rng.random_ratio(2, 3) { End::PowerLoss } else { End::Killed });
                 rest(&mut rng, 1, 3000).await;
-                cluster.surround(member, host_conditions(&mut rng));
+                cluster.set_host_conditions(member, host_conditions(&mut rng));
                 cluster.start(member);
             }
             45..60 => {
                 // Crash all members at the same time, or almost.
-                for member in 0..cluster.places() {
+                for member in 0..cluster.slot_count() {
                     cluster.end(member, End::PowerLoss);
                     if rng.random_ratio(1, 3) {
                         rest(&mut rng, 1, 30).await;
                     }
                 }
-                for member in 0..cluster.places() {
+                for member in 0..cluster.slot_count() {
                     rest(&mut rng, 1, 1000).await;
                     cluster.start(member);
                 }
@@ -91,7 +91,7 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
     while cluster.now() < until {
         rest(&mut rng, 100, 3000).await;
         let began = cluster.now();
-        let (member, all) = (victim(cluster, &mut rng), cluster.places());
+        let (member, all) = (victim(cluster, &mut rng), cluster.slot_count());
         let other = (member + rng.random_range(1..all.max(2))) % all;
         let net = cluster.net();
         let kind = rng.random_range(0..7);
@@ -147,8 +147,8 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
             }
             // Entries that were synced on at most one disk are lost.
             Fault::EarlyAcknowledgement => {
-                (0..cluster.places()).for_each(|member| cluster.end(member, End::PowerLoss));
-                (0..cluster.places()).for_each(|member| cluster.start(member));
+                (0..cluster.slot_count()).for_each(|member| cluster.end(member, End::PowerLoss));
+                (0..cluster.slot_count()).for_each(|member| cluster.start(member));
                 rest(&mut rng, 2000, 3000).await;
             }
             // The leader is paused during an election, and has requests to answer when it resumes.
@@ -173,7 +173,7 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
                 // Compact only revisions that every witness has received.
                 let revision = record.first_undelivered() - 1 - rng.random_range(0..20);
                 if revision > 1 {
-                    let at = rng.random_range(0..cluster.places());
+                    let at = rng.random_range(0..cluster.slot_count());
                     let done = record.ask(at, TIMEOUT, move |client| async move { client.compact(revision).await }).await;
                     cluster.note(&format!("compacted to {revision}: {}", matches!(done, Some(Ok(_)))));
                     record.count("compactions", usize::from(matches!(done, Some(Ok(_)))));
@@ -181,7 +181,7 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
             }
             40..60 => {
                 let Some(leader) = cluster.leader() else { continue };
-                let Some(to) = cluster.id(rng.random_range(0..cluster.places())) else { continue };
+                let Some(to) = cluster.id(rng.random_range(0..cluster.slot_count())) else { continue };
                 let began = cluster.now();
                 let moved = tokio::time::timeout(TIMEOUT, cluster.move_leader(leader, to)).await;
                 record.record_fault(began);
@@ -206,32 +206,32 @@ pub async fn changes(record: Arc<Record>, config: Config, mut rng: StdRng, until
 /// The member list according to member `at`: each member's id, its index, and whether it is a learner.
 pub async fn members(record: &Record, at: usize) -> Vec<(u64, usize, bool)> {
     let listed = record.ask(at, TIMEOUT, |client| async move { client.last_members() }).await.unwrap_or_default();
-    let place = |urls: &[String]| (0..=record.cluster.places()).find(|place| urls.contains(&Cluster::peer_url(*place)));
-    listed.iter().filter_map(|member| Some((member.id, place(&member.peer_urls)?, member.is_learner))).collect()
+    let slot = |urls: &[String]| (0..=record.cluster.slot_count()).find(|slot| urls.contains(&Cluster::peer_url(*slot)));
+    listed.iter().filter_map(|member| Some((member.id, slot(&member.peer_urls)?, member.is_learner))).collect()
 }
 
 async fn add(record: &Arc<Record>, config: &Config, rng: &mut StdRng) {
     let cluster = &record.cluster;
-    let (at, member, learner) = (rng.random_range(0..cluster.places()), cluster.places(), rng.random_ratio(1, 2));
+    let (at, member, learner) = (rng.random_range(0..cluster.slot_count()), cluster.slot_count(), rng.random_ratio(1, 2));
     if members(record, at).await.len() >= MEMBERS_MAX {
         return;
     }
     let added = tokio::time::timeout(TIMEOUT, cluster.member_add(at, member, learner)).await;
     cluster.note(&format!("member {member} is added at {at}, learner {learner}: {added:?}"));
     let Ok(Some(Ok(id))) = added else { return };
-    let others: Vec<usize> = members(record, at).await.into_iter().map(|(_, place, _)| place).filter(|place| *place != member).collect();
+    let others: Vec<usize> = members(record, at).await.into_iter().map(|(_, slot, _)| slot).filter(|slot| *slot != member).collect();
     if others.is_empty() {
         return;
     }
-    cluster.joiner(&others, config);
-    cluster.surround(member, host_conditions(rng));
+    cluster.add_joiner(&others, config);
+    cluster.set_host_conditions(member, host_conditions(rng));
     cluster.start(member);
     if !learner {
         return;
     }
     for _ in 0..20 {
         rest(rng, 100, 1000).await;
-        let at = rng.random_range(0..cluster.places());
+        let at = rng.random_range(0..cluster.slot_count());
         let promoted = tokio::time::timeout(TIMEOUT, cluster.member_promote(at, id)).await;
         cluster.note(&format!("member {member} is promoted at {at}: {promoted:?}"));
         record.count("promotions", usize::from(matches!(promoted, Ok(Some(Ok(()))))));
@@ -243,12 +243,12 @@ async fn add(record: &Arc<Record>, config: &Config, rng: &mut StdRng) {
 
 async fn remove(record: &Arc<Record>, rng: &mut StdRng) {
     let cluster = &record.cluster;
-    let at = rng.random_range(0..cluster.places());
+    let at = rng.random_range(0..cluster.slot_count());
     let listed = members(record, at).await;
-    let Some(&(id, place, _)) = listed.choose(rng).filter(|_| listed.len() > 2) else { return };
+    let Some(&(id, slot, _)) = listed.choose(rng).filter(|_| listed.len() > 2) else { return };
     let removed = tokio::time::timeout(TIMEOUT, cluster.member_remove(at, id)).await;
-    cluster.note(&format!("member {place} is removed at {at}: {removed:?}"));
+    cluster.note(&format!("member {slot} is removed at {at}: {removed:?}"));
     if matches!(removed, Ok(Some(Ok(())))) {
-        lock(&record.removed).insert((place, id));
+        lock(&record.removed).insert((slot, id));
     }
 }

@@ -64,20 +64,20 @@ async fn until_voting(cluster: &Cluster, members: &[usize]) {
     let wanted = || members.iter().map(|member| cluster.id(*member)).collect::<Option<BTreeSet<u64>>>();
     for &member in members {
         let settled =
-            || cluster.voting(member).is_some_and(|(sets, is_committed)| is_committed && Some(sets) == wanted().map(|ids| vec![ids]));
+            || cluster.voter_sets(member).is_some_and(|(sets, is_committed)| is_committed && Some(sets) == wanted().map(|ids| vec![ids]));
         until(cluster, &format!("member {member} reports {members:?} as voters"), async || settled()).await;
     }
 }
 
 async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
-    cluster.keep_lines();
+    cluster.record_events();
     cluster.supervise_promotions(PROMOTION_TIMEOUT);
     cluster.net().set(NetworkConditions { delay_ms: DELAY_MS, ..NetworkConditions::default() });
     let mut config = Config::default();
     config.listen_client_urls.clear();
     config.listen_peer_urls.clear();
     let founders = if change == Change::Grow { 1 } else { 3 };
-    cluster.found(founders, &config);
+    cluster.add_founders(founders, &config);
     (0..founders).for_each(|member| cluster.start(member));
     until(&cluster, "there is a leader", async || cluster.leader().is_some()).await;
     put(&cluster, 0, "before").await;
@@ -100,16 +100,16 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     .await;
     for &member in &new {
         let others: Vec<usize> = (0..founders).chain(new.iter().copied()).filter(|other| *other != member).collect();
-        assert_eq!(cluster.joiner(&others, &config), member);
+        assert_eq!(cluster.add_joiner(&others, &config), member);
     }
     new.iter().for_each(|member| cluster.start(*member));
 
     // Wait until all members are up. The leader may change in the meantime.
     let all: BTreeSet<usize> =
         (0..founders).chain(new.iter().copied()).filter(|member| change != Change::ReplaceDead || Some(*member) != gone).collect();
-    until(&cluster, "all are up", async || all.iter().all(|member| cluster.id(*member).is_some() && cluster.voting(*member).is_some()))
+    until(&cluster, "all are up", async || all.iter().all(|member| cluster.id(*member).is_some() && cluster.voter_sets(*member).is_some()))
         .await;
-    let joint = |member: usize| cluster.voting(member).is_some_and(|(sets, _)| sets.len() == 2);
+    let joint = |member: usize| cluster.voter_sets(member).is_some_and(|(sets, _)| sets.len() == 2);
     let seen = async |is_committed: bool, at: &BTreeSet<usize>| {
         let seen = at.iter().map(|member| cluster.until_joint(*member, is_committed).boxed_local());
         let waited = tokio::time::timeout(TIMEOUT, select_all(seen)).await;
@@ -127,7 +127,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     leader = cluster.leader().unwrap();
     let others = || all.iter().filter(|member| **member != leader);
     let logs: Vec<bool> = others().map(|member| joint(*member)).collect();
-    let of_leader = cluster.voting(leader).unwrap();
+    let of_leader = cluster.voter_sets(leader).unwrap();
     match when {
         When::Appended => assert!(of_leader.0.len() == 2 && !of_leader.1 && !logs.contains(&true), "{of_leader:?} {logs:?}"),
         When::Sent => assert!(of_leader.0.len() == 2 && !of_leader.1 && logs.contains(&true), "{of_leader:?} {logs:?}"),
@@ -142,9 +142,11 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     let last: Vec<usize> = (0..founders).chain(new.iter().copied()).filter(|member| Some(*member) != gone).collect();
     if change == Change::Replace {
         let left: Vec<usize> = last.iter().copied().filter(|member| *member != leader).collect();
-        let settled = |member: usize| cluster.voting(member).is_some_and(|(sets, is_committed)| is_committed && sets.len() == 1);
+        let settled = |member: usize| cluster.voter_sets(member).is_some_and(|(sets, is_committed)| is_committed && sets.len() == 1);
         let votes = |member: usize| {
-            cluster.voting(member).is_some_and(|(sets, _)| sets.iter().all(|set| cluster.id(new[0]).is_some_and(|id| set.contains(&id))))
+            cluster
+                .voter_sets(member)
+                .is_some_and(|(sets, _)| sets.iter().all(|set| cluster.id(new[0]).is_some_and(|id| set.contains(&id))))
         };
         for member in left {
             until(&cluster, "the remaining members complete the change", async || settled(member) && votes(member)).await;
@@ -164,7 +166,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
         put(&cluster, member, "after").await;
         assert!(has(&cluster, member, "before").await && (change != Change::Replace || has(&cluster, member, "meanwhile").await));
     }
-    assert!(cluster.wrong().is_empty(), "{:?}", cluster.wrong());
+    assert!(cluster.failures().is_empty(), "{:?}", cluster.failures());
 }
 
 /// The next leader completes the change, however far the first entry had been replicated; no member stays in a joint configuration.

@@ -65,7 +65,7 @@ pub async fn check(record: &Arc<Record>, rng: &mut StdRng, aim: Option<Fault>) {
 
 /// Every voter set in the logs of these members.
 fn voter_sets(cluster: &Cluster, members: impl IntoIterator<Item = usize>) -> BTreeSet<BTreeSet<u64>> {
-    members.into_iter().filter_map(|member| cluster.voting(member)).flat_map(|(sets, _)| sets).collect()
+    members.into_iter().filter_map(|member| cluster.voter_sets(member)).flat_map(|(sets, _)| sets).collect()
 }
 
 fn is_quorum(cluster: &Cluster, members: &BTreeSet<usize>, sets: &BTreeSet<BTreeSet<u64>>) -> bool {
@@ -76,10 +76,10 @@ fn is_quorum(cluster: &Cluster, members: &BTreeSet<usize>, sets: &BTreeSet<BTree
 /// Picks a minimal quorum of voters. The leader is left out more often than not, unless the `aim` needs the leader. Returns `None` if
 /// the running members that vote in every known voter set do not form a quorum.
 fn pick_majority(cluster: &Cluster, rng: &mut StdRng, aim: Option<Fault>) -> Option<BTreeSet<usize>> {
-    let sets = voter_sets(cluster, 0..cluster.places());
+    let sets = voter_sets(cluster, 0..cluster.slot_count());
     let votes =
         |member: &usize| cluster.is_running(*member) && sets.iter().all(|set| cluster.id(*member).is_some_and(|id| set.contains(&id)));
-    let mut voters: Vec<usize> = (0..cluster.places()).filter(votes).collect();
+    let mut voters: Vec<usize> = (0..cluster.slot_count()).filter(votes).collect();
     voters.shuffle(rng);
     if aim.is_some() || rng.random_ratio(2, 3) {
         voters.sort_by_key(|member| Some(*member) == cluster.leader());
@@ -94,7 +94,7 @@ fn cut_both_ways(cluster: &Cluster, a: usize, b: usize) {
 
 /// Injects some faults, most of them outside the majority. Returns whether a disk is full.
 fn inject_random(cluster: &Cluster, majority: &BTreeSet<usize>, rng: &mut StdRng) -> bool {
-    let (net, all, mut fills) = (cluster.net(), cluster.places(), false);
+    let (net, all, mut fills) = (cluster.net(), cluster.slot_count(), false);
     for member in 0..all {
         let faults = if majority.contains(&member) { usize::from(rng.random_ratio(1, 4)) } else { rng.random_range(1..3) };
         for _ in 0..faults {
@@ -119,7 +119,7 @@ fn inject_random(cluster: &Cluster, majority: &BTreeSet<usize>, rng: &mut StdRng
                 11 => cluster.set_disk_fault(member, DiskFault::LogStalled),
                 12 => cluster.set_disk_fault(member, DiskFault::StateStalled),
                 // A member does not start on a full disk.
-                _ if cluster.voting(member).is_none() => {}
+                _ if cluster.voter_sets(member).is_none() => {}
                 _ => {
                     cluster.set_disk_fault(member, DiskFault::Full);
                     fills = true;
@@ -136,8 +136,10 @@ fn inject_aimed(cluster: &Cluster, majority: &BTreeSet<usize>, aim: Fault) -> bo
     match aim {
         // The leader reaches one follower, which the majority needs because the fifth member is down.
         Fault::NoCheckQuorum => {
-            (0..cluster.places()).filter(|other| Some(other) != majority.first()).for_each(|other| cut_both_ways(cluster, leader, other));
-            let outsiders = (0..cluster.places()).filter(|other| *other != leader && !majority.contains(other));
+            (0..cluster.slot_count())
+                .filter(|other| Some(other) != majority.first())
+                .for_each(|other| cut_both_ways(cluster, leader, other));
+            let outsiders = (0..cluster.slot_count()).filter(|other| *other != leader && !majority.contains(other));
             outsiders.for_each(|other| cluster.end(other, End::Killed));
         }
         Fault::NoHandoverOnFullDisk => cluster.set_disk_fault(leader, DiskFault::Full),
@@ -157,8 +159,8 @@ fn heal_majority(cluster: &Arc<Cluster>, majority: &BTreeSet<usize>, rng: &mut S
     let bytes_per_ms = *[500, 100_000].choose(rng).expect("not empty");
     // A name that was never resolved cannot be dialed. That applies to the name of a member that has joined, and to any name at a member
     // that starts now.
-    let has_resolved = voter_sets(cluster, 0..cluster.places()).iter().all(|set| set.len() == cluster.places())
-        && majority.iter().all(|member| cluster.voting(*member).is_some());
+    let has_resolved = voter_sets(cluster, 0..cluster.slot_count()).iter().all(|set| set.len() == cluster.slot_count())
+        && majority.iter().all(|member| cluster.voter_sets(*member).is_some());
     let (lookups_fail, lookup_ms) = (has_resolved && rng.random_ratio(1, 4), *[0, 0, 500].choose(rng).expect("not empty"));
     let has_streams = majority.iter().all(|member| !net.host(*member).is_unary_only);
     let behind_firewall = majority.first().filter(|_| has_streams && rng.random_ratio(1, 6));
@@ -188,7 +190,7 @@ async fn serving_members(record: &Record, majority: &BTreeSet<usize>, fills: boo
     let until = record.cluster.now() + RECOVERY;
     let _ = timeout(RECOVERY, join_all(majority.iter().map(|member| serve(*member)))).await;
     if record.cluster.now() >= until {
-        let others = (0..record.cluster.places()).filter(|member| !majority.contains(member));
+        let others = (0..record.cluster.slot_count()).filter(|member| !majority.contains(member));
         let _ = timeout(RECOVERY / 2, join_all(others.map(serve))).await;
     }
     load::lock(&served).clone()
@@ -224,7 +226,8 @@ fn is_excused(record: &Record, majority: &BTreeSet<usize>, served: &BTreeSet<usi
     }
     // With four or more members, two majorities may be healthy while no member reaches both. Without streams, members do not know each
     // other's connectivity.
-    let may_differ = sets.iter().any(|set| set.len() > 3) || (0..cluster.places()).any(|member| cluster.net().host(member).is_unary_only);
+    let may_differ =
+        sets.iter().any(|set| set.len() > 3) || (0..cluster.slot_count()).any(|member| cluster.net().host(member).is_unary_only);
     let has_other_served = may_differ && is_quorum(cluster, served, &sets);
     record.count("liveness rounds served by another majority", usize::from(has_other_served));
     has_other_served

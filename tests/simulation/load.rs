@@ -74,7 +74,7 @@ pub struct Record {
     pub removed: Mutex<BTreeSet<(usize, u64)>>,
     errors: Mutex<BTreeMap<String, u64>>,
     counts: Mutex<BTreeMap<&'static str, u64>>,
-    wrong: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     values: AtomicU64,
     clients: AtomicU64,
     /// Signals the clients to stop.
@@ -98,7 +98,7 @@ impl Record {
             removed: Mutex::default(),
             errors: Mutex::default(),
             counts: Mutex::default(),
-            wrong: Mutex::default(),
+            violations: Mutex::default(),
             values: AtomicU64::new(1),
             clients: AtomicU64::new(0),
             stop: AtomicBool::new(false),
@@ -138,13 +138,13 @@ impl Record {
         lock(&self.counts).clone()
     }
 
-    pub fn wrong(&self) -> Vec<String> {
-        lock(&self.wrong).clone()
+    pub fn violations(&self) -> Vec<String> {
+        lock(&self.violations).clone()
     }
 
     pub fn blame(&self, violation: String) {
         self.cluster.note(&violation);
-        lock(&self.wrong).push(violation);
+        lock(&self.violations).push(violation);
     }
 
     /// Records a fault that lasted from `from` until now.
@@ -280,12 +280,12 @@ fn item(kv: &KeyValue) -> Item {
 /// A client that sends requests until it is stopped.
 pub async fn work(record: Arc<Record>, mut rng: StdRng) {
     let number = record.client();
-    let mut member = rng.random_range(0..record.cluster.places());
+    let mut member = rng.random_range(0..record.cluster.slot_count());
     // The newest revision of each key that the client knows, for its swaps.
     let mut known: BTreeMap<String, i64> = BTreeMap::new();
     while !record.stop.load(SeqCst) {
         if !record.cluster.is_running(member) || rng.random_ratio(1, 20) {
-            member = rng.random_range(0..record.cluster.places());
+            member = rng.random_range(0..record.cluster.slot_count());
         }
         let request = choose(&mut rng, &known, || record.value());
         let limit = if rng.random_ratio(1, 6) { SHORT_TIMEOUT } else { LONG_TIMEOUT };
@@ -307,7 +307,7 @@ pub async fn work(record: Arc<Record>, mut rng: StdRng) {
 pub async fn impatient(record: Arc<Record>, mut rng: StdRng) {
     let number = record.client();
     while !record.stop.load(SeqCst) {
-        let member = rng.random_range(0..record.cluster.places());
+        let member = rng.random_range(0..record.cluster.slot_count());
         let request = choose(&mut rng, &BTreeMap::new(), || record.value());
         record.send(number, member, request, SHORT_TIMEOUT).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..50))).await;
@@ -318,7 +318,7 @@ pub async fn impatient(record: Arc<Record>, mut rng: StdRng) {
 pub async fn renewals(record: Arc<Record>, mut rng: StdRng) {
     while !record.stop.load(SeqCst) {
         let (id, ttl) = (record.value() as i64 + 1_000_000, rng.random_range(2..5));
-        let pick = |rng: &mut StdRng| rng.random_range(0..record.cluster.places());
+        let pick = |rng: &mut StdRng| rng.random_range(0..record.cluster.slot_count());
         if !grant(&record, id, ttl, pick(&mut rng), pick(&mut rng)).await {
             tokio::time::sleep(REST_AFTER_ERROR).await;
             continue;
@@ -334,7 +334,7 @@ pub async fn renewals(record: Arc<Record>, mut rng: StdRng) {
 pub async fn bulk(record: Arc<Record>, mut rng: StdRng, rest_ms: u64) {
     let number = record.client();
     while !record.stop.load(SeqCst) {
-        let member = rng.random_range(0..record.cluster.places());
+        let member = rng.random_range(0..record.cluster.slot_count());
         let key = format!("bulk-{}", rng.random_range(0..20));
         put_padded(&record, number, member, &key, rng.random_range(0..3000), LONG_TIMEOUT).await;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..=rest_ms))).await;
@@ -359,7 +359,7 @@ pub async fn put_padded(record: &Record, client: usize, member: usize, key: &str
 
 /// A client that holds leases for some time, each with a key.
 pub async fn lease(record: Arc<Record>, mut rng: StdRng) {
-    let pick = |rng: &mut StdRng| rng.random_range(0..record.cluster.places());
+    let pick = |rng: &mut StdRng| rng.random_range(0..record.cluster.slot_count());
     while !record.stop.load(SeqCst) {
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..1500))).await;
         let (id, ttl) = (record.value() as i64 + 1_000_000, rng.random_range(2..6));
@@ -447,7 +447,7 @@ pub fn early(lease: &Leased) -> Duration {
 pub async fn witness(record: Arc<Record>, witness: usize, mut rng: StdRng) {
     let mut next = 2;
     loop {
-        let member = if rng.random_ratio(2, 3) { witness % FULL_WITNESSES } else { rng.random_range(0..record.cluster.places()) };
+        let member = if rng.random_ratio(2, 3) { witness % FULL_WITNESSES } else { rng.random_range(0..record.cluster.slot_count()) };
         let request = watch(scope(witness), next);
         let (sender, mut told) = tokio::sync::mpsc::channel::<Told>(16);
         let watching = record.cluster.at(member, move |client| async move {

@@ -38,6 +38,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (3014, "a leader without streams kept its role with a full disk"),
     (3140, "a leader without streams kept its role while too few followers accepted entries"),
     (100_373, "a leader without streams kept its role behind slow links"),
+    (3_904_326, "a follower accepted more entries than it had reserved space for, and then had no room for its vote"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];
@@ -113,19 +114,19 @@ fn listen_for_panics() {
 }
 
 /// Runs one seed, and checks the result.
-fn run(seed: u64, fault: Option<Fault>, keep_lines: bool) -> Report {
-    play(seed, fault, fault, keep_lines)
+fn run(seed: u64, fault: Option<Fault>, record_events: bool) -> Report {
+    play(seed, fault, fault, record_events)
 }
 
 /// Like `run`, with faults that reveal the bug `aim`, whether or not it is built in.
-fn play(seed: u64, fault: Option<Fault>, aim: Option<Fault>, keep_lines: bool) -> Report {
+fn play(seed: u64, fault: Option<Fault>, aim: Option<Fault>, record_events: bool) -> Report {
     listen_for_panics();
     PANICS.take();
     IS_EXPECTED.set(fault.is_some());
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
-    let mut report = quorate::sim::run(seed, fault, dir.path(), |cluster| scenario::play(cluster, seed, aim, keep_lines));
+    let mut report = quorate::sim::run(seed, fault, dir.path(), |cluster| scenario::play(cluster, seed, aim, record_events));
     IS_EXPECTED.set(false);
-    report.wrong.extend(PANICS.take().into_iter().map(|panic| format!("a task has panicked: {panic}")));
+    report.violations.extend(PANICS.take().into_iter().map(|panic| format!("a task has panicked: {panic}")));
     report
 }
 
@@ -135,8 +136,8 @@ fn command(seed: u64, fault: Option<Fault>) -> String {
 }
 
 fn text(seed: u64, fault: Option<Fault>, report: &Report) -> String {
-    let shown: String = report.wrong.iter().take(5).map(|wrong| format!("  {wrong}\n")).collect();
-    format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {}", report.wrong.len(), command(seed, fault))
+    let shown: String = report.violations.iter().take(5).map(|violation| format!("  {violation}\n")).collect();
+    format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {}", report.violations.len(), command(seed, fault))
 }
 
 /// Runs seeds on all processors. Returns the reports of the seeds that failed, and the total counts of the events seen.
@@ -157,7 +158,7 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Ve
                     if count % 500 == 0 {
                         println!("{count} seeds, {} failed", lock(&failed).len());
                     }
-                    if !report.wrong.is_empty() {
+                    if !report.violations.is_empty() {
                         let text = text(seed, fault, &report);
                         println!("{text}");
                         lock(&failed).push(text);
@@ -182,7 +183,7 @@ fn random_seeds_violate_no_invariant() {
         let seed = setting("QUORATE_SIM_FROM").expect("QUORATE_SIM_TRACE is for one seed, QUORATE_SIM_FROM");
         let report = run(seed, fault, true);
         std::fs::write(&path, report.lines.join("\n")).expect("failed to write the trace");
-        assert!(report.wrong.is_empty(), "{}", text(seed, fault, &report));
+        assert!(report.violations.is_empty(), "{}", text(seed, fault, &report));
         return;
     }
     let began = Instant::now();
@@ -208,12 +209,12 @@ fn random_seeds_violate_no_invariant() {
 fn checkers_find_built_in_bugs() {
     for (fault, word) in BUILT_IN_BUGS {
         let began = Instant::now();
-        let find = |seed: u64| run(seed, Some(fault), false).wrong.into_iter().find(|wrong| wrong.contains(word));
+        let find = |seed: u64| run(seed, Some(fault), false).violations.into_iter().find(|violation| violation.contains(word));
         let found = (1..=DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
-        let Some((seed, wrong)) = found else { panic!("{fault:?}: not found in {DETECTION_SEEDS_MAX} seeds") };
+        let Some((seed, violation)) = found else { panic!("{fault:?}: not found in {DETECTION_SEEDS_MAX} seeds") };
         let sound = play(seed, None, Some(fault), false);
-        assert!(sound.wrong.is_empty(), "seed {seed} has violations although {fault:?} is not built in: {:#?}", sound.wrong);
-        println!("{fault:?}: found by seed {seed} after {:.1?}: {}", began.elapsed(), wrong.lines().next().unwrap_or_default());
+        assert!(sound.violations.is_empty(), "seed {seed} has violations although {fault:?} is not built in: {:#?}", sound.violations);
+        println!("{fault:?}: found by seed {seed} after {:.1?}: {}", began.elapsed(), violation.lines().next().unwrap_or_default());
     }
 }
 

@@ -23,7 +23,7 @@ const IMPATIENT: usize = 4;
 /// The result of a run.
 #[derive(Default)]
 pub struct Report {
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
     pub trace: (u64, u64),
     pub lines: Vec<String>,
     /// The counted events.
@@ -31,9 +31,9 @@ pub struct Report {
 }
 
 /// Plays one run. With an `aim`, the faults are chosen to reveal that bug if it is built in.
-pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lines: bool) -> Report {
-    if keep_lines {
-        cluster.keep_lines();
+pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, record_events: bool) -> Report {
+    if record_events {
+        cluster.record_events();
     }
     let mut rng = StdRng::seed_from_u64(seed);
     let rng = &mut rng;
@@ -44,14 +44,14 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
     config.watch_progress_notify_interval = Duration::from_millis(500);
     let founders = *[1, 2, 3, 3, 3, 3, 3, 3, 5, 5].choose(rng).expect("not empty");
     let founders = aim.map_or(founders, |aim| if aim == Fault::NoCheckQuorum { 5 } else { 3 });
-    cluster.found(founders, &config);
+    cluster.add_founders(founders, &config);
     let is_calm = rng.random_ratio(1, 4) || aim.is_some();
     for member in 0..founders {
         let mut conditions = faults::host_conditions(rng);
         if aim == Some(Fault::EarlyAcknowledgement) {
             conditions.sync_ms = (50, 200);
         }
-        cluster.surround(member, conditions);
+        cluster.set_host_conditions(member, conditions);
     }
     if aim.is_none() && rng.random_ratio(1, 8) {
         cluster.net().set_host(rng.random_range(0..founders), HostNetwork { is_unary_only: true, ..HostNetwork::default() });
@@ -112,31 +112,31 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, keep_lin
         liveness::check(&record, rng, aim).await;
     }
     heal(&cluster);
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     // Clients continue while the cluster recovers.
-    let expected = verify::progress(&record, &mut wrong).await;
+    let expected = verify::progress(&record, &mut violations).await;
     record.stop.store(true, SeqCst);
     for client in clients {
         if let Err(err) = client.await {
             record.blame(format!("a client has ended: {err}"));
         }
     }
-    verify::gather(&record, &expected, &mut wrong).await;
-    wrong.extend(cluster.wrong());
-    wrong.extend(record.wrong());
+    verify::gather(&record, &expected, &mut violations).await;
+    violations.extend(cluster.failures());
+    violations.extend(record.violations());
     let mut counts: BTreeMap<String, u64> =
         cluster.net().calls().into_iter().map(|(method, times)| (format!("calls of {method}"), times)).collect();
     counts.insert("events of the trace".into(), cluster.trace().1);
     counts.insert("operations".into(), record.ops().len() as u64);
     counts.insert("operations answered".into(), record.ops().iter().filter(|op| op.answer().is_some()).count() as u64);
     counts.insert("leases".into(), load::lock(&record.leases).len() as u64);
-    counts.insert("starts".into(), (0..cluster.places()).map(|member| cluster.starts(member)).sum());
+    counts.insert("starts".into(), (0..cluster.slot_count()).map(|member| cluster.starts(member)).sum());
     counts.insert("seconds of simulated time".into(), cluster.now().as_secs());
     counts.insert("members removed".into(), load::lock(&record.removed).len() as u64);
-    counts.insert("members joined".into(), (founders..cluster.places()).filter(|member| cluster.id(*member).is_some()).count() as u64);
+    counts.insert("members joined".into(), (founders..cluster.slot_count()).filter(|member| cluster.id(*member).is_some()).count() as u64);
     counts.extend(record.counts().into_iter().map(|(event, times)| (event.to_owned(), times)));
     counts.extend(record.errors().into_iter().map(|(text, times)| (format!("times: {text}"), times)));
-    Report { wrong, trace: cluster.trace(), lines: cluster.lines(), counts }
+    Report { violations, trace: cluster.trace(), lines: cluster.lines(), counts }
 }
 
 /// Ends all faults.
@@ -144,11 +144,11 @@ fn heal(cluster: &Arc<Cluster>) {
     cluster.note("everything is made whole");
     cluster.net().heal();
     cluster.net().set(NetworkConditions::default());
-    for member in 0..cluster.places() {
+    for member in 0..cluster.slot_count() {
         cluster.resume(member);
         cluster.net().set_host(member, HostNetwork::default());
         cluster.set_disk_fault(member, DiskFault::None);
-        cluster.surround(member, HostConditions { sync_ms: (0, 5), ..HostConditions::default() });
+        cluster.set_host_conditions(member, HostConditions { sync_ms: (0, 5), ..HostConditions::default() });
         cluster.start(member);
     }
 }

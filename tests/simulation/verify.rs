@@ -43,69 +43,69 @@ const NEW_LEADER: Duration = Duration::from_secs(4);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until each member makes progress. Returns the members of the cluster, voters first.
-pub async fn progress(record: &Record, wrong: &mut Vec<String>) -> Vec<usize> {
+pub async fn progress(record: &Record, violations: &mut Vec<String>) -> Vec<usize> {
     let cluster = &record.cluster;
     let until = cluster.now() + RECOVERY;
     let mut members = Vec::new();
     // A member that serves a linearizable read has the current member list.
     while members.is_empty() && cluster.now() < until {
-        for place in 0..cluster.places() {
+        for slot in 0..cluster.slot_count() {
             let limit = Duration::from_secs(3);
-            let read = record.ask(place, limit, |client| async move { client.get("a").await }).await;
+            let read = record.ask(slot, limit, |client| async move { client.get("a").await }).await;
             if matches!(read, Some(Ok(_))) {
-                members = faults::members(record, place).await;
+                members = faults::members(record, slot).await;
                 break;
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     if members.is_empty() {
-        wrong.push(format!("no member has answered a read within {RECOVERY:?} after all faults were healed"));
+        violations.push(format!("no member has answered a read within {RECOVERY:?} after all faults were healed"));
         return Vec::new();
     }
     let mut expected = Vec::new();
     // Learners serve no linearizable reads.
     members.sort_by_key(|(.., learner)| *learner);
-    for (id, place, learner) in members {
-        // No member runs at this place if the addition had an unknown outcome, or if the added member could not be started.
-        if cluster.id(place) != Some(id) {
+    for (id, slot, learner) in members {
+        // No member runs in this slot if the addition had an unknown outcome, or if the added member could not be started.
+        if cluster.id(slot) != Some(id) {
             continue;
         }
-        let is_member = if learner { Some(true) } else { accepts_writes(record, place, id, until).await };
+        let is_member = if learner { Some(true) } else { accepts_writes(record, slot, id, until).await };
         match is_member {
-            Some(true) => expected.push(place),
+            Some(true) => expected.push(slot),
             Some(false) => {
-                expected.push(place);
-                wrong.push(format!("member {place} accepts no write within {RECOVERY:?} after all faults were healed"));
+                expected.push(slot);
+                violations.push(format!("member {slot} accepts no write within {RECOVERY:?} after all faults were healed"));
             }
             // The member's removal had an unknown outcome, but did succeed.
             None => {}
         }
     }
     let removed: Vec<(usize, u64)> = lock(&record.removed).iter().copied().collect();
-    for (place, id) in removed {
-        // The outcome of the member's addition was unknown, so the member was never started, and another member may run in its place now.
-        if cluster.id(place) != Some(id) {
+    for (slot, id) in removed {
+        // The outcome of the member's addition was unknown, so the member was never started, and another member may run in its slot now.
+        if cluster.id(slot) != Some(id) {
             continue;
         }
-        while cluster.is_running(place) && cluster.now() < until {
+        while cluster.is_running(slot) && cluster.now() < until {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        if cluster.is_running(place) {
-            wrong.push(format!("member {place} was removed, but is still running"));
+        if cluster.is_running(slot) {
+            violations.push(format!("member {slot} was removed, but is still running"));
         }
     }
     expected
 }
 
 /// Whether a member accepts a write before `until`; None if it has stopped, and the others confirm its removal.
-async fn accepts_writes(record: &Record, place: usize, id: u64, until: Duration) -> Option<bool> {
+async fn accepts_writes(record: &Record, slot: usize, id: u64, until: Duration) -> Option<bool> {
     let cluster = &record.cluster;
     while cluster.now() < until {
-        if scenario::write_at(record, place, until.min(cluster.now() + TIMEOUT)).await {
+        if scenario::write_at(record, slot, until.min(cluster.now() + TIMEOUT)).await {
             return Some(true);
         }
-        if is_removed(record, place, id).await {
+        if is_removed(record, slot, id).await {
             return None;
         }
     }
@@ -113,11 +113,11 @@ async fn accepts_writes(record: &Record, place: usize, id: u64, until: Duration)
 }
 
 /// Whether a member has stopped, and another member confirms its removal.
-async fn is_removed(record: &Record, place: usize, id: u64) -> bool {
-    if record.cluster.is_running(place) {
+async fn is_removed(record: &Record, slot: usize, id: u64) -> bool {
+    if record.cluster.is_running(slot) {
         return false;
     }
-    for other in (0..record.cluster.places()).filter(|other| *other != place) {
+    for other in (0..record.cluster.slot_count()).filter(|other| *other != slot) {
         let members = faults::members(record, other).await;
         if !members.is_empty() && members.iter().all(|(member, ..)| *member != id) {
             return true;
@@ -128,16 +128,16 @@ async fn is_removed(record: &Record, place: usize, id: u64) -> bool {
 
 /// Reads the final data, and checks everything. A removal with an unknown outcome may take effect even now: then the check is repeated with
 /// the remaining members.
-pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>) {
-    let ids: Vec<_> = expected.iter().map(|&place| (place, record.cluster.id(place))).collect();
+pub async fn gather(record: &Record, expected: &[usize], violations: &mut Vec<String>) {
+    let ids: Vec<_> = expected.iter().map(|&slot| (slot, record.cluster.id(slot))).collect();
     let mut found = Vec::new();
     gather_from(record, expected, &mut found).await;
     if !found.is_empty() {
         let mut left = Vec::new();
-        for (place, id) in ids {
+        for (slot, id) in ids {
             match id {
-                Some(id) if is_removed(record, place, id).await => {}
-                _ => left.push(place),
+                Some(id) if is_removed(record, slot, id).await => {}
+                _ => left.push(slot),
             }
         }
         if left != expected {
@@ -147,13 +147,13 @@ pub async fn gather(record: &Record, expected: &[usize], wrong: &mut Vec<String>
             gather_from(record, &left, &mut found).await;
         }
     }
-    wrong.extend(found);
+    violations.extend(found);
 }
 
-async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String>) {
+async fn gather_from(record: &Record, expected: &[usize], violations: &mut Vec<String>) {
     let cluster = &record.cluster;
     let Some(&first) = expected.first() else {
-        wrong.push("no member is left to check".into());
+        violations.push("no member is left to check".into());
         return;
     };
     let began = cluster.now();
@@ -164,11 +164,11 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         match left {
             Some(Ok(left)) if left.kvs.is_empty() => break,
             Some(Ok(left)) if cluster.now() > began + LEASES_GONE => {
-                wrong.push(format!("{} keys of leases are left {LEASES_GONE:?} after the last renewal", left.kvs.len()));
+                violations.push(format!("{} keys of leases are left {LEASES_GONE:?} after the last renewal", left.kvs.len()));
                 break;
             }
             other if cluster.now() > began + RECOVERY => {
-                wrong.push(format!("no read of the leases' keys: {:?}", other.map(|other| other.map(|_| ()))));
+                violations.push(format!("no read of the leases' keys: {:?}", other.map(|other| other.map(|_| ()))));
                 break;
             }
             _ => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -177,7 +177,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
     let number = record.client();
     let read = record.send(number, first, Request::get("a"), TIMEOUT).await;
     let Some(end) = read.answer().map(|(_, answer)| answer.revision) else {
-        wrong.push(format!("no read at the end: {read:?}"));
+        violations.push(format!("no read at the end: {read:?}"));
         return;
     };
     let began = cluster.now();
@@ -185,7 +185,7 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
         while next_revision(&record.told(witness), 2) <= end {
             if cluster.now() > began + DELIVERY_TIMEOUT {
                 let next = next_revision(&record.told(witness), 2);
-                wrong.push(format!("witness {witness} did not receive revision {next}; the store is at {end}"));
+                violations.push(format!("witness {witness} did not receive revision {next}; the store is at {end}"));
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -204,23 +204,23 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
                 }
                 // The member has not reached this revision yet.
                 _ if !is_last => {}
-                other => wrong.push(format!("no hash from member {member}: {:?}", other.map(|other| other.map(|_| ())))),
+                other => violations.push(format!("no hash from member {member}: {:?}", other.map(|other| other.map(|_| ())))),
             }
         }
         let equal = hashes.windows(2).all(|pair| pair[0].1.compacted == pair[1].1.compacted);
         if (equal && hashes.len() == expected.len()) || is_last {
             if !equal {
-                wrong.push(format!("members have different compaction revisions: {hashes:?}"));
+                violations.push(format!("members have different compaction revisions: {hashes:?}"));
             }
-            wrong.extend(check_hashes(&hashes));
+            violations.extend(check_hashes(&hashes));
             break;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     for &member in expected {
         match record.ask(member, TIMEOUT, |client| async move { client.last_alarms() }).await {
-            None => wrong.push(format!("no list of alarms from member {member}")),
-            Some(alarms) if !alarms.is_empty() => wrong.push(format!("the alarms of member {member} are {alarms:?}")),
+            None => violations.push(format!("no list of alarms from member {member}")),
+            Some(alarms) if !alarms.is_empty() => violations.push(format!("the alarms of member {member} are {alarms:?}")),
             Some(_) => {}
         }
     }
@@ -243,13 +243,13 @@ async fn gather_from(record: &Record, expected: &[usize], wrong: &mut Vec<String
     record.count("spans read", reads(|request| request.span.is_some()));
     record.count("earlier revisions read", reads(|request| request.at > 0));
     record.count("bookmarks", told.iter().flatten().filter(|one| matches!(one, Told::Progress(_))).count());
-    wrong.extend(kv::check(&ops, log.base, &log.start, Some(&verdict.effects)));
-    wrong.extend(verdict.wrong);
+    violations.extend(kv::check(&ops, log.base, &log.start, Some(&verdict.effects)));
+    violations.extend(verdict.violations);
     for (witness, told) in told.iter().enumerate() {
         let found = watch::check(told, &log, log.base + 1, scope(witness));
-        wrong.extend(found.into_iter().map(|found| format!("witness {witness}: {found}")));
+        violations.extend(found.into_iter().map(|found| format!("witness {witness}: {found}")));
     }
-    check_leases(record, wrong);
+    check_leases(record, violations);
 }
 
 /// The part of a witness's history up to revision `end`.
@@ -266,14 +266,14 @@ fn upto(told: Vec<Told>, end: i64) -> Vec<Told> {
 }
 
 /// Checks that no key of a lease was deleted before the lease expired, nor, in the absence of faults, long after it expired.
-fn check_leases(record: &Record, wrong: &mut Vec<String>) {
+fn check_leases(record: &Record, violations: &mut Vec<String>) {
     let deleted = record.deleted();
     let fault_intervals = record.fault_intervals();
     let mut ended = 0;
     for lease in lock(&record.leases).values() {
         let Some(at) = deleted.get(&lease.key) else { continue };
         if *at < early(lease) {
-            wrong.push(format!("a witness received the deletion of a lease's key too early, at {at:?}: {lease:?}"));
+            violations.push(format!("a witness received the deletion of a lease's key too early, at {at:?}: {lease:?}"));
         }
         if lease.revoked || record.is_rough.load(SeqCst) {
             continue;
@@ -288,7 +288,7 @@ fn check_leases(record: &Record, wrong: &mut Vec<String>) {
         }
         ended += 1;
         if *at > from + most {
-            wrong.push(format!("the key of a lease was deleted at {at:?}, but was due by {:?}: {lease:?}", from + most));
+            violations.push(format!("the key of a lease was deleted at {at:?}, but was due by {:?}: {lease:?}", from + most));
         }
     }
     record.count("leases whose end was timed", ended);

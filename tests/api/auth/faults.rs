@@ -106,7 +106,7 @@ struct Record {
     windows: Mutex<Vec<Window>>,
     /// The number of refused requests for other users' keys.
     denials: AtomicU64,
-    wrong: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
     errors: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -124,8 +124,8 @@ impl Record {
         self.written.iter().map(|written| lock(written).len()).sum()
     }
 
-    fn wrong(&self, text: String) {
-        lock(&self.wrong).push(text);
+    fn add_violation(&self, text: String) {
+        lock(&self.violations).push(text);
     }
 
     /// Classifies a response as served or denied. Other errors are counted, and yield `None`.
@@ -227,7 +227,7 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
                     lock(&record.written[user]).push(next);
                 }
                 if outcome == Some(Outcome::Denied) {
-                    record.wrong(format!("{} may not write {}", name(user), own(next)));
+                    record.add_violation(format!("{} may not write {}", name(user), own(next)));
                 }
                 outcome
             }
@@ -235,11 +235,11 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
                 let Some(number) = lock(&record.written[user]).choose(&mut rng).copied() else { continue };
                 let answer = sessions.send(&record, at, async |it| it.get(&own(number)).await).await;
                 if answer.as_ref().is_ok_and(|found| found.as_deref() != Some(&*number.to_string())) {
-                    record.wrong(format!("{} was written, and member {at} has {answer:?}", own(number)));
+                    record.add_violation(format!("{} was written, and member {at} has {answer:?}", own(number)));
                 }
                 let outcome = record.outcome(&answer);
                 if outcome == Some(Outcome::Denied) {
-                    record.wrong(format!("{} may not read {}", name(user), own(number)));
+                    record.add_violation(format!("{} may not read {}", name(user), own(number)));
                 }
                 outcome
             }
@@ -265,7 +265,7 @@ async fn work(record: Arc<Record>, user: usize, mut rng: StdRng) {
                 let outcome =
                     record.outcome(&sessions.send(&record, at, async |it| touch(&record.endpoints[at], &it, &key, way).await).await);
                 match outcome {
-                    Some(Outcome::Served) => record.wrong(format!("member {at} served {} {key}, way {way}", name(user))),
+                    Some(Outcome::Served) => record.add_violation(format!("member {at} served {} {key}, way {way}", name(user))),
                     Some(Outcome::Denied) => drop(record.denials.fetch_add(1, SeqCst)),
                     None => {}
                 }
@@ -377,7 +377,7 @@ async fn run() {
         calls: Mutex::default(),
         windows: Mutex::default(),
         denials: AtomicU64::new(0),
-        wrong: Mutex::default(),
+        violations: Mutex::default(),
         errors: Mutex::default(),
     });
     for at in 0..3 {
@@ -425,11 +425,11 @@ async fn run() {
         record.count(),
         verdict.refused,
         verdict.served,
-        verdict.wrong.len() + lock(&record.wrong).len(),
+        verdict.violations.len() + lock(&record.violations).len(),
         lock(&record.errors)
     );
-    let wrong: Vec<String> = lock(&record.wrong).iter().chain(&verdict.wrong).take(5).cloned().collect();
-    assert!(wrong.is_empty(), "seed {seed}: {wrong:#?}");
+    let violations: Vec<String> = lock(&record.violations).iter().chain(&verdict.violations).take(5).cloned().collect();
+    assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
     assert!(verdict.refused > 0 && verdict.served > 0, "no request was checked for one of the two outcomes");
 }
 

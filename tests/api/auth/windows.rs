@@ -42,7 +42,7 @@ pub struct Verdict {
     /// The number of requests that were correctly served because the permission was granted.
     pub served: usize,
     /// Requests that were served without permission, or refused despite it.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 /// Checks the calls that lie within one of the windows.
@@ -54,7 +54,7 @@ pub fn check_calls(calls: &[Call], windows: &[Window]) -> Verdict {
         match (window.is_permitted, call.outcome) {
             (false, Outcome::Denied) => verdict.refused += 1,
             (true, Outcome::Served) => verdict.served += 1,
-            _ => verdict.wrong.push(format!("{}: {call:?} in {window:?}", call.what)),
+            _ => verdict.violations.push(format!("{}: {call:?} in {window:?}", call.what)),
         }
     }
     verdict
@@ -66,7 +66,7 @@ fn only_calls_within_one_window_are_checked() {
     let windows = [window(10, 20, false), window(30, 40, true)];
     let verdict = |user, sent, answered, outcome| {
         let verdict = check_calls(&[Call { user, sent, answered, outcome, what: "get".into() }], &windows);
-        (verdict.refused, verdict.served, verdict.wrong.len())
+        (verdict.refused, verdict.served, verdict.violations.len())
     };
     assert_eq!(verdict(1, 10, 20, Outcome::Denied), (1, 0, 0));
     assert_eq!(verdict(1, 12, 13, Outcome::Served), (0, 0, 1));

@@ -71,7 +71,7 @@ pub struct Outcome {
     pub wiped: bool,
     /// Ticks from the end of the faults until the last node has a cluster.
     pub took: u64,
-    pub wrong: Option<String>,
+    pub violation: Option<String>,
 }
 
 impl Sim {
@@ -305,26 +305,26 @@ impl Sim {
 pub fn run(seed: u64) -> Outcome {
     let mut sim = Sim::new(seed);
     let fault_ticks = 50 + sim.random.below(400);
-    let mut wrong = None;
+    let mut violation = None;
     for _ in 0..fault_ticks {
         sim.inject_faults();
         sim.tick();
-        wrong = wrong.or_else(|| sim.check());
+        violation = violation.or_else(|| sim.check());
     }
     let wiped = sim.listed > 1 && sim.trace.contains("wiped");
     let up = sim.heal();
     let healed = sim.now;
     let is_bound = |sim: &Sim, at: usize| matches!(sim.machines[at].disk, Some(NodeState::Bound { .. }));
-    while wrong.is_none() && !up.iter().all(|at| is_bound(&sim, *at)) {
+    while violation.is_none() && !up.iter().all(|at| is_bound(&sim, *at)) {
         sim.tick();
-        wrong = sim.check();
-        if wrong.is_none() && sim.now - healed > TIMEOUT_TICKS {
+        violation = sim.check();
+        if violation.is_none() && sim.now - healed > TIMEOUT_TICKS {
             let missing: Vec<_> = up.iter().filter(|at| !is_bound(&sim, **at)).collect();
-            wrong = Some(format!("{missing:?} of {up:?} are not bound {TIMEOUT_TICKS} ticks after the faults ended"));
+            violation = Some(format!("{missing:?} of {up:?} are not bound {TIMEOUT_TICKS} ticks after the faults ended"));
         }
     }
     let Sim { trace, listed, saves, crashes, .. } = sim;
-    Outcome { took: sim.now - healed, trace, listed, saves, crashes, wiped, wrong }
+    Outcome { took: sim.now - healed, trace, listed, saves, crashes, wiped, violation }
 }
 
 #[test]
@@ -335,9 +335,9 @@ fn seeds_bootstrap_one_cluster() {
     let mut by_size = [0; 6];
     for seed in 0..seeds {
         let outcome = run(seed);
-        if let Some(wrong) = &outcome.wrong {
+        if let Some(violation) = &outcome.violation {
             failed += 1;
-            println!("seed {seed}: {wrong}\n  FOUNDING_SEED={seed} cargo test --test embed bootstrap::sim::one_seed -- --nocapture");
+            println!("seed {seed}: {violation}\n  FOUNDING_SEED={seed} cargo test --test embed bootstrap::sim::one_seed -- --nocapture");
         }
         wiped += u64::from(outcome.wiped);
         saves += outcome.saves;
@@ -361,7 +361,7 @@ fn one_seed() {
     let seed = setting("FOUNDING_SEED").unwrap_or(7);
     let outcome = run(seed);
     println!("{}", outcome.trace);
-    assert_eq!(outcome.wrong, None, "seed {seed}");
+    assert_eq!(outcome.violation, None, "seed {seed}");
 }
 
 #[test]

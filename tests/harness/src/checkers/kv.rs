@@ -112,7 +112,7 @@ fn step(state: &State, step: &Step) -> Option<State> {
 /// `start` is the store's content at `base`, before the first operation. `effects`, if known, gives for each operation the revision at which it
 /// took effect, or None if it did not.
 pub fn check(ops: &[Op], base: i64, start: &BTreeMap<Key, Item>, effects: Option<&[Option<i64>]>) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for keys in partitions(ops) {
         let mut history = Vec::new();
         let mut places = Vec::new();
@@ -141,10 +141,10 @@ pub fn check(ops: &[Op], base: i64, start: &BTreeMap<Key, Item>, effects: Option
             for place in &stuck.order[stuck.order.len().saturating_sub(SHOWN)..] {
                 text += &format!("    {:?}\n", ops[places[*place]]);
             }
-            wrong.push(text + &format!("  and cannot be extended with\n    {:?}", ops[places[stuck.stuck]]));
+            violations.push(text + &format!("  and cannot be extended with\n    {:?}", ops[places[stuck.stuck]]));
         }
     }
-    wrong
+    violations
 }
 
 /// Assigns a return time to operations that have none. This prunes most of the search. An operation with a known revision took effect

@@ -61,14 +61,14 @@ impl Log {
 #[derive(Debug, Default)]
 pub struct Verdict {
     /// Errors, one sentence each.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
     /// For each operation, the revision of its changes, if it made any.
     pub effects: Vec<Option<i64>>,
 }
 
 /// Checks a history. Unanswered requests may be older than `base`; all others were sent after a client had seen `base`.
 pub fn judge(log: &Log, ops: &[Op]) -> Verdict {
-    let mut verdict = Verdict { wrong: Vec::new(), effects: vec![None; ops.len()] };
+    let mut verdict = Verdict { violations: Vec::new(), effects: vec![None; ops.len()] };
     check_log(log, &mut verdict);
     find_effects(log, ops, &mut verdict);
     check_states(log, ops, &mut verdict);
@@ -81,12 +81,12 @@ fn check_log(log: &Log, verdict: &mut Verdict) {
     let mut next = log.base + 1;
     for (revision, changes) in &log.revisions {
         if *revision != next || changes.is_empty() {
-            verdict.wrong.push(format!("the log has revision {revision} with {changes:?} where {next} was expected"));
+            verdict.violations.push(format!("the log has revision {revision} with {changes:?} where {next} was expected"));
         }
         next = revision + 1;
     }
     if next != log.end + 1 {
-        verdict.wrong.push(format!("the log ends before revision {next}, and the store is at {}", log.end));
+        verdict.violations.push(format!("the log ends before revision {next}, and the store is at {}", log.end));
     }
 }
 
@@ -96,7 +96,7 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
     for (revision, changes) in &log.revisions {
         for value in changes.iter().filter_map(|change| change.value) {
             if let Some(other) = marks.insert(value, *revision).filter(|other| other != revision) {
-                verdict.wrong.push(format!("value {value} was written at {other} and again at {revision}"));
+                verdict.violations.push(format!("value {value} was written at {other} and again at {revision}"));
             }
         }
     }
@@ -108,13 +108,13 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
             (Outcome::Answered { answer, .. }, mark) => {
                 let says = (answer.applied && (mark.is_some() || answer.deleted > 0)).then_some(answer.revision);
                 if mark.is_some() && in_log != says {
-                    verdict.wrong.push(format!("the response disagrees with the log, which has the write at {in_log:?}: {op:?}"));
+                    verdict.violations.push(format!("the response disagrees with the log, which has the write at {in_log:?}: {op:?}"));
                 }
                 says
             }
             (Outcome::Refused, _) => {
                 if let Some(revision) = in_log {
-                    verdict.wrong.push(format!("a refused request was applied at {revision}: {op:?}"));
+                    verdict.violations.push(format!("a refused request was applied at {revision}: {op:?}"));
                 }
                 in_log
             }
@@ -127,7 +127,7 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
         if let Some(revision) = claimed {
             verdict.effects[place] = Some(revision);
             if let Some(other) = owners.insert(revision, place) {
-                verdict.wrong.push(format!("revision {revision} is claimed by two requests:\n    {:?}\n    {op:?}", ops[other]));
+                verdict.violations.push(format!("revision {revision} is claimed by two requests:\n    {:?}\n    {op:?}", ops[other]));
             }
         }
     }
@@ -141,7 +141,7 @@ fn find_effects(log: &Log, ops: &[Op], verdict: &mut Verdict) {
                     let place = lost_deletes.remove(at);
                     verdict.effects[place] = Some(*revision);
                 }
-                None => verdict.wrong.push(format!("no request accounts for revision {revision}: {changes:?}")),
+                None => verdict.violations.push(format!("no request accounts for revision {revision}: {changes:?}")),
             }
         }
         apply(&mut items, *revision, changes);
@@ -163,12 +163,12 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
         if revision < log.base {
             // A serializable read from a member that had just started may be older than the available log.
             if !op.request.serializable {
-                verdict.wrong.push(format!("the response is older than the base revision {}: {op:?}", log.base));
+                verdict.violations.push(format!("the response is older than the base revision {}: {op:?}", log.base));
             }
             continue;
         }
         if revision > log.end {
-            verdict.wrong.push(format!("the response is ahead of the store's last revision {}: {op:?}", log.end));
+            verdict.violations.push(format!("the response is ahead of the store's last revision {}: {op:?}", log.end));
             continue;
         }
         while at < revision {
@@ -190,7 +190,7 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
             wanted.sort_unstable();
             made.sort_unstable();
             if wanted != made || !applied {
-                verdict.wrong.push(format!("revision {revision} changed {changes:?} from {before:?}, by {op:?}"));
+                verdict.violations.push(format!("revision {revision} changed {changes:?} from {before:?}, by {op:?}"));
             }
         }
         let Some((_, answer)) = op.answer() else { continue };
@@ -200,7 +200,7 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
             // The log no longer covers that revision.
             at if at < log.base => continue,
             at if at > revision => {
-                verdict.wrong.push(format!("a read at a future revision succeeded: {op:?}"));
+                verdict.violations.push(format!("a read at a future revision succeeded: {op:?}"));
                 continue;
             }
             at => Some(log.at(at)),
@@ -210,9 +210,9 @@ fn check_states(log: &Log, ops: &[Op], verdict: &mut Verdict) {
         let within = op.request.span.iter().flat_map(|(from, to)| items.range(from.clone()..to.clone()));
         let span: Vec<(Key, Item)> = within.map(|(key, item)| (key.clone(), *item)).collect();
         if answer.applied != applied || answer.deleted != deleted || answer.found != found || answer.span != span {
-            verdict.wrong.push(format!("revision {revision} has {items:?}: {op:?}"));
+            verdict.violations.push(format!("revision {revision} has {items:?}: {op:?}"));
         } else if applied && !is_effect && op.request.writes.iter().any(|write| items.contains_key(&write.key)) {
-            verdict.wrong.push(format!("revision {revision} has {items:?}, and nothing was deleted: {op:?}"));
+            verdict.violations.push(format!("revision {revision} has {items:?}, and nothing was deleted: {op:?}"));
         }
     }
 }
@@ -240,7 +240,7 @@ fn check_real_time(log: &Log, ops: &[Op], verdict: &mut Verdict) {
             }
         } else if revision < seen + i64::from(effect.is_some()) {
             let by = by.map_or_else(|| "the base revision".to_owned(), |by| format!("{:?}", ops[by]));
-            verdict.wrong.push(format!("stale: revision {seen} was seen before the request was sent:\n    {op:?}\n    {by}"));
+            verdict.violations.push(format!("stale: revision {seen} was seen before the request was sent:\n    {op:?}\n    {by}"));
         }
     }
 }
@@ -256,7 +256,7 @@ fn check_members(ops: &[Op], verdict: &mut Verdict) {
             if is_answer {
                 seen = seen.max(answer.revision);
             } else if answer.revision < seen {
-                verdict.wrong.push(format!("member {member} went backwards after reporting revision {seen}: {:?}", ops[place]));
+                verdict.violations.push(format!("member {member} went backwards after reporting revision {seen}: {:?}", ops[place]));
             }
         }
     }
@@ -273,14 +273,14 @@ pub struct Hash {
 /// Checks that members have equal state at equal revisions by comparing their hashes, and returns the differences. Hashes with different
 /// revisions or compacted revisions are not comparable.
 pub fn check_hashes(hashes: &[(usize, Hash)]) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (at, (member, hash)) in hashes.iter().enumerate() {
         for (other, its) in &hashes[at + 1..] {
             if (hash.revision, hash.compacted) == (its.revision, its.compacted) && hash.hash != its.hash {
-                wrong
+                violations
                     .push(format!("members {member} and {other} differ at revision {}: {:x} and {:x}", hash.revision, hash.hash, its.hash));
             }
         }
     }
-    wrong
+    violations
 }

@@ -65,7 +65,7 @@ pub fn next_revision(history: &[Told], first: i64) -> i64 {
 
 /// Returns the errors in a watcher's history. The watcher must have received every matching event from `first` to the end of the log.
 pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let mut next = first;
     let wanted = |changes: &Vec<Change>| changes.iter().filter(|change| scope.concerns(change)).cloned().collect::<Vec<_>>();
     let skipped = |from: i64, to: i64| {
@@ -77,12 +77,12 @@ pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<Strin
     for (place, step) in history.iter().enumerate() {
         match step {
             Told::Opened(from) if *from != next => {
-                wrong.push(format!("{place}: the watcher resumed at {from} instead of {next}: fix the test"))
+                violations.push(format!("{place}: the watcher resumed at {from} instead of {next}: fix the test"))
             }
             Told::Opened(_) => {}
             Told::Progress(revision) => {
                 if let Some((missing, changes)) = skipped(next, revision + 1) {
-                    wrong.push(format!("{place}: a bookmark at {revision} before revision {missing}, {changes:?}, was delivered"));
+                    violations.push(format!("{place}: a bookmark at {revision} before revision {missing}, {changes:?}, was delivered"));
                 }
                 next = next.max(revision + 1);
             }
@@ -90,20 +90,20 @@ pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<Strin
                 for group in events.chunk_by(|a, b| a.revision == b.revision) {
                     let revision = group[0].revision;
                     if revision < next {
-                        wrong.push(format!(
+                        violations.push(format!(
                             "{place}: events of revision {revision} though everything before {next} had been delivered: {group:?}"
                         ));
                         continue;
                     }
                     if let Some((missing, changes)) = skipped(next, revision) {
-                        wrong.push(format!("{place}: revision {missing}, {changes:?}, was skipped before {revision}"));
+                        violations.push(format!("{place}: revision {missing}, {changes:?}, was skipped before {revision}"));
                     }
                     let mut got: Vec<Change> = group.iter().map(|event| event.change.clone()).collect();
                     let mut made: Vec<Change> = log.revisions.get(&revision).map(wanted).unwrap_or_default();
                     got.sort_unstable();
                     made.sort_unstable();
                     if got != made {
-                        wrong.push(format!("{place}: revision {revision} was delivered as {got:?}, but the log has {made:?}"));
+                        violations.push(format!("{place}: revision {revision} was delivered as {got:?}, but the log has {made:?}"));
                     }
                     for (revision, changes) in log.revisions.range(at..revision.max(at)) {
                         apply(&mut items, *revision, changes);
@@ -114,13 +114,13 @@ pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<Strin
                         let after = event.change.value.map(|value| written(before, value, revision));
                         let (created, version) = after.map_or((0, 0), |after| (after.created, after.version));
                         if (event.created, event.version) != (created, version) || event.before.as_ref() != before {
-                            wrong.push(format!(
+                            violations.push(format!(
                                 "{place}: expected created {created}, version {version}, previous value {before:?}; got {event:?}"
                             ));
                         }
                     }
                     if revision > *header {
-                        wrong.push(format!("{place}: an event of revision {revision} under a header of revision {header}"));
+                        violations.push(format!("{place}: an event of revision {revision} under a header of revision {header}"));
                     }
                     next = revision + 1;
                 }
@@ -128,7 +128,7 @@ pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<Strin
         }
     }
     if let Some((missing, changes)) = skipped(next, log.end + 1) {
-        wrong.push(format!("revision {missing}, {changes:?}, was never delivered"));
+        violations.push(format!("revision {missing}, {changes:?}, was never delivered"));
     }
-    wrong
+    violations
 }
