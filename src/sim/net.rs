@@ -28,6 +28,12 @@ use crate::util::sync::lock;
 mod stream;
 mod unary;
 
+/// The size of a socket's buffer.
+const SOCKET_BYTES: usize = 64 << 10;
+
+/// The maximum time for which a chunk occupies its link before other connections get their turn.
+const CHUNK_MS: u64 = 10;
+
 /// The conditions of one direction between two members.
 #[derive(Clone, Debug)]
 pub struct NetworkConditions {
@@ -154,6 +160,10 @@ impl Net {
         inner.links.get(&(path.from, path.to)).unwrap_or(&inner.conditions).clone()
     }
 
+    fn chunk_bytes(&self, path: Path) -> usize {
+        (self.conditions(path).bytes_per_ms * CHUNK_MS).clamp(1, SOCKET_BYTES as u64) as usize
+    }
+
     /// Waits until the link has sent these bytes. Returns the time at which they will arrive if the path is not cut.
     async fn send(&self, path: Path, bytes: usize) -> Instant {
         let conditions = self.conditions(path);
@@ -183,7 +193,13 @@ impl Net {
         }
     }
 
-    async fn travel(&self, path: Path, bytes: usize) {
+    /// Carries a whole message. It is sent in chunks, so that connections share the link as they do with TCP.
+    async fn travel(&self, path: Path, mut bytes: usize) {
+        let chunk = self.chunk_bytes(path);
+        while bytes > chunk {
+            self.send(path, chunk).await;
+            bytes -= chunk;
+        }
         let at = self.send(path, bytes).await;
         self.arrive(path, at).await;
     }
