@@ -201,11 +201,16 @@ impl LeaseKeeper {
 
     /// Sends queued renewals to the leader in batches.
     pub(super) async fn forward_renewals(self: Arc<Self>) {
-        while let Some((batch, _in_flight)) = self.renewals.next(|| Duration::ZERO).await {
-            let (ids, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
-            // Callers that get no response retry.
-            let Some(answer) = self.ask_leader(RenewRequest { id: 0, ids }).await else { continue };
-            answer_all(callers.into_iter().zip(answer.ttls));
+        while let Some((batch, in_flight)) = self.renewals.next(|| self.ctx.leadership.round_trip()).await {
+            let keeper = self.clone();
+            self.ctx.spawn(async move {
+                let (ids, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+                // Callers that get no response retry.
+                if let Some(answer) = keeper.ask_leader(RenewRequest { id: 0, ids }).await {
+                    answer_all(callers.into_iter().zip(answer.ttls));
+                }
+                drop(in_flight);
+            });
         }
     }
 

@@ -14,6 +14,7 @@
 //! ```
 //! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. Coverage is
 //! checked as well: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
+mod distance;
 mod faults;
 mod joint;
 mod liveness;
@@ -39,6 +40,8 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (3140, "a leader without streams kept its role while too few followers accepted entries"),
     (100_373, "a leader without streams kept its role behind slow links"),
     (3_904_326, "a follower accepted more entries than it had reserved space for, and then had no room for its vote"),
+    (4_001_991, "a renewal at a distant follower waited for the previous batch, and timed out"),
+    (4_002_213, "a unary snapshot chunk held the simulated link, so that no heartbeat passed"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];

@@ -1,0 +1,44 @@
+//! The latency of requests at a distant follower. Time is simulated, so the machine's speed does not matter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate::Config;
+use quorate::sim::{Cluster, NetworkConditions};
+use tokio::time::{sleep, timeout};
+
+const ROUND_TRIP: Duration = Duration::from_millis(300);
+
+/// The number of requests that start at even intervals within one round trip.
+const REQUESTS: u32 = 6;
+
+/// Starts three members, and returns a follower.
+async fn start_follower(cluster: &Arc<Cluster>) -> usize {
+    let delay_ms = ROUND_TRIP.as_millis() as u64 / 2;
+    cluster.net().set(NetworkConditions { delay_ms: (delay_ms, delay_ms), ..NetworkConditions::default() });
+    let mut config = Config::default();
+    config.listen_client_urls.clear();
+    config.listen_peer_urls.clear();
+    cluster.add_founders(3, &config);
+    (0..3).for_each(|member| cluster.start(member));
+    // Long enough for an election, and for the members to measure their round trips.
+    sleep(Duration::from_secs(20)).await;
+    (cluster.leader().expect("a leader") + 1) % 3
+}
+
+#[test]
+fn overlapping_renewals_take_one_round_trip() {
+    let dir = tempfile::tempdir().unwrap();
+    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+        let follower = start_follower(&cluster).await;
+        let id = cluster.at(follower, |client| async move { client.lease_grant(0, 60).await }).await.unwrap().unwrap().id;
+        let renew = async |position: u32| {
+            sleep(ROUND_TRIP * position / REQUESTS).await;
+            timeout(ROUND_TRIP * 5 / 4, cluster.at(follower, move |client| async move { client.lease_keep_alive(id).await })).await
+        };
+        for (position, outcome) in join_all((0..REQUESTS).map(renew)).await.into_iter().enumerate() {
+            assert!(matches!(outcome, Ok(Some(Ok(60)))), "renewal {position}: {outcome:?}");
+        }
+    });
+}
