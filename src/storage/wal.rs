@@ -593,26 +593,30 @@ impl Wal {
         let (mut state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
         // The factor allows for the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
+        // A segment that is smaller than wanted is about to be replaced, and the replacement may fail.
+        let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.wanted);
         // Entries do not span segments, so a queued entry may leave the rest of the current segment unused.
-        let with_next = state.room.saturating_sub(state.queued_bytes) + state.next.as_ref().map_or(0, |next| next.capacity);
+        let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
         if needed <= state.room.max(with_next) {
             return Room::Available;
         }
         if state.low.is_some() {
             return Room::Exhausted;
         }
-        // If the next segment is too small for these entries, have it replaced before accepting them. Otherwise they could end up waiting for
-        // a full disk, and a vote must not be queued behind them.
+        // Earlier entries may depend on the next segment, so it is replaced only after they are written.
+        let is_idle = state.queued_bytes + pending as u64 == 0;
+        // Have a segment that is too small replaced before accepting the entries. Otherwise they could end up waiting for a full disk,
+        // with a vote queued behind them.
         let alone = bytes as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        let is_outgrown = state.next.as_ref().map_or(state.room, |next| next.capacity) < alone;
+        let is_outgrown = is_idle && next.unwrap_or(state.room) < alone;
         if is_outgrown {
             state.wanted = state.wanted.max(alone);
             self.shared.wake_space();
         }
-        let is_preparing = is_outgrown || (state.next.is_none() && !space::expects_spare(&state, segment_bytes));
+        let is_preparing = is_outgrown || (next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
         // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.
-        if is_preparing || state.queued_bytes + pending as u64 > 0 { Room::Pending } else { Room::Available }
+        if is_idle && !is_preparing { Room::Available } else { Room::Pending }
     }
 
     /// The size of the requests that are not durable yet, in bytes on disk; see [`MAX_QUEUED_BYTES`].

@@ -265,6 +265,18 @@ fn entries_larger_than_a_segment_are_accepted_only_with_reserved_space() {
 }
 
 #[test]
+fn next_segment_is_kept_while_accepted_entries_may_need_it() {
+    const SEGMENT: usize = 64 << 10;
+    let disk = SimDisk::new(6);
+    let (wal, _) = open(&disk, options(SEGMENT as u64)).unwrap();
+    wait_for_next_segment(&wal);
+    disk.set_free(0);
+    assert_eq!(wal.room_for(4 * SEGMENT, SEGMENT / 2), Room::Pending);
+    assert_eq!(wal.shared.lock().wanted, 0, "no replacement was requested");
+    assert_eq!(wal.room_for(1000, SEGMENT / 2), Room::Available);
+}
+
+#[test]
 fn close_marks_the_last_frame() {
     let disk = SimDisk::new(7);
     let (wal, _) = open(&disk, options(1 << 16)).unwrap();
