@@ -28,9 +28,6 @@ use crate::util::sync::lock;
 mod stream;
 mod unary;
 
-/// The size of a socket's buffer.
-const SOCKET_BYTES: usize = 64 << 10;
-
 /// The maximum time for which a chunk occupies its link before other connections get their turn.
 const CHUNK_MS: u64 = 10;
 
@@ -161,7 +158,7 @@ impl Net {
     }
 
     fn chunk_bytes(&self, path: Path) -> usize {
-        (self.conditions(path).bytes_per_ms * CHUNK_MS).clamp(1, SOCKET_BYTES as u64) as usize
+        (self.conditions(path).bytes_per_ms * CHUNK_MS).max(1) as usize
     }
 
     /// Waits until the link has sent these bytes. Returns the time at which they will arrive if the path is not cut.

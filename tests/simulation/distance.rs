@@ -20,10 +20,12 @@ async fn start_follower(cluster: &Arc<Cluster>) -> usize {
     let mut config = Config::default();
     config.listen_client_urls.clear();
     config.listen_peer_urls.clear();
+    // A leader renews leases only while its last confirmation is younger than half of this.
+    config.election_timeout_ms = 3000;
     cluster.add_founders(3, &config);
     (0..3).for_each(|member| cluster.start(member));
     // Long enough for an election, and for the members to measure their round trips.
-    sleep(Duration::from_secs(20)).await;
+    sleep(Duration::from_secs(30)).await;
     (cluster.leader().expect("a leader") + 1) % 3
 }
 

@@ -11,10 +11,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::{Cluster, Path, SOCKET_BYTES, observe_call};
+use super::{Cluster, Path, observe_call};
 use crate::channel::ByteStream;
 use crate::peer::Method;
 use crate::peer::frame::{Decoder, kind};
+
+/// The size of a socket's buffer.
+const SOCKET_BYTES: usize = 64 << 10;
 
 /// The maximum number of chunks in flight in one direction. Beyond it the sender waits, as with a full TCP window.
 const CHUNKS_MAX: usize = 1024;
@@ -65,7 +68,7 @@ async fn forward(
     let send = async move {
         let mut decoder = Decoder::default();
         loop {
-            let limit = net.chunk_bytes(path);
+            let limit = net.chunk_bytes(path).min(SOCKET_BYTES);
             let mut chunk = Vec::new().limit(limit);
             chunk.get_mut().reserve(limit.min(4096));
             let Some(Ok(1..)) = sender_gone.run_until_cancelled(reader.read_buf(&mut chunk)).await else { break };
