@@ -208,7 +208,13 @@ async fn make_requests(record: &Record, member: usize, fills: bool) {
         sleep(load::REST_AFTER_ERROR).await;
     }
     // The lease has no key and outlives the run, so the lease checks ignore it.
-    let renews = |client: quorate::Client| async move { client.lease_keep_alive(client.lease_grant(0, 3600).await?.id).await };
+    let id = loop {
+        match record.ask(member, REQUEST_LIMIT, |client| async move { client.lease_grant(0, 3600).await }).await {
+            Some(Ok(lease)) => break lease.id,
+            _ => sleep(load::REST_AFTER_ERROR).await,
+        }
+    };
+    let renews = move |client: quorate::Client| async move { client.lease_keep_alive(id).await };
     while !matches!(record.ask(member, REQUEST_LIMIT, renews).await, Some(Ok(ttl)) if ttl > 0) {
         sleep(load::REST_AFTER_ERROR).await;
     }

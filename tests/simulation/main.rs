@@ -40,7 +40,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (3140, "a leader without streams kept its role while too few followers accepted entries"),
     (100_373, "a leader without streams kept its role behind slow links"),
     (3_904_326, "a follower accepted more entries than it had reserved space for, and then had no room for its vote"),
-    (4_001_991, "a renewal at a distant follower waited for the previous batch, and timed out"),
+    (4_001_991, "the checker gave a grant and its renewal one timeout together, at a distant follower"),
     (4_002_213, "a unary snapshot chunk held the simulated link, so that no heartbeat passed"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
