@@ -87,7 +87,9 @@ async fn two_hundred_servers_run_side_by_side_and_exit_with_their_parent() {
     let dir = tempfile::tempdir().unwrap();
     // The servers' standard input is /dev/null, so they stop only when their parent exits.
     let script = format!("for i in $(seq {COUNT}); do \"$0\" test-server --tls & echo $!; done; wait");
-    let mut command = Command::new("sh");
+    // At normal priority, so many starting servers starve the tests that run beside this one.
+    let mut command = Command::new("nice");
+    command.args(["-n", "19", "sh"]);
     command.args(["-c", &script]).arg(binary()).current_dir(&dir).envs(["TMPDIR", "HOME"].map(|name| (name, dir.path())));
     let mut parent = Process::start(command.stdout(Stdio::piped()));
     let (output, (sender, lines)) = (BufReader::new(parent.child().stdout.take().unwrap()), std::sync::mpsc::channel());
