@@ -101,9 +101,16 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
 
 /// Counts a request from another member. Returns that member's metrics.
 fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Option<Arc<PeerMetrics>> {
-    let peer = member.counters().peers.get(unary::from_headers(headers).ok()??.from)?;
+    let peer = member.counters().peers.get(record_call(member, headers)?)?;
     peer.received_bytes.add(request.encoded_len() as u64);
     Some(peer)
+}
+
+/// Records that the sender of a unary call reaches this member. Returns the sender's id.
+fn record_call(member: &Member, headers: &HeaderMap) -> Option<u64> {
+    let from = unary::from_headers(headers).ok()??.from;
+    member.transport().get(from).inspect(|link| link.record_call());
+    Some(from)
 }
 
 /// Serves a member's streams. The member owns the transport, which in turn owns this handler.
@@ -194,5 +201,6 @@ fn dispatch(member: Arc<Member>, method: Method, request: Bytes) -> BoxFuture<'s
 pub(crate) async fn serve(member: &Arc<Member>, call: crate::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
     let crate::channel::transport::SimulatedCall { path, headers, message } = call;
     admission::check_headers(&member.identity, &path, &headers, &lock(&member.machine.members))?;
+    record_call(member, &headers);
     dispatch(member.clone(), Method::from_path(&path).ok_or_else(|| Status::unimplemented(path))?, message).await
 }

@@ -15,6 +15,7 @@ use openraft::{RaftMetrics, ServerState};
 use super::context::MemberContext;
 use super::leadership::{is_quorum, matched};
 use super::lost_entries::LostEntries;
+use super::peer_monitor::ping_gap_max;
 use crate::background::BackgroundWriter;
 use crate::proto::stream::{Condition, Problem};
 use crate::raft::{Membership, TypeConfig};
@@ -166,8 +167,10 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
         let voters: Vec<u64> = self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let ping_gap = ping_gap_max(self.ctx.leadership.peer_count());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            Some(_) if self.has_slow_link(*id) => false,
+            // A member that cannot call this member could not forward its clients' requests.
+            Some(link) if self.has_slow_link(*id) || link.is_one_way(ping_gap) => false,
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
             None => *id == self.ctx.id() && problem == Problem::None,
         };

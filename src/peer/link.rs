@@ -71,6 +71,8 @@ struct State {
     failed: Option<Instant>,
     /// When the remote member last dialed this member.
     accepted: Option<Instant>,
+    /// When the member last made a unary call to this member, or when the link fell back to unary calls, whichever is later.
+    called: Option<Instant>,
     /// Whether the control lane has closed since the last dial.
     is_suspect: bool,
     lost: Option<Instant>,
@@ -181,6 +183,18 @@ impl Link {
     pub fn unreachable(&self) -> Option<Instant> {
         let state = lock(&self.state);
         state.failed.filter(|_| !state.is_connected())
+    }
+
+    /// Whether the member responds to unary calls, but has made none to this member within `limit`. Unlike a stream, a unary channel carries
+    /// calls in one direction only.
+    pub fn is_one_way(&self, limit: Duration) -> bool {
+        let state = lock(&self.state);
+        state.unary.is_some() && state.called.is_some_and(|called| called.elapsed() >= limit)
+    }
+
+    /// Records a unary call from the member.
+    pub fn record_call(&self) {
+        lock(&self.state).called = Some(Instant::now());
     }
 
     /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
@@ -519,6 +533,7 @@ impl Link {
         if state.unary.is_none() {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
             state.unary = Some([channel, self.channel(), self.channel()]);
+            state.called = Some(Instant::now());
             self.local.changes.send_replace(());
         }
         Ok(())

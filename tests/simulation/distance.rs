@@ -17,9 +17,7 @@ const REQUESTS: u32 = 6;
 async fn start_follower(cluster: &Arc<Cluster>) -> usize {
     let delay_ms = ROUND_TRIP.as_millis() as u64 / 2;
     cluster.net().set(NetworkConditions { delay_ms: (delay_ms, delay_ms), ..NetworkConditions::default() });
-    let mut config = Config::default();
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
+    let mut config = Config::default().without_listeners();
     // A leader renews leases only while its last confirmation is younger than half of this.
     config.election_timeout_ms = 3000;
     cluster.add_founders(3, &config);

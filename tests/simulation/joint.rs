@@ -73,9 +73,7 @@ async fn play(cluster: Arc<Cluster>, change: Change, when: When) {
     cluster.record_events();
     cluster.supervise_promotions(PROMOTION_TIMEOUT);
     cluster.net().set(NetworkConditions { delay_ms: DELAY_MS, ..NetworkConditions::default() });
-    let mut config = Config::default();
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
+    let config = Config::default().without_listeners();
     let founders = if change == Change::Grow { 1 } else { 3 };
     cluster.add_founders(founders, &config);
     (0..founders).for_each(|member| cluster.start(member));

@@ -37,9 +37,7 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, record_e
     }
     let mut rng = StdRng::seed_from_u64(seed);
     let rng = &mut rng;
-    let mut config = Config::default();
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
+    let mut config = Config::default().without_listeners();
     config.snapshot_catchup_entries = *[0, 5, 50, 5000].choose(rng).expect("not empty");
     config.watch_progress_notify_interval = Duration::from_millis(500);
     let founders = *[1, 2, 3, 3, 3, 3, 3, 3, 5, 5].choose(rng).expect("not empty");
