@@ -14,6 +14,7 @@
 //! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
 //!   late are still counted.
 //! - An unfit member lets the other members stand first. It still stands eventually, because it may be the only member that can win.
+//! - For the same reason, a member refuses its vote to a candidate that it cannot call only until the others have had time to win.
 //!
 //! # Invariants
 //! - Timers affect only how soon a leader is elected, not correctness. Reads are confirmed by a quorum, and a new leader extends all leases
@@ -256,7 +257,8 @@ impl Election {
         let respond = |vote, last: Option<LogId>, granted| {
             Ok(VoteResponse { vote: Some(vote_to_proto(&vote)), granted, last: last.map(log_id_to_proto) })
         };
-        if self.fitness.lost_entries.is_missing(last) || (!request.transfer && self.supports_leader(candidate)) {
+        let prefers_another = || self.supports_leader(candidate) || self.waits_for_reachable(candidate);
+        if self.fitness.lost_entries.is_missing(last) || (!request.transfer && prefers_another()) {
             return respond(own_vote, last, false);
         }
         if request.ask_only {
@@ -283,6 +285,15 @@ impl Election {
         let leadership = &self.ctx.leadership;
         let is_live = || leadership.leader_lost().is_none() && leadership.heard().is_some_and(|heard| heard.elapsed() < self.support());
         leadership.is_leader() || (![0, candidate].contains(&leadership.leader()) && is_live())
+    }
+
+    /// Whether this member cannot call the candidate, and another candidate may still win. Under a leader that it cannot call, this member
+    /// could serve no client. The case arises only without streams.
+    fn waits_for_reachable(&self, candidate: u64) -> bool {
+        let transport = &self.ctx.network.transport;
+        let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
+        transport.get(candidate).is_some_and(|link| link.unreachable().is_some())
+            && leaderless < (1 + UNFIT_TIMEOUTS) * self.fitness.election_timeout()
     }
 
     fn grant_pre_vote(&self, own_vote: Vote, goes_first: bool) -> bool {

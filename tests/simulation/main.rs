@@ -44,6 +44,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (4_001_991, "the checker gave a grant and its renewal one timeout together, at a distant follower"),
     (4_002_213, "a unary snapshot chunk held the simulated link, so that no heartbeat passed"),
     (4_201_172, "a leader kept its role although a member without streams could not call it"),
+    (4_300_702, "a member that no other could call was elected again and again"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];
