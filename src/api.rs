@@ -19,6 +19,8 @@
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
+use tokio::io::DuplexStream;
 use tonic::{Code, Status};
 
 use crate::error::{ApplyError, Error};
@@ -52,6 +54,9 @@ pub(crate) use grpc::frame;
 pub(crate) use grpc::{Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
+
+/// Serves one in-process connection, as the gateway makes for each call.
+pub(crate) type PipeServer = Box<dyn Fn(DuplexStream, Arc<Limits>) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// State shared by the services.
 #[derive(Clone)]

@@ -79,7 +79,9 @@ impl Proxy {
             }))
         };
         #[cfg(feature = "gateway")]
-        let gateway = config.enable_grpc_gateway.then(|| crate::api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes));
+        let gateway = config
+            .enable_grpc_gateway
+            .then(|| crate::api::gateway::Gateway::new(crate::api::transport::pipe_server(grpc.clone()), config.max_request_bytes));
         #[cfg(not(feature = "gateway"))]
         let gateway: Option<Result<_>> = None;
         let access = Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone() };

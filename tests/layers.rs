@@ -10,14 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Imports that close a cycle and are tolerated, from one sibling to another.
-const KNOWN_CYCLES: &[(&str, &str)] = &[
-    // A connection serves gateway requests, and the gateway makes its gRPC calls through an in-memory connection.
-    ("api::gateway", "api::transport"),
-    // A mirror is fed by watchers, and a proxy's watcher may be served by a mirror.
-    ("client::watch", "client::mirror"),
-];
-
 /// The row of each module in the table of layers.
 fn layers() -> BTreeMap<&'static str, usize> {
     let (_, section) = include_str!("../docs/architecture.md").split_once("\n## Layers\n").expect("the page has a section on layers");
@@ -61,13 +53,8 @@ fn modules_use_only_lower_layers() {
 #[test]
 fn sibling_modules_have_no_cycles() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for (root, dir, known) in [("lib.rs", src.clone(), KNOWN_CYCLES), ("main.rs", src.join("bin/quorate"), &[])] {
-        let mut edges = sibling_imports(&dir, &fs::read_to_string(dir.join(root)).unwrap());
-        for (from, to) in known {
-            let edge = (from.to_string(), to.to_string());
-            assert!(is_in_cycle(&edges, &edge), "{from} -> {to} no longer closes a cycle: remove it from KNOWN_CYCLES");
-            edges.remove(&edge);
-        }
+    for (root, dir) in [("lib.rs", src.clone()), ("main.rs", src.join("bin/quorate"))] {
+        let edges = sibling_imports(&dir, &fs::read_to_string(dir.join(root)).unwrap());
         let cyclic = edges.iter().filter(|(edge, _)| is_in_cycle(&edges, edge));
         let lines: Vec<_> = cyclic.map(|((from, to), example)| format!("{from} -> {to} ({example})")).collect();
         assert!(lines.is_empty(), "import cycles below {root}; move the shared items into a module of their own:\n{}", lines.join("\n"));

@@ -49,8 +49,9 @@ use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
+use super::PipeServer;
 use super::body::{PIECE, RequestBody, ResponseBody};
-use super::grpc::{MESSAGE_OVERHEAD, Router, send_all};
+use super::grpc::{MESSAGE_OVERHEAD, send_all};
 use super::limits::{ConnectionUsage, PartialBytes};
 use crate::error::Result;
 
@@ -94,7 +95,7 @@ struct WholeMessages;
 /// Serves the paths under `/v3/`.
 pub(crate) struct Gateway {
     routes: &'static BTreeMap<&'static str, Route>,
-    router: Arc<Router>,
+    server: PipeServer,
     /// Maximum size of a request value, in bytes.
     limit: usize,
     /// Limits concurrent conversions of large messages.
@@ -104,9 +105,9 @@ pub(crate) struct Gateway {
 impl Gateway {
     /// # Errors
     /// If a method descriptor cannot be loaded.
-    pub fn new(router: Arc<Router>, max_request_bytes: usize) -> Result<Self> {
+    pub fn new(server: PipeServer, max_request_bytes: usize) -> Result<Self> {
         let limit = (max_request_bytes + MESSAGE_OVERHEAD) / 3 * 4 + JSON_OVERHEAD;
-        Ok(Gateway { routes: routes::routes()?, router, limit, permits: Arc::new(Semaphore::new(1)) })
+        Ok(Gateway { routes: routes::routes()?, server, limit, permits: Arc::new(Semaphore::new(1)) })
     }
 
     /// Returns the canonical form of a gateway path, or `None` for any other path. etcd 3.3's `/v3beta/` prefix is also accepted.
@@ -141,7 +142,7 @@ impl Gateway {
         let path = route.grpc_path();
         if route.takes_stream() {
             let (route, permits, used) = (route.clone(), self.permits.clone(), usage.clone());
-            return Call::start(self.router.clone(), usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
+            return Call::start(&self.server, usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
         }
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
         let json = requests.next(false).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
@@ -150,7 +151,7 @@ impl Gateway {
             // A send error surfaces in the response.
             let _ = send.send_data(message, true);
         };
-        Call::start(self.router.clone(), usage, &path, metadata, send).await
+        Call::start(&self.server, usage, &path, metadata, send).await
     }
 
     /// Responds with the call's single message.

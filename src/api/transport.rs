@@ -12,7 +12,7 @@
 //!
 //! On an `https` URL, a connection starts with a TLS handshake, and the protocol is detected from the decrypted stream; see
 //! [`tls`](crate::tls). If an `http` URL shares the address, TLS is detected from the first byte. The gateway calls this server over
-//! in-memory connections ([`serve_pipe`]), which are counted like any other.
+//! in-memory connections ([`pipe_server`]), which are counted like any other.
 //!
 //! # Invariants
 //! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
@@ -60,12 +60,12 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::sockopt;
-use tokio::io::DuplexStream;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::PipeServer;
 use super::grpc::Router;
 use super::http::Http;
 use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
@@ -449,13 +449,18 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
     }
 }
 
-/// Serves gRPC over an in-process pipe until the other end is dropped. Dropping the future closes the connection.
+/// Returns a function that serves gRPC over an in-process pipe until the other end is dropped. Dropping its future closes the connection.
 #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
-pub(super) async fn serve_pipe(pipe: DuplexStream, limits: Arc<Limits>, router: Arc<Router>) {
-    let usage = ConnectionUsage::new(limits);
-    let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
-    // The connection needs no stop signal, because its calls finish with the gateway requests that made them.
-    http2::serve(io, usage, App { grpc: Some(router), http: None, uncertified: None }, CancellationToken::new()).await;
+pub(crate) fn pipe_server(router: Arc<Router>) -> PipeServer {
+    Box::new(move |pipe, limits| {
+        let app = App { grpc: Some(router.clone()), http: None, uncertified: None };
+        Box::pin(async move {
+            let usage = ConnectionUsage::new(limits);
+            let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
+            // The connection needs no stop signal, because its calls finish with the gateway requests that made them.
+            http2::serve(io, usage, app, CancellationToken::new()).await;
+        })
+    })
 }
 
 async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {

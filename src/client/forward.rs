@@ -81,7 +81,7 @@ impl Client {
         let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
         let watch = MirrorWatch::new(mirror, Client { namespace: None, ..self.clone() }, &request).await?;
         let revision = watch.created_at;
-        Some((Watcher::new(AnyWatch::Mirrored(Box::new(watch)), self.namespace.clone()), revision))
+        Some((Watcher::new(AnyWatch::Cached(Box::new(watch)), self.namespace.clone()), revision))
     }
 
     /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.

@@ -8,9 +8,10 @@
 //! - If the next revision was compacted, the watch reports that, and ends. [`ListWatch`](super::ListWatch) then lists the keys again.
 //! - A restore of the store from a backup is [detected](super::remote::seen_history), and reported in the same way.
 
+use futures_util::future::BoxFuture;
+
 use crate::client::backend::router::RoutedWatch;
 use crate::client::events::WatchMessage;
-use crate::client::mirror::watcher::MirrorWatch;
 use crate::client::namespace::Namespace;
 use crate::client::streamed::{Source, Streamed, impl_stream};
 use crate::client::watch_source::WatchSource;
@@ -31,7 +32,14 @@ struct NamespacedWatch {
 pub(super) enum AnyWatch {
     Direct(WatchSource),
     Routed(Box<RoutedWatch>),
-    Mirrored(Box<MirrorWatch>),
+    Cached(Box<dyn CachedWatch>),
+}
+
+/// A watch that is served from a local copy of the keys. The methods are those of [`Watcher`].
+pub(super) trait CachedWatch: Send {
+    fn start(&self) -> i64;
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>>;
+    fn request_progress(&mut self);
 }
 
 impl Source for NamespacedWatch {
@@ -41,7 +49,7 @@ impl Source for NamespacedWatch {
         let message = match &mut self.source {
             AnyWatch::Direct(watch) => watch.next().await?,
             AnyWatch::Routed(watch) => watch.next().await?,
-            AnyWatch::Mirrored(watch) => watch.next().await?,
+            AnyWatch::Cached(watch) => watch.next().await?,
         };
         Ok(match &self.namespace {
             Some(namespace) => message.map(|message| namespace.strip_message(message)),
@@ -66,7 +74,7 @@ impl Watcher {
         match &mut self.0.source().source {
             AnyWatch::Direct(watch) => watch.started().await,
             AnyWatch::Routed(watch) => watch.started().await,
-            AnyWatch::Mirrored(watch) => Ok(watch.start),
+            AnyWatch::Cached(watch) => Ok(watch.start()),
         }
     }
 
@@ -89,7 +97,7 @@ impl Watcher {
     pub fn request_progress(&mut self) {
         match &mut self.0.source().source {
             AnyWatch::Direct(watch) => watch.request_progress(),
-            AnyWatch::Mirrored(watch) => watch.request_progress(),
+            AnyWatch::Cached(watch) => watch.request_progress(),
             AnyWatch::Routed(watch) => watch.request_progress(),
         }
     }

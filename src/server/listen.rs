@@ -119,7 +119,10 @@ impl OpenMember {
             Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)
         };
         #[cfg(feature = "gateway")]
-        let gateway = config.enable_grpc_gateway.then(|| api::gateway::Gateway::new(grpc.clone(), config.max_request_bytes)).transpose()?;
+        let gateway = config
+            .enable_grpc_gateway
+            .then(|| api::gateway::Gateway::new(api::transport::pipe_server(grpc.clone()), config.max_request_bytes))
+            .transpose()?;
         #[cfg(not(feature = "gateway"))]
         let gateway = None;
         let status = MemberStatus::new(api.clone(), metrics.clone(), node.map(|node| node.notes.clone()));

@@ -4,8 +4,8 @@
 //! the other end is an HTTP/2 client:
 //!
 //! ```text
-//! Call -- h2 client ==== pipe ==== transport::serve_pipe -- Router -- handler
-//!   \________________________________/
+//! Call -- h2 client ==== pipe ==== PipeServer -- Router -- handler
+//!   \_________________________________/
 //!     the driver: runs only while the caller waits for a response
 //! ```
 //!
@@ -32,9 +32,9 @@ use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderValue, Request, Uri};
 use tonic::{Code, Status};
 
-use super::super::grpc::{PREFIX, Router};
+use super::super::PipeServer;
+use super::super::grpc::PREFIX;
 use super::super::limits::{ConnectionUsage, PartialBytes};
-use super::super::transport::serve_pipe;
 
 /// Maximum size of a response that is read whole. Serializing a response takes several times as much memory, especially with many short
 /// keys. A larger response is read in [chunks](Call::next_large).
@@ -84,7 +84,7 @@ impl Call {
     /// # Errors
     /// ResourceExhausted, if the server has too many connections. Each call counts as a connection.
     pub async fn start<F>(
-        router: Arc<Router>,
+        server: &PipeServer,
         usage: &Arc<ConnectionUsage>,
         path: &str,
         headers: HeaderMap,
@@ -98,7 +98,7 @@ impl Call {
         }
         let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        let served = Box::pin(serve_pipe(far, usage.limits.clone(), router));
+        let served = server(far, usage.limits.clone());
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         // The peer is this server, which may fill the window with the smallest messages.

@@ -11,6 +11,7 @@ use tokio_tungstenite::tungstenite::protocol::Role;
 
 use super::super::http::{Checks, Http};
 use super::super::testing::*;
+use super::super::transport::pipe_server;
 use super::super::{App, Limits, Listener, ServeOptions, Serving};
 use super::*;
 use crate::api::http::Access;
@@ -23,7 +24,7 @@ async fn start(access: Access) -> TestServer {
     let options = ServeOptions { max_concurrent_streams: 100, keepalive: None };
     let (state, metrics, limits) = (Arc::new(State::default()), Metrics::new("3.7.4", "3.7"), Limits::new(options));
     let grpc = app(&state, &metrics).grpc;
-    let gateway = Gateway::new(grpc.clone().unwrap(), LIMIT - MESSAGE_OVERHEAD).unwrap();
+    let gateway = Gateway::new(pipe_server(grpc.clone().unwrap()), LIMIT - MESSAGE_OVERHEAD).unwrap();
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS).with_access(access).with_gateway(Some(gateway));
     let serving = Serving::start(listener, limits.clone(), App { grpc, http: Some(Arc::new(http)), uncertified: None });
     TestServer { addr, state, metrics, limits, serving }
@@ -299,7 +300,7 @@ impl Checks for CertificateAuth {
 #[tokio::test]
 async fn client_certificate_login_is_rejected() {
     let (state, metrics) = (Arc::new(State::default()), Metrics::new("3.7.4", "3.7"));
-    let gateway = Gateway::new(app(&state, &metrics).grpc.unwrap(), LIMIT).unwrap();
+    let gateway = Gateway::new(pipe_server(app(&state, &metrics).grpc.unwrap()), LIMIT).unwrap();
     let http = Http::new(Arc::new(CertificateAuth(state)), metrics, VERSIONS).with_gateway(Some(gateway));
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     for (certificate, path, code) in [(None, "/v3/kv/put", 200), (Some("root"), "/v3/kv/put", 400), (Some("root"), "/health", 405)] {

@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 
 use super::{LocalCopy, Mirror};
 use crate::client::events::message_of;
 use crate::client::remote::seen_history::SeenHistory;
+use crate::client::watch::CachedWatch;
 use crate::client::{Client, WatchMessage, Watcher, first_key};
 use crate::error::Result;
 use crate::mvcc::watch::Session;
@@ -21,7 +23,7 @@ pub(in crate::client) struct MirrorWatch {
     mirror: Mirror,
     state: State,
     /// The first revision.
-    pub start: i64,
+    start: i64,
     /// The mirror's revision when the watch was created.
     pub created_at: i64,
     /// `start_revision` is the first revision that was not delivered.
@@ -65,7 +67,7 @@ impl MirrorWatch {
         (!created.canceled).then_some(MirrorWatch { mirror, state, start, created_at: public, request, seen, client })
     }
 
-    pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
+    async fn next_message(&mut self) -> Result<Option<WatchMessage>> {
         loop {
             let local = match &mut self.state {
                 State::Local(local) => local,
@@ -84,8 +86,18 @@ impl MirrorWatch {
             self.state = State::Forwarded(self.client.watch_after(self.request.clone(), self.seen.clone()));
         }
     }
+}
 
-    pub fn request_progress(&mut self) {
+impl CachedWatch for MirrorWatch {
+    fn start(&self) -> i64 {
+        self.start
+    }
+
+    fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>> {
+        Box::pin(self.next_message())
+    }
+
+    fn request_progress(&mut self) {
         match &mut self.state {
             State::Local(local) => {
                 local.session.progress();
