@@ -291,9 +291,10 @@ impl Election {
     /// could serve no client. The case arises only without streams.
     fn waits_for_reachable(&self, candidate: u64) -> bool {
         let transport = &self.ctx.network.transport;
-        let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
+        let voted = lock(&self.state).voted;
+        let waited = self.ctx.leadership.heard().max(voted).unwrap_or_else(|| transport.epoch()).elapsed();
         transport.get(candidate).is_some_and(|link| link.unreachable().is_some())
-            && leaderless < (1 + UNFIT_TIMEOUTS) * self.fitness.election_timeout()
+            && waited < (1 + UNFIT_TIMEOUTS) * self.fitness.election_timeout()
     }
 
     fn grant_pre_vote(&self, own_vote: Vote, goes_first: bool) -> bool {

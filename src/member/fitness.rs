@@ -50,8 +50,8 @@ const REPLICATION_TIMEOUTS: u32 = 5;
 /// be a better leader. If all guesses are wrong, leadership moves once per such period.
 const GUESS_TIMEOUTS: u32 = 5;
 
-/// The maximum number of times that the `GUESS_TIMEOUTS` period is doubled. A leader that can commit, but only over slow links, doubles the
-/// period after each term in which it has guessed, because the other members' links may be just as slow.
+/// The maximum number of times that the `GUESS_TIMEOUTS` period is doubled. A leader that can commit, but only over poor links, doubles the
+/// period after each term in which it has guessed, because the other members' links may be just as poor.
 const GUESS_DOUBLINGS_MAX: u32 = 12;
 
 /// Tracks this member's fitness to lead, and the known problems of all members.
@@ -63,8 +63,8 @@ pub(crate) struct Fitness {
     disks: Mutex<Disks>,
     /// The members with a problem, as of the last poll.
     problems: Mutex<BTreeMap<u64, Problem>>,
-    /// The last term in which this member guessed because of slow links, and the number of such terms since its links were last fast.
-    slow_guesses: Mutex<(u64, u32)>,
+    /// The last term in which this member guessed because of poor links, and the number of such terms since its links were last good.
+    link_guesses: Mutex<(u64, u32)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -79,8 +79,8 @@ struct Quorums {
     has_quorum: bool,
     /// Whether a quorum has responded recently and also accepts entries.
     can_commit: bool,
-    /// Whether a quorum has responded recently over links that are not slow.
-    is_near: bool,
+    /// Whether a quorum has responded recently over links that are not [poor](Fitness::has_poor_link).
+    has_good_links: bool,
 }
 
 impl Fitness {
@@ -93,7 +93,7 @@ impl Fitness {
             is_stopping,
             disks: Mutex::default(),
             problems: Mutex::default(),
-            slow_guesses: Mutex::default(),
+            link_guesses: Mutex::default(),
         })
     }
 
@@ -167,10 +167,8 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
         let voters: Vec<u64> = self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
-        let ping_gap = ping_gap_max(self.ctx.leadership.peer_count());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            // A member that cannot call this member could not forward its clients' requests.
-            Some(link) if self.has_slow_link(*id) || link.is_one_way(ping_gap) => false,
+            Some(_) if self.has_poor_link(*id) => false,
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
@@ -196,9 +194,10 @@ impl Fitness {
         self.ctx.network.transport.get(id)?.condition()
     }
 
-    /// Whether the link to a member is too slow for this member to lead over it.
-    fn has_slow_link(&self, id: u64) -> bool {
-        self.ctx.network.transport.get(id).is_some_and(|link| link.is_slower_than(self.ctx.options.election_timeout / 2))
+    /// Whether the link to a member is unsuitable for leading: it is too slow, or the member cannot forward its clients' requests over it.
+    fn has_poor_link(&self, id: u64) -> bool {
+        let (transport, timeout) = (&self.ctx.network.transport, self.ctx.options.election_timeout);
+        transport.get(id).is_some_and(|link| link.is_slower_than(timeout / 2) || link.is_one_way(ping_gap_max(transport.listed_count())))
     }
 
     /// The problem of any member, as of the last poll.
@@ -212,12 +211,13 @@ impl Fitness {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let (id, membership) = (self.ctx.id(), now.membership_config.membership());
-        let Quorums { has_quorum, can_commit, is_near } = self.quorums(&now, tenure);
+        let Quorums { has_quorum, can_commit, has_good_links } = self.quorums(&now, tenure);
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
         let is_blocked = !can_commit || has_stalled || own.problem() == Problem::DiskFull;
-        let may_guess =
-            has_quorum && tenure >= GUESS_TIMEOUTS * timeout && (is_blocked || self.may_guess_for_speed(now.current_term, tenure, is_near));
+        let may_guess = has_quorum
+            && tenure >= GUESS_TIMEOUTS * timeout
+            && (is_blocked || self.may_guess_for_links(now.current_term, tenure, has_good_links));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
             Follower { id: voter, matched: matched(&now, voter), condition }
@@ -237,16 +237,16 @@ impl Fitness {
         }
     }
 
-    /// Whether a leader that can still serve requests may hand over because its links are slow, guessing that a follower's are faster.
-    fn may_guess_for_speed(&self, term: u64, tenure: Duration, is_near: bool) -> bool {
-        let mut guesses = lock(&self.slow_guesses);
+    /// Whether a leader that can still serve requests may hand over because its links are poor, guessing that a follower's are better.
+    fn may_guess_for_links(&self, term: u64, tenure: Duration, has_good_links: bool) -> bool {
+        let mut guesses = lock(&self.link_guesses);
         let (last_term, count) = *guesses;
-        if is_near {
+        if has_good_links {
             *guesses = (0, 0);
         } else if last_term != term && tenure >= (GUESS_TIMEOUTS << count.min(GUESS_DOUBLINGS_MAX)) * self.ctx.options.election_timeout {
             *guesses = (term, count.saturating_add(1));
         }
-        !is_near && guesses.0 == term
+        !has_good_links && guesses.0 == term
     }
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
@@ -265,7 +265,7 @@ impl Fitness {
         Quorums {
             has_quorum: is_quorum_of(&|_| true),
             can_commit: is_quorum_of(&takes_entries),
-            is_near: is_quorum_of(&|voter| !self.has_slow_link(*voter)),
+            has_good_links: is_quorum_of(&|voter| !self.has_poor_link(*voter)),
         }
     }
 

@@ -107,7 +107,7 @@ pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
 /// The longest time between two pings from one member to another, with a margin. Members ping their `peers` in turn, and a ping to an
 /// unresponsive peer takes three intervals: the pause, the connection attempt and the call.
 pub(super) fn ping_gap_max(peers: usize) -> Duration {
-    PING_INTERVAL * 3 * (peers as u32 + 1)
+    PING_INTERVAL * 3 * (peers as u32).max(2)
 }
 
 /// Pings the other members in turn, to track their liveness, round-trip time and clock drift.

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 const UNARY: usize = 2;
 
 /// Long enough for an election or a handover, and for every member to ping its peers.
-const SETTLE: Duration = Duration::from_secs(15);
+const SETTLE: Duration = Duration::from_secs(20);
 
 async fn start(cluster: &Arc<Cluster>, members: usize, leader: usize) {
     cluster.add_founders(members, &Config::default().without_listeners());
