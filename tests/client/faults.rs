@@ -12,7 +12,7 @@ use crate::{remote, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mirrors_equal_the_store_while_members_are_killed_and_paused() {
-    let mut cluster = Cluster::builder(env!("CARGO_BIN_EXE_quorate")).parent_dir(env!("CARGO_TARGET_TMPDIR")).start().await;
+    let mut cluster = Cluster::builder(harness::binary()).parent_dir(env!("CARGO_TARGET_TMPDIR")).start().await;
     let mut urls: Vec<_> = cluster.all().into_iter().map(|member| url(cluster[member].client().address())).collect();
     let client = remote(&urls);
     let (mut audit, mut mirrors) = (Audit::start(client.clone()), Vec::new());

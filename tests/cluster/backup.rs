@@ -109,7 +109,7 @@ fn remote(member: &Standalone) -> Client {
 }
 
 fn subject() -> Kind {
-    Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())
+    Kind::Quorate(harness::binary())
 }
 
 /// Each round backs up a member under load, kills it (usually during another backup), restores the backup elsewhere and compares the data.
@@ -301,8 +301,7 @@ async fn full_disk_fails_only_the_backup() {
 }
 
 fn quorate(args: &[&str]) -> (i32, String, String) {
-    let Output { status, stdout, stderr } =
-        Command::new(env!("CARGO_BIN_EXE_quorate")).args(args).env_clear().stdin(Stdio::null()).output().unwrap();
+    let Output { status, stdout, stderr } = Command::new(harness::binary()).args(args).env_clear().stdin(Stdio::null()).output().unwrap();
     (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
 }
 

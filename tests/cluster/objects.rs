@@ -282,7 +282,7 @@ async fn shutdown_during_an_upload_leaves_no_parts() {
 }
 
 fn quorate(store: &Store, args: &[&str]) -> (i32, String, String) {
-    let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut binary = Command::new(harness::binary());
     binary.args(args).env_clear().stdin(Stdio::null());
     for (name, value) in store.options() {
         binary.env(name.to_ascii_uppercase(), value);

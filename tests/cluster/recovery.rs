@@ -125,7 +125,7 @@ async fn node_keeps_a_separate_wal_dir_after_a_restore() {
 /// Runs `quorate inspect` and returns its report. Asserts that the command changes no file, and fails if and only if it finds damage.
 fn report(data_dir: &Path) -> serde_json::Value {
     let before = checksums(data_dir);
-    let run = Command::new(env!("CARGO_BIN_EXE_quorate")).args(["inspect", "--json", "--data-dir"]).arg(data_dir).output().unwrap();
+    let run = Command::new(harness::binary()).args(["inspect", "--json", "--data-dir"]).arg(data_dir).output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&run.stdout).unwrap_or_else(|_| panic!("{run:?}"));
     assert_eq!(run.status.success(), report["damage"].as_array().unwrap().is_empty(), "{report}");
     assert_eq!(checksums(data_dir), before);
@@ -138,7 +138,7 @@ fn numbered(number: usize) -> PutRequest {
 
 #[tokio::test]
 async fn state_is_recoverable_without_log_and_identity() {
-    let mut member = Standalone::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into()), &[]).await;
+    let mut member = Standalone::start(Kind::Quorate(harness::binary()), &[]).await;
     let (data, mut kv) = (member.data_dir(), member.clients().await.kv);
     kv.put(PutRequest { key: "visits".into(), value: "a rare text".into(), ..Default::default() }).await.unwrap();
     assert!(matches!(inspect(&InspectOptions::new(&data)), Err(Error::Locked { .. })));
@@ -160,7 +160,7 @@ async fn state_is_recoverable_without_log_and_identity() {
 /// In a cluster of three, members keep their whole log for a while.
 #[tokio::test]
 async fn log_is_recoverable_without_state_up_to_the_damage() {
-    let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
+    let mut trio = Trio::start(Kind::Quorate(harness::binary())).await;
     // With the third member down, no write is acknowledged before `a` has it on disk.
     trio.kill("c");
     let mut kv = trio.clients(0).await.kv;
@@ -185,7 +185,7 @@ async fn log_is_recoverable_without_state_up_to_the_damage() {
 async fn recovers_from_losing_two_of_three() {
     const WRITES: usize = 200;
     let reference = harness::reference();
-    let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
+    let mut trio = Trio::start(Kind::Quorate(harness::binary())).await;
     let (mut kv, mut revision) = (trio.clients(2).await.kv, 0);
     for number in 0..WRITES {
         let mut put = async || kv.put(numbered(number)).await.map(|put| revision = put.into_inner().header.unwrap().revision);
@@ -246,7 +246,7 @@ async fn recovers_from_losing_two_of_three() {
 async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
     const WRITERS: usize = 8;
     const WRITES: usize = 300;
-    let mut trio = Trio::start(Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())).await;
+    let mut trio = Trio::start(Kind::Quorate(harness::binary())).await;
     // With the second member down, no write is acknowledged before `c` has it on disk.
     trio.kill("b");
     // A leader applies a write before it acknowledges it, so the survivor has to be a follower.

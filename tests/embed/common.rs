@@ -31,7 +31,7 @@ pub async fn refused_until(config: &EmbedConfig, wanted: &[&str]) {
 
 /// The binary, with the variables for this node's name, addresses and directory.
 pub fn node_command(config: &EmbedConfig) -> Command {
-    let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut binary = Command::new(harness::binary());
     binary.env_clear().env("JOIN", config.join.join(",")).env("HOSTNAME", &config.hostname);
     binary.env("ADVERTISE_IP", config.advertise_ip.unwrap().to_string()).env("KV_DATA_DIR", &config.data_dir);
     binary.env("KV_PEER_PORT", config.peer_port.to_string()).env("KV_CLIENT_PORT", config.client_port.to_string());

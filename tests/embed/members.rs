@@ -112,7 +112,7 @@ fn memberships(config: &EmbedConfig) -> Vec<Vec<usize>> {
 
 /// Runs `quorate node` with this node's address. Returns whether it succeeded, and its output.
 fn command(config: &EmbedConfig, args: &[&str]) -> (bool, String) {
-    let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
+    let mut binary = Command::new(harness::binary());
     binary.arg("node").args(args).env_clear().env("JOIN", at(config)).env("KV_TOKEN", "a secret").env("ADVERTISE_IP", "127.0.0.1");
     let done = binary.output().unwrap();
     (done.status.success(), String::from_utf8(done.stderr).unwrap())

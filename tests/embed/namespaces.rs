@@ -94,7 +94,9 @@ impl Nodes<'_> {
         let join = (0..NODES).map(address).collect::<Vec<_>>().join(",");
         let mut command = Command::new("ip");
         command
-            .args(["netns", "exec", &self.net.ns(at), env!("CARGO_BIN_EXE_quorate"), "embed"])
+            .args(["netns", "exec", &self.net.ns(at)])
+            .arg(harness::binary())
+            .arg("embed")
             .envs([("JOIN", join), ("ADVERTISE_IP", address(at)), ("HOSTNAME", format!("node-{at}")), ("KV_TOKEN", "secret".into())])
             .env("KV_DATA_DIR", self.data(at))
             .env("KV_PLAINTEXT", "true")

@@ -6,5 +6,5 @@ mod status_page;
 use harness::{Kind, ports};
 
 fn quorate() -> Kind {
-    Kind::Quorate(env!("CARGO_BIN_EXE_quorate").into())
+    Kind::Quorate(harness::binary())
 }

@@ -360,7 +360,7 @@ async fn every_node_serves_health_endpoints() {
 #[test]
 fn invalid_log_filter_is_named_in_error() {
     for name in ["KV_LOG_FILTER", "LOG_FILTER"] {
-        let mut binary = Command::new(env!("CARGO_BIN_EXE_quorate"));
+        let mut binary = Command::new(harness::binary());
         binary.arg("embed").env_clear().env("JOIN", "127.0.0.1").env(name, "quorate=loud").stdin(Stdio::null());
         let output = binary.output().unwrap();
         let why = String::from_utf8(output.stderr).unwrap();
