@@ -14,7 +14,7 @@
 //! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
 //!   late are still counted.
 //! - An unfit member lets the other members stand first. It still stands eventually, because it may be the only member that can win.
-//! - For the same reason, a member refuses its vote to a candidate that it cannot call only until the others have had time to win.
+//! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, for the same reason.
 //!
 //! # Invariants
 //! - Timers affect only how soon a leader is elected, not correctness. Reads are confirmed by a quorum, and a new leader extends all leases
@@ -50,6 +50,10 @@ const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);
 
 /// How much longer an unfit member waits than a fit member before it stands for election, in election timeouts.
 const UNFIT_TIMEOUTS: u32 = 2;
+
+/// The time without a leader after which a member votes for a candidate that it cannot call, in election timeouts. It allows for a failed
+/// election among the other members, and a second one.
+const UNREACHABLE_TIMEOUTS: u32 = 6;
 
 /// Runs this member's candidacy and responds to vote requests.
 pub(crate) struct Election {
@@ -291,10 +295,9 @@ impl Election {
     /// could serve no client. The case arises only without streams.
     fn waits_for_reachable(&self, candidate: u64) -> bool {
         let transport = &self.ctx.network.transport;
-        let voted = lock(&self.state).voted;
-        let waited = self.ctx.leadership.heard().max(voted).unwrap_or_else(|| transport.epoch()).elapsed();
+        let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
         transport.get(candidate).is_some_and(|link| link.unreachable().is_some())
-            && waited < (1 + UNFIT_TIMEOUTS) * self.fitness.election_timeout()
+            && leaderless < UNREACHABLE_TIMEOUTS * self.fitness.election_timeout()
     }
 
     fn grant_pre_vote(&self, own_vote: Vote, goes_first: bool) -> bool {

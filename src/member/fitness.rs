@@ -81,6 +81,8 @@ struct Quorums {
     can_commit: bool,
     /// Whether a quorum has responded recently over links that are not [poor](Fitness::has_poor_link).
     has_good_links: bool,
+    /// Whether the voters that have responded recently are a quorum without this leader.
+    is_dispensable: bool,
 }
 
 impl Fitness {
@@ -211,13 +213,13 @@ impl Fitness {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let (id, membership) = (self.ctx.id(), now.membership_config.membership());
-        let Quorums { has_quorum, can_commit, has_good_links } = self.quorums(&now, tenure);
+        let Quorums { has_quorum, can_commit, has_good_links, is_dispensable } = self.quorums(&now, tenure);
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
         let is_blocked = !can_commit || has_stalled || own.problem() == Problem::DiskFull;
         let may_guess = has_quorum
             && tenure >= GUESS_TIMEOUTS * timeout
-            && (is_blocked || self.may_guess_for_links(now.current_term, tenure, has_good_links));
+            && (is_blocked || (is_dispensable && self.may_guess_for_links(now.current_term, tenure, has_good_links)));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
             Follower { id: voter, matched: matched(&now, voter), condition }
@@ -266,12 +268,13 @@ impl Fitness {
             has_quorum: is_quorum_of(&|_| true),
             can_commit: is_quorum_of(&takes_entries),
             has_good_links: is_quorum_of(&|voter| !self.has_poor_link(*voter)),
+            is_dispensable: is_quorum_of(&|voter| *voter != self.ctx.id()),
         }
     }
 
     /// Estimates the condition of a follower that has no streams and therefore reports no condition. The follower is normally assumed to be
-    /// no better than this leader. If `may_guess` is set, because this leader cannot serve, the follower is assumed to reach all voters
-    /// that are not known to be unfit.
+    /// no better than this leader. If `may_guess` is set, because this leader is blocked or has poor links, the follower is assumed to
+    /// reach all voters that are not known to be unfit.
     fn assumed_condition(&self, membership: &Membership, may_guess: bool) -> Condition {
         // If a voter is not replicating, the fault may lie with this leader.
         let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(|problem| problem == Problem::NotReplicating);

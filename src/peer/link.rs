@@ -185,11 +185,11 @@ impl Link {
         state.failed.filter(|_| !state.is_connected())
     }
 
-    /// Whether the member responds to unary calls, but has made none to this member within `limit`. Unlike a stream, a unary channel carries
-    /// calls in one direction only.
+    /// Whether the member responds to unary calls, but has made none to this member within `limit`. Unlike a stream, a unary channel
+    /// carries calls in one direction only.
     pub fn is_one_way(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
-        state.unary.is_some() && state.called.is_some_and(|called| called.elapsed() >= limit)
+        state.unary.is_some() && state.stream(Lane::Control).is_none() && state.called.is_some_and(|called| called.elapsed() >= limit)
     }
 
     /// Records a unary call from the member.

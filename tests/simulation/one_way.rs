@@ -13,8 +13,8 @@ const UNARY: usize = 2;
 /// Long enough for an election or a handover, and for every member to ping its peers.
 const SETTLE: Duration = Duration::from_secs(20);
 
-async fn start(cluster: &Arc<Cluster>, members: usize, leader: usize) {
-    cluster.add_founders(members, &Config::default().without_listeners());
+async fn start(cluster: &Arc<Cluster>, members: usize, leader: usize, config: Config) {
+    cluster.add_founders(members, &config.without_listeners());
     cluster.net().set_host(UNARY, HostNetwork { is_unary_only: true, ..HostNetwork::default() });
     (0..members).for_each(|member| cluster.start(member));
     sleep(SETTLE).await;
@@ -40,7 +40,7 @@ async fn assert_keeps_leading(cluster: &Cluster, member: usize) {
 fn leader_hands_over_to_a_member_that_all_can_call() {
     let dir = tempfile::tempdir().unwrap();
     quorate::sim::run(1, None, dir.path(), |cluster| async move {
-        start(&cluster, 3, 0).await;
+        start(&cluster, 3, 0, Config::default()).await;
         // An idle member without streams is no reason to hand over.
         assert_keeps_leading(&cluster, 0).await;
         block_inbound(&cluster, 0);
@@ -57,7 +57,7 @@ fn member_that_none_can_call_is_not_elected_again() {
     for seed in 1..=4 {
         let dir = tempfile::tempdir().unwrap();
         quorate::sim::run(seed, None, dir.path(), |cluster| async move {
-            start(&cluster, 5, UNARY).await;
+            start(&cluster, 5, UNARY, Config::default()).await;
             // The leader has every advantage in an election: the fastest disk, the fastest links and the longest log.
             cluster.end(1, End::Killed);
             let (others, distant) = ([0, 3, 4], NetworkConditions { delay_ms: (150, 150), ..NetworkConditions::default() });
@@ -85,14 +85,19 @@ fn member_that_none_can_call_is_not_elected_again() {
 }
 
 #[test]
-fn member_that_none_can_call_is_elected_if_no_other_can_be() {
-    let dir = tempfile::tempdir().unwrap();
-    quorate::sim::run(1, None, dir.path(), |cluster| async move {
-        start(&cluster, 3, 0).await;
-        block_inbound(&cluster, UNARY);
-        sleep(Duration::from_secs(5)).await;
-        cluster.end(0, End::Killed);
-        sleep(SETTLE).await;
-        assert!(put(&cluster, UNARY).await);
-    });
+fn member_that_none_can_call_leads_if_no_other_can() {
+    for pre_vote in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        quorate::sim::run(1, None, dir.path(), |cluster| async move {
+            let mut config = Config::default();
+            config.pre_vote = pre_vote;
+            start(&cluster, 3, 0, config).await;
+            block_inbound(&cluster, UNARY);
+            sleep(SETTLE).await;
+            cluster.end(0, End::Killed);
+            sleep(SETTLE).await;
+            assert!(put(&cluster, UNARY).await, "pre-vote: {pre_vote}");
+            assert_keeps_leading(&cluster, UNARY).await;
+        });
+    }
 }

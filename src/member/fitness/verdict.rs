@@ -1,8 +1,8 @@
 //! Decides whether a leader should keep leading. This module performs no I/O and reads no clock.
 //!
 //! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership moves to a strictly better member
-//! or not at all. Leadership does not flap when all members are equally slow or full. Only a leader without a quorum, or one that was
-//! removed, steps down without a successor.
+//! or not at all, provided that the followers report their conditions. Leadership does not flap when all members are equally slow or full.
+//! Only a leader without a quorum, or one that was removed, steps down without a successor.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
