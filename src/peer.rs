@@ -222,11 +222,6 @@ impl Transport {
         lock(&self.links).get(&id).cloned()
     }
 
-    /// The number of other members in the [membership](Self::follow).
-    pub fn listed_count(&self) -> usize {
-        lock(&self.links).values().filter(|link| link.is_listed()).count()
-    }
-
     /// Returns the link to a member, creating it if needed. `urls` are used only while the [membership](Self::follow) does not list the
     /// member.
     pub fn link(&self, id: u64, urls: &[String]) -> Arc<Link> {

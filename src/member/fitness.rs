@@ -168,9 +168,10 @@ impl Fitness {
 
     fn condition(&self) -> Condition {
         let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
-        let voters: Vec<u64> = self.ctx.raft.metrics().borrow_watched().membership_config.voter_ids().collect();
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let ping_gap = ping_gap_max(stored.membership());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            Some(_) if self.has_poor_link(*id) => false,
+            Some(_) if self.has_poor_link(*id, ping_gap) => false,
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
@@ -182,7 +183,7 @@ impl Fitness {
             problem: problem.into(),
             log_delay_ms: log.recent().as_millis() as u64,
             state_delay_ms: state.recent().as_millis() as u64,
-            reaches: voters.into_iter().filter(is_reached).collect(),
+            reaches: stored.voter_ids().filter(is_reached).collect(),
         }
     }
 
@@ -197,9 +198,9 @@ impl Fitness {
     }
 
     /// Whether the link to a member is unsuitable for leading: it is too slow, or the member cannot forward its clients' requests over it.
-    fn has_poor_link(&self, id: u64) -> bool {
-        let (transport, timeout) = (&self.ctx.network.transport, self.ctx.options.election_timeout);
-        transport.get(id).is_some_and(|link| link.is_slower_than(timeout / 2) || link.is_one_way(ping_gap_max(transport.listed_count())))
+    fn has_poor_link(&self, id: u64, ping_gap: Duration) -> bool {
+        let timeout = self.ctx.options.election_timeout;
+        self.ctx.network.transport.get(id).is_some_and(|link| link.is_slower_than(timeout / 2) || link.is_one_way(ping_gap))
     }
 
     /// The problem of any member, as of the last poll.
@@ -264,10 +265,11 @@ impl Fitness {
             Some(Problem::NotReplicating) => !has_own_list,
             _ => true,
         };
+        let ping_gap = ping_gap_max(membership);
         Quorums {
             has_quorum: is_quorum_of(&|_| true),
             can_commit: is_quorum_of(&takes_entries),
-            has_good_links: is_quorum_of(&|voter| !self.has_poor_link(*voter)),
+            has_good_links: is_quorum_of(&|voter| !self.has_poor_link(*voter, ping_gap)),
             is_dispensable: is_quorum_of(&|voter| *voter != self.ctx.id()),
         }
     }

@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
+use crate::raft::Membership;
 use crate::util::sync::lock;
 
 /// How often a member pings a peer. The ping also checks that the sender still belongs to the cluster.
@@ -104,9 +105,10 @@ pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
     }
 }
 
-/// The longest time between two pings from one member to another, with a margin. Members ping their `peers` in turn, and a ping to an
+/// The longest time between two pings from one member to another, with a margin. Members ping their peers in turn, and a ping to an
 /// unresponsive peer takes three intervals: the pause, the connection attempt and the call.
-pub(super) fn ping_gap_max(peers: usize) -> Duration {
+pub(super) fn ping_gap_max(membership: &Membership) -> Duration {
+    let peers = membership.nodes().count().saturating_sub(1);
     PING_INTERVAL * 3 * (peers as u32).max(2)
 }
 
