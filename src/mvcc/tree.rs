@@ -175,7 +175,7 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Removes an entry and returns its value.
-    #[cfg(any(test, fuzzing, feature = "internals"))]
+    #[cfg(any(test, feature = "internals"))]
     pub fn remove(&mut self, key: &[u8]) -> Option<V> {
         match self.descend(key) {
             (leaf, Ok(i)) => Some(self.remove_at(leaf, i)),
