@@ -59,6 +59,13 @@ fn help_and_version_go_to_stdout() {
 }
 
 #[test]
+fn grpc_proxy_without_arguments_prints_its_help() {
+    let (code, stdout, stderr) = run(&["grpc-proxy"]);
+    assert_eq!((code, stderr.as_str()), (0, ""));
+    assert!(stdout.contains("grpc-proxy start") && stdout.contains("--endpoints"), "{stdout}");
+}
+
+#[test]
 fn invalid_config_exits_with_2_and_names_the_setting() {
     for (args, culprit) in [
         (&["--nope"][..], "--nope"),
