@@ -44,7 +44,7 @@ impl Servers {
     fn start(is_tls: bool) -> Servers {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory is writable");
         let mut servers = Servers { processes: Vec::new(), network: rand::random_range(1..255), is_tls, dir };
-        let binary = std::env::var("QUORATE_BIN").unwrap_or_else(|_| env!("CARGO_BIN_EXE_quorate").into());
+        let binary = harness::binary().display().to_string();
         for node in 0..3 {
             let variables = servers.variables(node).into_iter().map(|(name, value)| format!("{name}={value}"));
             let args: Vec<String> = variables.chain([binary.clone(), "embed".into()]).collect();
