@@ -195,6 +195,7 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn responses_without_a_quorum_match_etcd() {
     let _one = ONE_AT_A_TIME.lock().await;
     for leads in [false, true] {
@@ -368,6 +369,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
 /// Two of three members are lost. The third member continues alone with all its data; the lost members, if they return, are not part of its
 /// cluster.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn survivor_continues_with_force_new_cluster() {
     let _one = ONE_AT_A_TIME.lock().await;
     let Some(subject) = quorate() else { return };

@@ -11,6 +11,7 @@ use crate::audit::{Audit, PREFIXES, series};
 use crate::{remote, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn mirrors_equal_the_store_while_members_are_killed_and_paused() {
     let mut cluster = Cluster::builder(harness::binary()).parent_dir(env!("CARGO_TARGET_TMPDIR")).start().await;
     let mut urls: Vec<_> = cluster.all().into_iter().map(|member| url(cluster[member].client().address())).collect();

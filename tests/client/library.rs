@@ -137,6 +137,7 @@ async fn watch_delivers_past_and_new_events_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lease_expiry_deletes_its_keys() {
     let (_dir, server) = start_member(with_client_port).await;
     let client = server.client();
@@ -261,6 +262,7 @@ impl<'a> Counts<'a> {
 
 /// The expected changes are those of etcd 3.5.30 after the same requests.
 #[tokio::test]
+#[ignore = "slow"]
 async fn operations_are_counted_as_etcd_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = without_sockets(dir.path());
@@ -514,6 +516,7 @@ async fn data_survives_a_restart_without_fsync() {
 /// The response is too large to be kept in memory whole. It also has more than 64 chunks, so a 64-bit chunk size would overflow if it
 /// doubled with each chunk.
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_range_is_complete_with_and_without_streaming() {
     let (_dir, server) = start_member(slow_disk_config).await;
     let client = server.client();

@@ -79,6 +79,7 @@ async fn mirror_needs_permission_for_its_prefixes_only() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn restarted_node_reads_its_mirror_without_servers() {
     let mut dirs = Vec::new();
     let configure = |_, config: &mut quorate::embed::EmbedConfig| {

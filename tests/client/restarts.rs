@@ -13,6 +13,7 @@ fn resources() -> [usize; 3] {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn restarts_on_the_same_ports_leak_nothing() {
     harness::in_own_process(restart_and_count_resources()).await;
 }

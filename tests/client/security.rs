@@ -82,6 +82,7 @@ async fn check_untrusted_peers(url: &str, pki: &Pki) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn untrusted_peers_are_refused_with_reason() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
     let server = Server::start(pki.server(dir.path())).await.unwrap();

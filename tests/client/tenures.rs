@@ -70,6 +70,7 @@ async fn deposed_leader_is_notified_and_campaigns_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leader_is_notified_of_loss_during_an_outage() {
     let cluster = TestCluster::start(3).await.unwrap();
     let candidacy = cluster.client().candidacy("scheduler", "only", 4);

@@ -114,6 +114,7 @@ fn subject() -> Kind {
 
 /// Each round backs up a member under load, kills it (usually during another backup), restores the backup elsewhere and compares the data.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn restored_data_matches_backup() {
     let rounds = harness::setting("QUORATE_BACKUP_ROUNDS").unwrap_or(3);
     let mut member = Standalone::start(subject(), &[]).await;

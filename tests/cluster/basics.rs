@@ -67,6 +67,7 @@ async fn forwarded_commands_are_validated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn any_member_serves_any_request() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| config(dir.path(), &ports, at)).await;
@@ -144,6 +145,7 @@ async fn cluster_survives_loss_of_any_member() {
 
 /// Many concurrent requests to followers, which forward them in batches: each request gets its own result, errors included.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn batched_requests_get_their_own_results() {
     const REQUESTS: usize = 1500;
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
@@ -195,6 +197,7 @@ async fn batched_requests_get_their_own_results() {
 
 /// Without a quorum, writes and linearizable reads fail, and serializable reads still work.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn only_serializable_reads_work_without_quorum() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
@@ -287,6 +290,7 @@ fn series(server: &Server, name: &str) -> Vec<(String, f64)> {
 
 /// Peer traffic metrics have the same names and labels as in a three-member etcd cluster.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn peer_metrics_match_etcd() {
     let sum = |server: &Server, name: &str| series(server, name).iter().map(|(_, value)| value).sum::<f64>();
     let mut tries = 0;

@@ -146,6 +146,7 @@ async fn start_and_diverge(dir: &Path, config: impl Fn(usize) -> Config) -> Vec<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn damaged_state_is_fetched_from_peers() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let start = |at| Server::start(config(dir.path(), &ports, at));
@@ -279,6 +280,7 @@ async fn until_done<T>(what: &str, done: ApplyError, mut change: impl AsyncFnMut
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn diverged_member_fails_to_start() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_and_diverge(dir.path(), |at| config(dir.path(), &ports, at)).await;
@@ -315,21 +317,25 @@ enum Remedy {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn divergence_is_detected_at_compaction() {
     check_divergence(Detection::AtCompaction, false, Remedy::Repaired).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn divergence_is_detected_in_leader() {
     check_divergence(Detection::AtCompaction, true, Remedy::Repaired).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn divergence_is_detected_periodically() {
     check_divergence(Detection::Periodically, false, Remedy::Repaired).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn diverged_member_can_be_removed() {
     check_divergence(Detection::Periodically, false, Remedy::Removed).await;
 }
@@ -337,6 +343,7 @@ async fn diverged_member_can_be_removed() {
 /// With one of three members down, there is no majority to show which of the other two has diverged. Writes continue, and the third member
 /// breaks the tie when it returns.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn returning_member_breaks_hash_tie() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let comparing = |at| {

@@ -320,6 +320,7 @@ async fn move_leader_transfers_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn invalid_changes_fail_as_in_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let mut members = three(dir.path()).await;

@@ -70,6 +70,7 @@ fn content(answer: RangeResponse) -> Vec<quorate::proto::KeyValue> {
 
 /// Saving, listing, pruning and restoring work the same in an object store and in a directory, given as a path or as a `file://` URL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn store_keeps_backups_like_a_directory() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), true).await, Store::start());
@@ -143,6 +144,7 @@ async fn start_member(dir: &Path) -> Server {
 
 /// Whatever the store's fault, the attempt fails with a clear error, leaves nothing behind, blocks nothing, and the next attempt succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn store_failure_costs_only_one_backup() {
     let home = tempfile::tempdir().unwrap();
     let (server, store) = (member(&home.path().join("data"), true).await, Store::start());

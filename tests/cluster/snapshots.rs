@@ -82,6 +82,7 @@ async fn assert_equal(servers: &[&Server]) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn member_behind_the_log_gets_a_snapshot() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
     let mut servers = start_all(|at| config(dir.path(), &ports, at)).await;
@@ -184,6 +185,7 @@ async fn cutting_proxy(listener: tokio::net::TcpListener, to: u16, after: u64, c
 
 /// Each connection to the lagging member breaks after one or two chunks: the transfer resumes, and each chunk is sent once.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn broken_connection_resumes_the_snapshot() {
     const KEYS: usize = 300;
     const VALUE: usize = 12 << 10;

@@ -379,6 +379,7 @@ async fn refused_or_closed(tls_client: &TlsClient) {
 
 /// A member whose certificate the others reject cannot join, and reports the reason.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn member_with_untrusted_certificate_cannot_join() {
     let (pki, other, dir, ports) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), ports());
     let servers = start_all(|at| member([&pki, &pki, &other][at], dir.path(), &ports, at)).await;

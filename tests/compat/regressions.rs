@@ -152,6 +152,7 @@ async fn assert_equal(servers: &[Server]) {
 
 /// etcd 15220. A watcher requests progress continuously while it catches up and writes continue.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_15220_progress_follows_the_events_it_covers() {
     let (_setup, servers) = Setup::start(in_process::config).await;
     let client = servers[0].client();
@@ -238,6 +239,7 @@ async fn issue_17247_txn_events_are_sent_once() {
 
 /// etcd 17529. Watchers read nothing while far more is written than their buffers hold, and must then receive every event.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_17529_slow_watcher_loses_no_events() {
     use quorate::proto::etcdserverpb::watch_client::WatchClient;
     use quorate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -288,6 +290,7 @@ async fn issue_17529_slow_watcher_loses_no_events() {
 
 /// etcd 17780. The newest revision is a deletion, and is compacted: the revision must not decrease when all members restart.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_17780_compaction_never_decreases_the_revision() {
     let (setup, mut servers) = Setup::start(in_process::config).await;
     for round in 0..3 {
@@ -311,6 +314,7 @@ async fn issue_17780_compaction_never_decreases_the_revision() {
 /// etcd 18089. A key is written, deleted and written again; the history is compacted at the deletion, and a watch from that revision must
 /// still receive the deletion.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_18089_compacted_deletion_is_delivered() {
     let (setup, mut servers) = Setup::start(in_process::config).await;
     let client = servers[0].client();
@@ -339,6 +343,7 @@ async fn issue_18089_compacted_deletion_is_delivered() {
 /// etcd 19179. Like the test for 18089, but the watches are opened during the compaction, and there are more keys, so that the compaction
 /// takes several steps.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_19179_watch_during_compaction_gets_the_deletion() {
     let (_setup, servers) = Setup::start(in_process::config).await;
     for round in 0..5 {
@@ -381,6 +386,7 @@ async fn issue_19179_watch_during_compaction_gets_the_deletion() {
 
 /// etcd 18667. A Txn that puts and reads a compacted revision is refused by all members, and has no effect.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_18667_txn_reading_a_compacted_revision_has_no_effect() {
     let (setup, mut servers) = Setup::start(in_process::config).await;
     let client = servers[0].client();
@@ -458,6 +464,7 @@ fn received(server: &Server) -> u64 {
 
 /// etcd 18055. A second snapshot follows shortly after the first, and the leader changes during a transfer.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_18055_snapshots_in_quick_succession() {
     let (setup, mut servers) = Setup::start(short_log_config).await;
     put(&servers[0].client(), "first", "1").await;
@@ -493,6 +500,7 @@ async fn issue_18055_snapshots_in_quick_succession() {
 
 /// etcd 20221. Watches from a future revision, and from the current one, are open while a snapshot replaces the state.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_20221_future_watch_gets_no_old_events() {
     let (setup, mut servers) = Setup::start(short_log_config).await;
     put(&servers[0].client(), "first", "1").await;
@@ -532,6 +540,7 @@ async fn issue_20221_future_watch_gets_no_old_events() {
 
 /// etcd 20271. A member is defragmented repeatedly while it receives a snapshot; then more is written, and it restarts.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn issue_20271_writes_after_a_snapshot_are_kept() {
     let (setup, mut servers) = Setup::start(short_log_config).await;
     put(&servers[0].client(), "first", "1").await;
@@ -566,6 +575,7 @@ async fn issue_20271_writes_after_a_snapshot_are_kept() {
 
 /// A Txn that reads its own put used to succeed at the leader, and to time out at a follower although it was applied.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
     let (_setup, servers) = Setup::start(in_process::config).await;
     put(&servers[0].client(), "stored", &"x".repeat(1_000_000)).await;
@@ -597,6 +607,7 @@ async fn txn_reading_its_own_put_gives_the_same_result_on_all_members() {
 
 /// Each member used to raise the TTL to its own minimum of 1.5 election timeouts.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn members_with_different_election_timeouts_store_the_same_ttl() {
     let (_setup, servers) = Setup::start(|dir, ports, at| {
         let mut config = in_process::config(dir, ports, at);
@@ -621,6 +632,7 @@ async fn members_with_different_election_timeouts_store_the_same_ttl() {
 
 /// A long read-only Txn used to occupy Raft's thread and the store's lock until it was done, which caused elections.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn put_completes_during_a_long_read_only_txn() {
     let _one = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();

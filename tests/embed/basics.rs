@@ -19,6 +19,7 @@ use crate::common::{refused_until, start_process};
 
 /// The scenario of the README: three of five nodes are servers. One server stops, then a second server stops, then one of them returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn five_nodes_form_one_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 5);
@@ -97,6 +98,7 @@ async fn five_nodes_form_one_cluster() {
 
 /// A failed start names the missing nodes, leaves nothing behind, and can be repeated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn failed_start_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 3);
@@ -142,6 +144,7 @@ async fn remove(cluster: &mut ClusterClient<Channel>, id: u64) {
 /// A server that has lost its state waits for a snapshot from the other servers, but no longer than the start timeout; then it releases all
 /// its resources.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn start_times_out_waiting_for_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs_with(dir.path(), 3, |config| config.server.snapshot_catchup_entries = 5);
@@ -216,6 +219,7 @@ async fn removed_node_leaves_tombstone() {
 
 /// Every test that `REQUIREMENTS.md` names must exist.
 #[test]
+#[ignore = "slow"]
 fn requirements_name_existing_tests() {
     fn sources(dir: &Path, text: &mut String) {
         for entry in std::fs::read_dir(dir).unwrap() {

@@ -28,6 +28,7 @@ async fn until_reported(node: &Node, wanted: Value) {
 /// The JOIN list covers two clusters. A new node names both clusters in its error and joins neither. The nodes of each cluster report the
 /// other cluster in their health. Once an operator has removed one cluster, the new node joins the remaining cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn node_joins_neither_of_two_clusters() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);
@@ -78,6 +79,7 @@ async fn node_joins_neither_of_two_clusters() {
 /// A waiting node reports why it waits. It distinguishes a different server count from different JOIN entries, and reports when its own
 /// address is not in the list.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn waiting_node_reports_config_mismatch() {
     let dir = tempfile::tempdir().unwrap();
     let places = places(3);

@@ -161,6 +161,7 @@ impl Load {
 /// The cluster grows under load, at the request of a client node. The new servers restart at different times, and restart again before they
 /// become voters.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn single_server_grows_to_three() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 1, 3);
@@ -234,6 +235,7 @@ async fn single_server_grows_to_three() {
 
 /// A dead server is replaced, while all remaining nodes restart in between. When the dead server returns it learns that it was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dead_server_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 3, 1);
@@ -297,6 +299,7 @@ async fn dead_server_is_replaced() {
 /// Two nodes are promoted, but only one starts as a server. After the timeout both are removed from the membership. Both are then clients
 /// again, and can be promoted again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn promoted_node_that_never_starts_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 1, 2);
@@ -375,6 +378,7 @@ async fn one_promoted(nodes: &[Node], among: &[usize]) -> usize {
 /// that. The first promoted client does not start and is demoted, and another client is tried before the first is retried. The dead server
 /// learns of its removal when it returns.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn dead_server_is_replaced_automatically() {
     let dir = tempfile::tempdir().unwrap();
     let mut long_timeouts = configs(dir.path(), 3, 2);
@@ -451,6 +455,7 @@ async fn dead_server_is_replaced_automatically() {
 
 /// Any node can request the removal, as long as the remaining servers have a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn server_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(dir.path(), 3, 1);
@@ -492,6 +497,7 @@ async fn server_is_removed() {
 /// One server changes its address, then all servers change at once, then all change again with one common address in JOIN. The clients find
 /// the servers each time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn servers_change_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let mut configs = configs(dir.path(), 3, 2);

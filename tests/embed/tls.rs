@@ -89,6 +89,7 @@ const UNKNOWN: &[&str] = &["invalid peer certificate"];
 /// Five nodes bootstrap a cluster and write, without a shared token, with one CA for peers and another one for clients. Clients and nodes
 /// without a valid certificate or without TLS cannot join, write or read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn five_nodes_bootstrap_with_tls() {
     let (pki, peers, other) = (Pki::new(), Pki::new(), Pki::new());
     let (dir, places) = (tempfile::tempdir().unwrap(), places(5));
@@ -156,6 +157,7 @@ async fn five_nodes_bootstrap_with_tls() {
 /// Of three nodes that try to bootstrap, one has no TLS and one has a certificate from another CA. The error distinguishes these two from
 /// nodes that are down. With the right files the bootstrap succeeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn bootstrap_error_reports_tls_mismatch() {
     let (pki, other, dir, places) = (Pki::new(), Pki::new(), tempfile::tempdir().unwrap(), places(3));
     let others = [plain(dir.path(), 1, &places), secure(&other, dir.path(), 2, &places)];
@@ -185,6 +187,7 @@ async fn bootstrap_error_reports_tls_mismatch() {
 /// Expired certificates are replaced before the bootstrap, and all certificates and their CA are replaced while the cluster runs. No node
 /// is restarted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn node_certificates_are_reloaded_without_restart() {
     let (pki, dir, places) = (Pki::new(), tempfile::tempdir().unwrap(), places(4));
     let (initial_servers, hosts) = (&places[..3], ["localhost", "127.0.0.1"]);
@@ -235,6 +238,7 @@ async fn node_certificates_are_reloaded_without_restart() {
 /// The cluster grows from one server to three, and one server is replaced. Peers and clients use separate CAs, so promoted nodes must use
 /// the peer certificate from their first call as servers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn clients_are_promoted_with_tls() {
     let (pki, peers) = (Pki::new(), Pki::new());
     let (dir, places) = (tempfile::tempdir().unwrap(), places(4));

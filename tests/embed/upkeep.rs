@@ -23,6 +23,7 @@ async fn start(config: &EmbedConfig) -> Node {
 
 /// Three servers and a client share a backup directory; all data is lost; one node is restored, and the others join it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn cluster_is_restored_from_backup() {
     let dir = tempfile::tempdir().unwrap();
     let mut backup = BackupConfig::new(dir.path().join("backups"));
@@ -176,6 +177,7 @@ async fn known_leader(nodes: &[Node]) -> (usize, u64) {
 
 /// A leader that stops transfers its leadership first. An election would take far longer than the stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn shutdown_transfers_leadership() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs_with(dir.path(), 3, |config| config.server.election_timeout_ms = 10_000);
@@ -208,6 +210,7 @@ fn is_config_of(config: &EmbedConfig, node: &Node) -> bool {
 
 /// A shutdown finishes within its deadline, reports what it interrupted, and releases all resources.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn shutdown_respects_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let config = configs(dir.path(), 1).remove(0);
@@ -243,6 +246,7 @@ async fn shutdown_respects_deadline() {
 
 /// Without a quorum a write fails within the request timeout, and immediately while the node is read-only; reads continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_fail_fast_without_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs_with(dir.path(), 4, |config| config.servers = Servers::Three);

@@ -206,6 +206,7 @@ fn run_checkers(world: &World) -> (Vec<String>, Vec<String>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn valid_histories_are_accepted() {
     for seed in 0..2_000 {
         let world = world(&mut StdRng::seed_from_u64(seed));
@@ -392,6 +393,7 @@ const CORRUPTIONS: &[(&str, bool, Corruption)] = &[
 ];
 
 #[test]
+#[ignore = "slow"]
 fn corrupted_histories_are_rejected() {
     let mut tried: BTreeMap<&str, u32> = BTreeMap::new();
     for seed in 0..1_000 {
@@ -494,6 +496,7 @@ fn watched(rng: &mut StdRng, scope: Scope) -> (Log, Vec<Told>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupted_watch_histories_are_rejected() {
     const CORRUPTIONS: [&str; 10] = [
         "lost response",

@@ -20,8 +20,8 @@
 //! `QUORATE_CRASH_KEEP=1` keeps the directories of a failed test, `QUORATE_SUBJECT=etcd` checks the tests themselves on etcd.
 //!
 //! ```text
-//! cargo test --test faults crash::                 # a minute or two
-//! QUORATE_KILL_ROUNDS=200 cargo test --test faults crash::kill::killed -- --nocapture
+//! cargo test --test faults crash::                 # only the quick tests
+//! QUORATE_KILL_ROUNDS=200 cargo test --test faults crash::kill::killed -- --ignored --nocapture
 //! CI=true QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults crash:: -- --include-ignored --nocapture
 //! ```
 

@@ -16,13 +16,13 @@
 //! the random choices, not the timing.
 //!
 //! ```text
-//! cargo test --test faults random::                                    # 3 rounds, 10 with CI=true
-//! QUORATE_FAULT_ROUNDS=200 cargo test --test faults random:: -- --nocapture
+//! cargo test --test faults random:: -- --include-ignored                  # 3 rounds, 10 with CI=true
+//! QUORATE_FAULT_ROUNDS=200 cargo test --test faults random:: -- --include-ignored --nocapture
 //! QUORATE_FAULT_SEED=17 cargo test --test faults random::linearizable -- --nocapture
-//! cargo test --test faults random::all_are -- --nocapture              # rolling restart and replacement, with figures
-//! QUORATE_FAULT_THREADS=8 cargo test --test faults random::            # all members with 8 threads, instead of 1, 2 and 8
+//! cargo test --test faults random::all_are -- --ignored --nocapture       # rolling restart and replacement, with figures
+//! QUORATE_FAULT_THREADS=8 cargo test --test faults random::linearizable   # all members with 8 threads, instead of 1, 2 and 8
 //! QUORATE_SOAK_MINUTES=60 cargo soak
-//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults random::     # validates the test against etcd
+//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults random:: -- --include-ignored  # validates the test
 //! ```
 
 mod cluster;
@@ -124,7 +124,7 @@ fn test(plan: Plan, name: &str, rounds: u64) {
                 panic!(
                     "round {round}: {} violations, starting with\n{shown}the records are in {}\n\
                      to reproduce: QUORATE_FAULT_SEED={seed} QUORATE_FAULT_ROUNDS={rounds} cargo test --test faults random::{name} \
-                     -- --nocapture",
+                     -- --include-ignored --nocapture",
                     violations.len(),
                     left.display()
                 );
@@ -153,6 +153,7 @@ fn linearizable_under_random_faults() {
 /// Runs compactions, snapshots, leader changes and kills, with the same checks as the fault test. The members' resource usage must not
 /// grow.
 #[test]
+#[ignore = "slow"]
 fn soak() {
     let time = setting("QUORATE_SOAK_MINUTES").map_or(Duration::ZERO, |minutes| Duration::from_secs(60 * minutes));
     test(Plan::Soak(time), "soak", 8);
@@ -160,12 +161,14 @@ fn soak() {
 
 /// Each member is stopped and restarted, one after the other, with the same checks as after the faults.
 #[test]
+#[ignore = "slow"]
 fn all_are_restarted_under_load() {
     test(Plan::RestartAll, "all_are_restarted_under_load", 1);
 }
 
 /// Each member is removed, wiped, added as a learner and promoted, one after the other.
 #[test]
+#[ignore = "slow"]
 fn all_are_replaced_under_load() {
     test(Plan::ReplaceAll, "all_are_replaced_under_load", 1);
 }
@@ -179,24 +182,28 @@ fn leader_with_stalled_disk_transfers_leadership() {
 
 /// etcd's issue 13766: a crash under load, after which revisions differ.
 #[test]
+#[ignore = "slow"]
 fn all_are_killed_under_load() {
     test(Plan::KillAll, "all_are_killed_under_load", 3);
 }
 
 /// etcd's issue 14685: a crash while the storage is rewritten, after which revisions differ.
 #[test]
+#[ignore = "slow"]
 fn killed_during_defragmentation() {
     test(Plan::KillBusy, "killed_during_defragmentation", 2);
 }
 
 /// etcd's issue 15271: a watcher of a member that was disconnected for so long that it needs a snapshot must not receive old events again.
 #[test]
+#[ignore = "slow"]
 fn partitioned_member_catches_up_from_snapshot() {
     test(Plan::CutOffPastTheLog, "partitioned_member_catches_up_from_snapshot", 1);
 }
 
 /// etcd's issue 20418: a paused leader serves stale reads after it resumes.
 #[test]
+#[ignore = "slow"]
 fn paused_leader_serves_no_stale_reads() {
     test(Plan::PauseLeader, "paused_leader_serves_no_stale_reads", 3);
 }

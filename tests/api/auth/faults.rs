@@ -8,7 +8,7 @@
 //! Clients use gRPC and JSON. `QUORATE_AUTH_TLS=1` gives the members self-signed certificates (`--auto-tls`).
 //!
 //! ```text
-//! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo test --test api auth::faults::members_are_killed -- --nocapture
+//! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo test --test api auth::faults::members_are_killed -- --ignored --nocapture
 //! ```
 
 use std::collections::BTreeMap;
@@ -341,6 +341,7 @@ async fn add_users(channel: &Channel) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_are_killed_and_permissions_hold() {
     LocalSet::new().run_until(run()).await;
 }

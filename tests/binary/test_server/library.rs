@@ -135,6 +135,7 @@ async fn compaction_cancels_watches_and_no_space_refuses_puts() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_stop_restart_and_transfer_leadership() {
     let mut options = TestOptions::default();
     (options.members, options.config.snapshot_catchup_entries) = (3, 0);

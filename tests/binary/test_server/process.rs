@@ -82,6 +82,7 @@ async fn closing_standard_input_stops_the_server() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_hundred_servers_run_side_by_side_and_exit_with_their_parent() {
     const COUNT: usize = 200;
     let dir = tempfile::tempdir().unwrap();

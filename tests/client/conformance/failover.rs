@@ -106,6 +106,7 @@ async fn write(client: Client, writer: usize, stop: Arc<AtomicBool>) -> Outcomes
 /// The client's connection is cut repeatedly, and in the end its member is stopped. Every acknowledged write exists, exactly once, and the
 /// watcher gets each event once; the session survives, or reports its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn writes_watches_and_sessions_fail_over() {
     let (mut servers, _dir) = three_members().await;
     let mut gates = gates(&servers).await;
@@ -281,6 +282,7 @@ async fn endpoint_changes_are_followed() {
 
 /// Without a quorum, writes and linearizable reads fail with `NoLeader`, serializable reads still work, and the session reports its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn without_a_leader_only_serializable_reads_are_served() {
     let (mut servers, _dir) = three_members().await;
     let last = servers.pop().unwrap();

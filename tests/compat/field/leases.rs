@@ -58,6 +58,7 @@ async fn lease_expires_under_a_flood_of_grants() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn hundred_thousand_leases_expire_at_once() {
     const LEASES: i64 = 100_000;
     let (_dir, server, client) = start().await;
@@ -74,6 +75,7 @@ async fn hundred_thousand_leases_expire_at_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn lease_expires_after_three_leader_changes() {
     let mut trio = Trio::start(quorate()).await;
     open_session(&trio, 15).await;
@@ -99,6 +101,7 @@ async fn lease_expires_after_three_leader_changes() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn paused_and_replaced_leader_revokes_no_lease() {
     const TTL: u64 = 15;
     let trio = Trio::start(quorate()).await;

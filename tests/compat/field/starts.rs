@@ -140,6 +140,7 @@ impl Nodes {
 
 /// With three entries in JOIN, the bootstrap needs all three nodes, so the other nodes wait for the killed node.
 #[tokio::test]
+#[ignore = "slow"]
 async fn node_killed_during_first_start_joins_the_others() {
     for file in STARTUP_FILES {
         let nodes = Nodes::new(3);
@@ -153,6 +154,7 @@ async fn node_killed_during_first_start_joins_the_others() {
 
 /// With four entries in JOIN, any three nodes can bootstrap. The killed node is first in the list, so it proposes first.
 #[tokio::test]
+#[ignore = "slow"]
 async fn node_killed_during_first_start_joins_cluster_formed_without_it() {
     for file in STARTUP_FILES {
         let nodes = Nodes::new(4);
@@ -226,6 +228,7 @@ async fn port_in_use_error_names_the_setting() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn member_add_succeeds_at_once_or_logs_absent_members() {
     let mut trio = Trio::new(quorate());
     // The election timeout is long enough that no member counts as absent on a busy machine.

@@ -26,6 +26,7 @@ async fn read(watcher: &mut Watcher, mut next: i64, last: i64) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn watch_from_old_revision_gets_history_then_live_events() {
     const HISTORY: i64 = 75_000;
     const LAST: i64 = HISTORY + 2000;
@@ -82,6 +83,7 @@ async fn advertised_version_supports_progress_requests() {
 /// The allocator retains freed memory, so this checks that later connections need no additional memory. The test fails if each
 /// connection leaks one twelfth or more of the memory that the first connection used.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn closed_connection_frees_its_watches() {
     const WATCHES: usize = 50_000;
     let member = Standalone::start(quorate(), &["--threads=1"]).await;

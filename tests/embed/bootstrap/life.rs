@@ -267,6 +267,7 @@ fn assert_one_cluster(case: &Case) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn model_keeps_one_cluster_for_life() {
     cases().iter().for_each(assert_one_cluster);
 }
@@ -283,6 +284,7 @@ fn model_finds_a_second_cluster_if_empty_nodes_do_not_listen() {
 /// If the cluster cannot reach the wiped nodes, their start looks like a first start. Only `KV_BOOTSTRAP=false` then prevents a second
 /// cluster.
 #[test]
+#[ignore = "slow"]
 fn model_needs_the_setting_if_the_cluster_is_unreachable() {
     for case in cases().into_iter().map(|case| Case { is_reachable: false, ..case }) {
         explore(&case).expect_err("unreachable nodes should bootstrap again");

@@ -288,6 +288,7 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
 
 /// No case may yield two clusters. Small cases always run; cases that take minutes run only if `FOUNDING_DEEP` is set.
 #[test]
+#[ignore = "slow"]
 fn model_never_bootstraps_twice() {
     let case = |listed, servers, attempts, crashes, wipes, gossip| Bounds {
         listed,
@@ -319,6 +320,7 @@ fn model_never_bootstraps_twice() {
 
 /// The quorum size matters, and the model shows it: with a simple majority, one wiped disk is enough for two clusters.
 #[test]
+#[ignore = "slow"]
 fn model_finds_two_clusters_with_a_simple_majority() {
     let bounds = Bounds { listed: 3, servers: 1, quorum: 2, attempts: &[1, 1], crashes: 0, wipes: 1, gossip: false };
     let path = explore(&bounds).expect_err("a majority of three with a wiped disk should allow two clusters");

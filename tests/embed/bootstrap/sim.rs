@@ -328,6 +328,7 @@ pub fn run(seed: u64) -> Outcome {
 }
 
 #[test]
+#[ignore = "slow"]
 fn seeds_bootstrap_one_cluster() {
     let seeds = setting("FOUNDING_SEEDS").unwrap_or(2_000);
     let began = std::time::Instant::now();

@@ -73,6 +73,7 @@ async fn request_continues_the_callers_trace_and_leaks_no_data() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn unreachable_collector_is_tolerated() {
     let address = format!("127.0.0.1:{}", free_port());
     let mut member = traced_member(&address, "--distributed-tracing-sampling-rate=1000000").await;

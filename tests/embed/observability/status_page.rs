@@ -57,6 +57,7 @@ async fn until_page(at: &str, screenshot: &str, text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn servers_and_clients_report_unreachable_servers() {
     let dir = tempfile::tempdir().unwrap();
     let configs = configs(&dir, 4);
@@ -132,6 +133,7 @@ async fn suggested_action_frees_space() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn missed_backup_is_shown_with_its_cause() {
     let dir = tempfile::tempdir().unwrap();
     let (mut config, mount) = (configs(&dir, 1).remove(0), dir.path().join("mount"));

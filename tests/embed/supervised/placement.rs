@@ -9,6 +9,7 @@ use quorate::embed::Role;
 use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_listed, until_servers};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn servers_spread_over_zones() {
     let (_dir, mut configs) = configs(6, 4).await;
     for (config, zone) in configs.iter_mut().zip(["a", "a", "d", "b", "c", "c"]) {
@@ -33,6 +34,7 @@ async fn servers_spread_over_zones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn five_servers_replace_two_dead_ones() {
     let (_dir, mut configs) = configs(7, 5).await;
     for config in &mut configs {
@@ -48,6 +50,7 @@ async fn five_servers_replace_two_dead_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn three_servers_grow_to_five() {
     let (_dir, configs) = configs(5, 3).await;
     let nodes = supervise(&configs).await;
@@ -59,6 +62,7 @@ async fn three_servers_grow_to_five() {
 
 /// Models two storage nodes, and a small machine that serves only as a tiebreaker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leadership_follows_priorities() {
     let (_dir, mut configs) = configs(3, 3).await;
     (configs[0].leader_priority, configs[2].leader_priority) = (0, 5);

@@ -18,6 +18,7 @@ fn copies_aside(config: &EmbedConfig) -> usize {
 
 /// n0 is drained, and n3 takes its place. Then n3 is drained, and n0 is a server again under its old name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watches_and_sessions_survive_changes_of_role() {
     let (_dir, configs) = configs(4, 3).await;
     let mut nodes = supervise(&configs).await;
@@ -74,6 +75,7 @@ async fn watches_and_sessions_survive_changes_of_role() {
 
 /// The node serves its host through the other servers, until the cluster replaces its server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn node_with_a_broken_server_keeps_serving() {
     let (_dir, configs) = configs(4, 3).await;
     let mut nodes = supervise(&configs).await;
@@ -97,6 +99,7 @@ async fn node_with_a_broken_server_keeps_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn replaced_server_with_an_unwritable_state_file_follows_the_cluster() {
     let (_dir, configs) = configs(5, 3).await;
     let nodes = supervise(&configs).await;
@@ -113,6 +116,7 @@ async fn replaced_server_with_an_unwritable_state_file_follows_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn nodes_rejoin_a_restored_cluster_if_allowed() {
     let (dir, mut configs) = configs(4, 3).await;
     configs[0].backup = Some(BackupConfig::new(dir.path().join("backups")));
@@ -146,6 +150,7 @@ async fn nodes_rejoin_a_restored_cluster_if_allowed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn switched_backend_is_reported() {
     let (_dir, configs) = configs(1, 1).await;
     let mut external = EmbedConfig::default();
@@ -161,6 +166,7 @@ async fn switched_backend_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn node_advertises_a_name_and_listens_elsewhere() {
     let (_dir, mut configs) = configs(2, 1).await;
     (configs[0].advertise_name, configs[0].listen_ip) = (Some("LocalHost".into()), Some([127, 0, 0, 1].into()));

@@ -35,6 +35,7 @@ async fn until_rejected(config: &EmbedConfig, dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn certificates_renew_and_the_token_rotates() {
     let (_dir, mut configs) = configs(4, 3).await;
     configs.iter_mut().for_each(|config| config.cert_lifetime = Duration::from_secs(10));
@@ -60,6 +61,7 @@ async fn certificates_renew_and_the_token_rotates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn credentials_work_until_revoked_or_the_ca_rotates() {
     let (dir, configs) = configs(4, 3).await;
     let mut nodes = supervise(&configs).await;

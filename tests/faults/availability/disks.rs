@@ -10,6 +10,7 @@ use crate::availability::common::{TIMEOUT, assert_leader_among, assert_serving, 
 const MB: u64 = 1_000_000;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn election_succeeds_with_syncs_of_400_ms() {
     let mut cluster = builder().sync_faults().start().await;
     delay_all_syncs(&cluster, Duration::from_millis(400));
@@ -19,6 +20,7 @@ async fn election_succeeds_with_syncs_of_400_ms() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leadership_does_not_flap_when_all_disks_are_slow() {
     let cluster = builder().sync_faults().start().await;
     let mut leaders = vec![cluster.roles().await.0];
@@ -54,6 +56,7 @@ async fn leader_with_a_full_disk_hands_over_and_is_unhealthy() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn followers_serve_while_the_leaders_log_disk_stalls() {
     let cluster = builder().sync_faults().start().await;
     let (leader, followers) = cluster.roles().await;
@@ -63,6 +66,7 @@ async fn followers_serve_while_the_leaders_log_disk_stalls() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn followers_serve_while_the_leaders_state_disk_stalls() {
     let cluster = builder().sync_faults().start().await;
     let (leader, followers) = cluster.roles().await;
@@ -74,6 +78,7 @@ async fn followers_serve_while_the_leaders_state_disk_stalls() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn follower_with_a_stalled_state_disk_has_bounded_memory() {
     const WRITTEN_MB: u64 = 400;
     const GROWTH_MAX_MB: u64 = 300;

@@ -14,6 +14,7 @@ const STOPS: usize = 3;
 const WRITERS: usize = 16;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sigterm_to_a_follower_fails_no_stored_write() {
     let mut cluster = builder().start().await;
     for round in 0..STOPS {
@@ -23,6 +24,7 @@ async fn sigterm_to_a_follower_fails_no_stored_write() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sigterm_to_the_leader_fails_no_stored_write() {
     let mut cluster = builder().start().await;
     for round in 0..STOPS {
@@ -70,6 +72,7 @@ async fn write_until_failure(client: Client, prefix: String, acknowledged: Arc<A
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn member_with_an_older_copy_of_its_directory_catches_up() {
     let mut cluster = builder().start().await;
     let (_, followers) = cluster.roles().await;

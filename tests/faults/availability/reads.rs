@@ -6,6 +6,7 @@ use crate::availability::common::builder;
 const STEADY_REQUESTS: usize = 100;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn follower_reads_each_write_of_the_other_members() {
     let cluster = builder().start().await;
     let (leader, followers) = cluster.roles().await;

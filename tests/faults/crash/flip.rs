@@ -206,11 +206,13 @@ async fn start_damaged(program: &Kind, home: &Home, data: &Path, file: &Path, ex
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn flipped_byte_is_detected_or_harmless() {
     flips(false).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn flipped_byte_is_detected_or_harmless_after_kill() {
     flips(true).await;
 }

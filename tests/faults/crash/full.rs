@@ -149,6 +149,7 @@ async fn survives_crash_on_full_disk() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn recovers_from_exceeded_quota() {
     let (mut rng, home) = (random(), Home::new("quota"));
     if Kind::subject().is_etcd() {

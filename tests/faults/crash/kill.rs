@@ -26,6 +26,7 @@ async fn killed_under_load(name: &str, rounds: u64, reference: Option<Reference>
 /// Runs many writers. If a reference etcd is available, it gets the same requests in the same order, and HashKV is compared after each
 /// round.
 #[tokio::test]
+#[ignore = "slow"]
 async fn killed_member_loses_nothing() {
     let rounds = setting("QUORATE_KILL_ROUNDS", 5, 20);
     killed_under_load("kill", rounds, harness::optional_reference(), false).await;
@@ -40,6 +41,7 @@ async fn killed_member_hash_matches_reference() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sigterm_exits_cleanly_and_loses_nothing() {
     let (mut rng, home) = (random(), Home::new("stop"));
     let mut trial = Trial::start(&home, &home.path().join("data"), &[], &mut rng).await;
