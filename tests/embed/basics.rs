@@ -219,7 +219,6 @@ async fn removed_node_leaves_tombstone() {
 
 /// Every test that `REQUIREMENTS.md` names must exist.
 #[test]
-#[ignore = "slow"]
 fn requirements_name_existing_tests() {
     fn sources(dir: &Path, text: &mut String) {
         for entry in std::fs::read_dir(dir).unwrap() {

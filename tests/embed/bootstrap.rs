@@ -2,10 +2,10 @@
 //! (`bootstrap/model.rs`; `bootstrap/life.rs` for the time after the bootstrap) and under many seeds of larger cases (`bootstrap/sim.rs`).
 //!
 //! ```text
-//! cargo test --test embed bootstrap:: -- --include-ignored --nocapture                         # prints statistics
-//! FOUNDING_SEEDS=10000 cargo test --test embed bootstrap::sim::seeds -- --ignored --nocapture  # more seeds
-//! FOUNDING_SEED=77 cargo test --test embed bootstrap::sim::one_seed -- --nocapture             # replays one seed, with its trace
-//! FOUNDING_DEEP=1 cargo test --release --test embed ::model_ -- --include-ignored --nocapture --test-threads 1  # larger model cases
+//! cargo full --test embed bootstrap:: -- --nocapture                               # prints statistics
+//! FOUNDING_SEEDS=10000 cargo full --test embed bootstrap::sim::seeds -- --nocapture    # more seeds
+//! FOUNDING_SEED=77 cargo full --test embed bootstrap::sim::one_seed -- --nocapture     # replays one seed, with its trace
+//! FOUNDING_DEEP=1 cargo full --release --test embed ::model_ -- --nocapture --test-threads 1   # includes the larger model cases
 //! ```
 
 mod life;

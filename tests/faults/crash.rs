@@ -16,12 +16,13 @@
 //! order, and HashKV must be equal.
 //!
 //! `power.rs` and `full.rs` mount file systems, which needs root, and `sync.rs` needs strace. Those tests, and the test that only compares
-//! with etcd, run only with `-- --include-ignored`. `QUORATE_CRASH_SEED` repeats a run's random choices (not its timing),
-//! `QUORATE_CRASH_KEEP=1` keeps the directories of a failed test, `QUORATE_SUBJECT=etcd` checks the tests themselves on etcd.
+//! with etcd, run only with `-- --include-ignored`. The others are slow, and need `cargo full`. `QUORATE_CRASH_SEED` repeats a run's random
+//! choices (not its timing), `QUORATE_CRASH_KEEP=1` keeps the directories of a failed test, `QUORATE_SUBJECT=etcd` checks the tests
+//! themselves on etcd.
 //!
 //! ```text
-//! cargo test --test faults crash::                 # only the quick tests
-//! QUORATE_KILL_ROUNDS=200 cargo test --test faults crash::kill::killed -- --ignored --nocapture
+//! cargo full --test faults crash::                 # a minute or two
+//! QUORATE_KILL_ROUNDS=200 cargo full --test faults crash::kill::killed -- --nocapture
 //! CI=true QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults crash:: -- --include-ignored --nocapture
 //! ```
 

@@ -16,13 +16,13 @@
 //! the random choices, not the timing.
 //!
 //! ```text
-//! cargo test --test faults random:: -- --include-ignored                  # 3 rounds, 10 with CI=true
-//! QUORATE_FAULT_ROUNDS=200 cargo test --test faults random:: -- --include-ignored --nocapture
-//! QUORATE_FAULT_SEED=17 cargo test --test faults random::linearizable -- --nocapture
-//! cargo test --test faults random::all_are -- --ignored --nocapture       # rolling restart and replacement, with figures
-//! QUORATE_FAULT_THREADS=8 cargo test --test faults random::linearizable   # all members with 8 threads, instead of 1, 2 and 8
+//! cargo full --test faults random::                                    # 3 rounds, 10 with CI=true
+//! QUORATE_FAULT_ROUNDS=200 cargo full --test faults random:: -- --nocapture
+//! QUORATE_FAULT_SEED=17 cargo full --test faults random::linearizable -- --nocapture
+//! cargo full --test faults random::all_are -- --nocapture              # rolling restart and replacement, with figures
+//! QUORATE_FAULT_THREADS=8 cargo full --test faults random::            # all members with 8 threads, instead of 1, 2 and 8
 //! QUORATE_SOAK_MINUTES=60 cargo soak
-//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo test --test faults random:: -- --include-ignored  # validates the test
+//! QUORATE_SUBJECT=etcd QUORATE_REFERENCE_DIR=/opt/etcd cargo full --test faults random::     # validates the test against etcd
 //! ```
 
 mod cluster;

@@ -8,7 +8,7 @@
 //! Clients use gRPC and JSON. `QUORATE_AUTH_TLS=1` gives the members self-signed certificates (`--auto-tls`).
 //!
 //! ```text
-//! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo test --test api auth::faults::members_are_killed -- --ignored --nocapture
+//! QUORATE_AUTH_TLS=1 QUORATE_AUTH_SECONDS=600 cargo full --test api auth::faults::members_are_killed -- --nocapture
 //! ```
 
 use std::collections::BTreeMap;

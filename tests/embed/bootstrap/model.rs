@@ -286,7 +286,7 @@ fn explore(bounds: &Bounds) -> Result<(usize, usize), String> {
     Ok((visited.len(), bootstrapped))
 }
 
-/// No case may yield two clusters. Small cases always run; cases that take minutes run only if `FOUNDING_DEEP` is set.
+/// No case may yield two clusters. Cases that take minutes run only if `FOUNDING_DEEP` is set.
 #[test]
 #[ignore = "slow"]
 fn model_never_bootstraps_twice() {
