@@ -169,7 +169,7 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-        let ping_gap = ping_gap_max(stored.membership());
+        let ping_gap = ping_gap_max(stored.membership(), self.ctx.id());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
             Some(_) if self.has_poor_link(*id, ping_gap) => false,
             Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
@@ -265,7 +265,7 @@ impl Fitness {
             Some(Problem::NotReplicating) => !has_own_list,
             _ => true,
         };
-        let ping_gap = ping_gap_max(membership);
+        let ping_gap = ping_gap_max(membership, self.ctx.id());
         Quorums {
             has_quorum: is_quorum_of(&|_| true),
             can_commit: is_quorum_of(&takes_entries),

@@ -102,6 +102,11 @@ pub(crate) fn is_learner(membership: &Membership, id: u64) -> bool {
     membership.get_node(&id).is_some_and(|member| !member.voter_to_be) && !membership.voter_ids().any(|voter| voter == id)
 }
 
+/// The number of members other than `id`.
+pub(super) fn peer_count(membership: &Membership, id: u64) -> usize {
+    membership.nodes().filter(|(other, _)| **other != id).count()
+}
+
 /// The quorum size for a number of voters.
 pub(super) fn quorum(voters: usize) -> usize {
     voters / 2 + 1
@@ -191,7 +196,7 @@ impl LeaderTracker {
 
     /// The number of other members.
     pub(super) fn peer_count(&self) -> usize {
-        self.raft.metrics().borrow_watched().membership_config.membership().nodes().count().saturating_sub(1)
+        peer_count(self.raft.metrics().borrow_watched().membership_config.membership(), self.id)
     }
 
     /// Subscribes to this member's role.
@@ -273,7 +278,7 @@ impl LeaderTracker {
         let membership = now.membership_config.membership();
         self.is_learner.store(is_learner(membership, self.id), Ordering::Relaxed);
         self.is_member.store(membership.get_node(&self.id).is_some(), Ordering::Relaxed);
-        let has_peers = membership.nodes().any(|(id, _)| *id != self.id);
+        let has_peers = peer_count(membership, self.id) > 0;
         self.has_peers.send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
         let votes_alone = membership.voter_ids().eq([self.id]);
         let role = match now.state {

@@ -9,6 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
+use super::leadership::peer_count;
 use crate::error::Error;
 use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
@@ -105,11 +106,10 @@ pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
     }
 }
 
-/// The longest time between two pings from one member to another, with a margin. Members ping their peers in turn, and a ping to an
+/// The longest time between two pings from member `id` to another, with a margin. Members ping their peers in turn, and a ping to an
 /// unresponsive peer takes three intervals: the pause, the connection attempt and the call.
-pub(super) fn ping_gap_max(membership: &Membership) -> Duration {
-    let peers = membership.nodes().count().saturating_sub(1);
-    PING_INTERVAL * 3 * (peers as u32).max(2)
+pub(super) fn ping_gap_max(membership: &Membership, id: u64) -> Duration {
+    PING_INTERVAL * 3 * (peer_count(membership, id) as u32).max(2)
 }
 
 /// Pings the other members in turn, to track their liveness, round-trip time and clock drift.
