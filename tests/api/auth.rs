@@ -19,7 +19,6 @@ mod print;
 mod random;
 mod requests;
 mod side;
-mod tls;
 mod tokens;
 mod watches;
 mod windows;
@@ -83,3 +82,9 @@ impl Member {
 
 /// A permission: its type, a key, and a range end, which is empty for a single key.
 type Permitted<'a> = (quorate::proto::authpb::permission::Type, &'a str, &'a str);
+
+/// The head of a range request to the JSON gateway.
+fn range_head(token: &str) -> String {
+    let authorization = if token.is_empty() { String::new() } else { format!("\r\nAuthorization: {token}") };
+    format!("POST /v3/kv/range HTTP/1.1\r\nHost: 127.0.0.1{authorization}")
+}

@@ -82,7 +82,7 @@ async fn leases_and_keys_survive_a_restart() {
         c.kv.delete_range(delete("key of 5", "")).await.expect("a delete");
         c.kv.compact(CompactionRequest { revision: 4, physical: true }).await.expect("a compaction");
         process.kill();
-        process.restart().await;
+        process.launch().await;
         let mut c = process.clients().await;
         note!(out, "{}", contents(&mut c).await);
         for id in [5, -7, i64::MAX] {
@@ -447,7 +447,7 @@ async fn alarms() {
         let on = AlarmRequest { action: 1, member_id: own, alarm: 1 };
         note!(out, "{}", render::outcome(c.maintenance.alarm(on).await, render::alarm));
         process.kill();
-        process.restart().await;
+        process.launch().await;
         let mut c = process.clients().await;
         note!(out, "{}", render::outcome(c.maintenance.alarm(AlarmRequest::default()).await, render::alarm));
         note!(out, "{}", render::outcome(c.kv.put(put("a", "3")).await, render::put));

@@ -294,7 +294,7 @@ impl Pair {
             side.streams.clear();
             side.newest = Default::default();
             side.fresh.clear();
-            side.process.stop_and_restart().await;
+            side.process.restart().await;
             side.clients = side.process.clients().await;
             side.open_streams().await;
         }

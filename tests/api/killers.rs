@@ -67,7 +67,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
     for key in ["a", "b", "c"] {
         clients.kv.put(put(key, key)).await.expect("a put before the attack");
     }
-    let watchdog = Watchdog::start(member.pid());
+    let watchdog = Watchdog::start(member.process().id());
     let answer = attack(clients.clone()).await;
     if etcd_crashes {
         return check_effect_on_etcd(member, expected.etcd, &answer).await;
@@ -92,7 +92,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
 
     // The member restarts from its log, even if the log contains the attack.
     member.kill();
-    member.restart().await;
+    member.launch().await;
     let mut clients = member.clients().await;
     if leaves != ANYTHING {
         assert_eq!(contents(&mut clients).await, leaves);
@@ -104,7 +104,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
 async fn check_effect_on_etcd(mut member: Standalone, expected: Etcd, answer: &str) {
     if expected == Etcd::DoesNotStart {
         member.kill();
-        assert!(!member.try_restart().await, "etcd starts again; its response was: {answer}");
+        assert!(member.try_launch().await.is_err(), "etcd starts again; its response was: {answer}");
         return;
     }
     for _ in 0..100 {

@@ -80,7 +80,7 @@ impl Store {
     /// An etcd that requires client certificates and has users.
     async fn etcd_tls() -> Store {
         let (reference, pki) = (harness::reference(), Pki::new());
-        let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
+        let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
         Users::of(&process).await.enable().await;
         let client = remote_client_with(&[process.tls_url()], pki.options().with_user("root", harness::users::ROOT_PASSWORD));
         Store { client, is_etcd: true, held: Held::Standalone(Box::new(process)), pki: Some(pki) }

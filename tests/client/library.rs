@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::build::{IntoOp, delete, everything, put, range, txn, watch};
+use harness::http1;
 use harness::{until, until_some};
 use quorate::client::{EventKind, WatchMessage};
 use quorate::proto::EncodedKv;
@@ -13,7 +14,6 @@ use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::etcdserverpb::*;
 use quorate::{ApplyError, Config, Error, Server};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{channel, start_member, url, with_client_port, without_sockets};
 
@@ -484,11 +484,8 @@ async fn unix_socket_serves_grpc_and_http() {
     let channel = channel(&format!("unix://{}", path.display())).await;
     assert_eq!(KvClient::new(channel).put(put("a", "1")).await.unwrap().into_inner().header.unwrap().revision, 2);
     assert_eq!(server.client().get("a").await.unwrap().unwrap().value, "1");
-    let mut stream = tokio::net::UnixStream::connect(&path).await.unwrap();
-    stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.ends_with(r#"{"health":"true","reason":""}"#), "{answer}");
+    let health = http1::exchange(tokio::net::UnixStream::connect(&path).await.unwrap(), &http1::get("/health"), "").await.unwrap();
+    assert_eq!(health.body, r#"{"health":"true","reason":""}"#);
     server.shutdown().await.unwrap();
     assert!(!path.exists(), "the socket still exists");
 }

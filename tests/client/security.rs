@@ -102,7 +102,7 @@ async fn untrusted_peers_are_refused_with_reason() {
 async fn untrusted_peers_are_refused_with_reason_on_etcd() {
     let reference = harness::reference();
     let pki = Pki::new();
-    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
+    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
     let known = client(&process.tls_url(), pki.options());
     known.put("a", "1").await.unwrap();
     check_untrusted_peers(&process.tls_url(), &pki).await;
@@ -191,7 +191,7 @@ fn user(pki: &Pki, name: &str, password: &str) -> RemoteOptions {
 async fn user_logs_in_and_refreshes_token() {
     let reference = harness::reference();
     let pki = Pki::new();
-    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], Some(pki.server_files())).await;
+    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
     let (url, mut users) = (process.tls_url(), Users::of(&process).await);
     // Authentication is not enabled yet, so a client needs no valid user.
     let early = client(&url, user(&pki, "storage", "hunter2"));

@@ -160,7 +160,7 @@ async fn restored_data_matches_backup() {
         assert!(listing.backups.iter().any(|backup| backup.name == made.name) && listing.backups.len() <= 2);
         assert!(files(&dir).iter().all(|name| name.ends_with(".backup") || name == "LOCK" || name == "last-try"), "{:?}", files(&dir));
 
-        member.restart().await;
+        member.launch().await;
         let client = remote(&member);
         let expected = content(client.range(all(made.revision)).await.unwrap());
         let hash = client.hash_kv(made.revision).await.unwrap();
@@ -420,8 +420,7 @@ async fn cli_saves_lists_and_restores() {
     remote(&member).put("a", "1").await.unwrap();
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("backups");
-    let (dir, data) = (dir.to_str().unwrap(), member.data_dir());
-    let data = data.to_str().unwrap();
+    let dir = dir.to_str().unwrap();
 
     let (code, made, stderr) = quorate(&["backup", "save", dir, "--endpoints", &member.url()]);
     assert_eq!((code, stderr.as_str()), (0, ""));
@@ -434,11 +433,8 @@ async fn cli_saves_lists_and_restores() {
     let path = made.to_str().unwrap();
 
     // A restore refuses the directory of a running member.
-    let name = member.name.clone();
-    let urls = format!("http://127.0.0.1:{}", member.peer_port);
-    let cluster = format!("{name}={urls}");
-    let args =
-        ["restore", path, "--data-dir", data, "--name", &name, "--initial-cluster", &cluster, "--initial-advertise-peer-urls", &urls];
+    let identity = member.identity();
+    let args = [&["restore", path][..], &identity.each_ref().map(String::as_str)].concat();
     let (code, _, stderr) = quorate(&args);
     assert!(code == 1 && stderr.contains("in use"), "{stderr}");
     remote(&member).put("b", "2").await.unwrap();
@@ -446,14 +442,14 @@ async fn cli_saves_lists_and_restores() {
     let (code, stdout, stderr) = quorate(&args);
     assert!(code == 0 && stdout.contains("at revision 1000000002 with 1 keys") && stdout.contains("warning: "), "{stdout}{stderr}");
     let aside = stdout.lines().find_map(|line| line.strip_prefix("the previous data is kept in ")).unwrap().to_owned();
-    member.restart().await;
+    member.launch().await;
     let client = remote(&member);
     assert_eq!((client.get("a").await.unwrap().unwrap().mod_revision, client.get("b").await.unwrap()), (2, None));
     assert_eq!(client.put("c", "3").await.unwrap().header.unwrap().revision, 1_000_000_003);
     member.kill();
     // The data that the restore moved aside is a complete data directory.
     let mut config = single_member_config(Path::new(&aside));
-    config.name = name;
+    config.name = member.name.clone();
     let server = Server::start(config).await.unwrap();
     assert!(server.client().get("b").await.unwrap().is_some());
     server.shutdown().await.unwrap();

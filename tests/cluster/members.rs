@@ -3,8 +3,6 @@
 //! Errors must match etcd's exactly: the `etcd` module lists the responses of etcd 3.7 to the same requests.
 
 use std::cell::Cell;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +12,7 @@ use harness::in_process::{member_config, put};
 use harness::nodes::get;
 use harness::ports::free_port;
 use harness::trio::url;
-use harness::{TIMEOUT, until};
+use harness::{TIMEOUT, http1, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
@@ -85,11 +83,7 @@ impl TestMember {
 
     /// The status code of the response to a GET request.
     fn get(&self, path: &str) -> u16 {
-        let mut stream = TcpStream::connect(self.server.client_addrs()[0]).unwrap();
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response.split(' ').nth(1).unwrap().parse().unwrap()
+        http1::request(self.server.client_addrs()[0], &format!("GET {path} HTTP/1.0\r\nHost: localhost"), "").unwrap().status
     }
 
     async fn add(&self, port: u16, is_learner: bool) -> Result<u64, Status> {
@@ -601,16 +595,12 @@ async fn all_members_are_replaced_under_load() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcdctl_sees_and_changes_the_whole_cluster() {
-    let etcdctl = harness::reference().etcdctl;
     let dir = tempfile::tempdir().unwrap();
     let members = three(dir.path()).await;
     let at = |member: &TestMember| format!("http://{}", member.server.client_addrs()[0]);
     // Returns whether the command succeeded, its stdout and its stderr.
     let run = |member: &TestMember, words: &str| {
-        let mut command = std::process::Command::new(&etcdctl);
-        // The default timeouts are too short for a busy machine.
-        command.args(["--dial-timeout=60s", "--command-timeout=60s"]);
-        let out = command.arg(format!("--endpoints={}", at(member))).args(words.split(' ')).output().unwrap();
+        let out = harness::etcd_tools::etcdctl(at(member)).args(words.split(' ')).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (out.status.success(), text(&out.stdout), text(&out.stderr))
     };

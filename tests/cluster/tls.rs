@@ -1,90 +1,27 @@
 //! Tests TLS on client and peer ports, also with etcdctl. The members run in one process, over loopback, with generated certificates.
 
 use std::path::Path;
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use harness::certificates::{Ca, Signed, replace};
 use harness::in_process::{insist, ports, start_all, stop_all};
 use harness::secure::Pki;
-use harness::{in_process, ports, until_within};
-use hyper_util::rt::TokioIo;
+use harness::{TlsClient, in_process, ports, until_within};
 use quorate::config::TransportSecurity;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
 use quorate::{Config, Server};
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// Time limit of every wait; a test that exceeds it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A TLS client.
-#[derive(Clone)]
-struct TlsClient {
-    config: Arc<ClientConfig>,
-    addr: std::net::SocketAddr,
-}
-
-impl TlsClient {
-    /// Creates a client that trusts `ca`, presents the certificate `identity` if given, and offers `protocol` via ALPN.
-    fn new(addr: std::net::SocketAddr, ca: &Ca, identity: Option<&Signed>, protocol: &str) -> TlsClient {
-        let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()).unwrap();
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-        let mut config = match identity {
-            Some(signed) => {
-                let chain = vec![CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap()];
-                builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).unwrap()).unwrap()
-            }
-            None => builder.with_no_client_auth(),
-        };
-        config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-        TlsClient { config: Arc::new(config), addr }
-    }
-
-    async fn connect(&self) -> std::io::Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect(self.addr).await?;
-        TlsConnector::from(self.config.clone()).connect(ServerName::try_from("localhost").unwrap(), stream).await
-    }
-
-    /// Requests `/health` over HTTP/1.1. If the server refuses the client, returns the resulting I/O error.
-    async fn health(&self) -> std::io::Result<String> {
-        let mut stream = self.connect().await?;
-        stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
-    }
-
-    async fn kv(&self) -> Result<KvClient<Channel>, tonic::transport::Error> {
-        let channel = Endpoint::from_static("https://localhost").connect_with_connector(self.clone()).await?;
-        Ok(KvClient::new(channel).max_decoding_message_size(usize::MAX))
-    }
-}
-
-impl tonic::codegen::Service<http::Uri> for TlsClient {
-    type Response = TokioIo<TlsStream<TcpStream>>;
-    type Error = std::io::Error;
-    type Future = Pin<Box<dyn Future<Output = std::io::Result<Self::Response>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: http::Uri) -> Self::Future {
-        let this = self.clone();
-        Box::pin(async move { this.connect().await.map(TokioIo::new) })
-    }
+fn kv(client: &TlsClient) -> KvClient<Channel> {
+    KvClient::new(client.channel()).max_decoding_message_size(usize::MAX)
 }
 
 /// A single member that requires client certificates, with its data beside the certificates.
@@ -115,11 +52,11 @@ async fn client_certificates_are_verified() {
     let server = Server::start(single_member(&pki)).await.unwrap();
     let addr = server.client_addrs()[0];
     let good = pki.ca.sign("a client", &[]);
-    let tls_client = |identity: Option<&Signed>, protocol| TlsClient::new(addr, &pki.ca, identity, protocol);
-    assert!(tls_client(Some(&good), "http/1.1").health().await.unwrap().ends_with("{\"health\":\"true\",\"reason\":\"\"}"));
+    let tls_client = |identity: Option<&Signed>| TlsClient::new(addr, &pki.ca, identity);
+    assert!(tls_client(Some(&good)).health().await.unwrap().ends_with("{\"health\":\"true\",\"reason\":\"\"}"));
 
     // gRPC, with responses larger than any buffer.
-    let mut kv = tls_client(Some(&good), "h2").kv().await.unwrap();
+    let mut kv = kv(&tls_client(Some(&good)));
     for at in 0..16 {
         put(&mut kv, PutRequest { key: format!("k{at}").into(), value: vec![at; 1 << 20].into(), ..Default::default() }).await;
     }
@@ -127,11 +64,11 @@ async fn client_certificates_are_verified() {
     assert_eq!((all.count, server.client().get("k7").await.unwrap().unwrap().value.len()), (16, 1 << 20));
 
     let (other, expired) = (Ca::new("another CA").sign("a client", &[]), pki.ca.sign_expired("a client", &[]));
-    let none = refused(&tls_client(None, "http/1.1")).await;
+    let none = refused(&tls_client(None)).await;
     assert!(none.contains("CertificateRequired"), "{none}");
-    let strange = refused(&tls_client(Some(&other), "http/1.1")).await;
+    let strange = refused(&tls_client(Some(&other))).await;
     assert!(strange.contains("UnknownCA") || strange.contains("CertificateRequired"), "{strange}");
-    let late = refused(&tls_client(Some(&expired), "http/1.1")).await;
+    let late = refused(&tls_client(Some(&expired))).await;
     assert!(late.contains("CertificateExpired"), "{late}");
     // A client without TLS gets no response in plain text.
     let mut plain = TcpStream::connect(addr).await.unwrap();
@@ -141,7 +78,7 @@ async fn client_certificates_are_verified() {
     assert!(!answer.starts_with(b"HTTP"), "{answer:?}");
 
     // A client that does not trust the server's CA closes the connection itself.
-    let stranger = TlsClient::new(addr, &Ca::new("another CA"), Some(&good), "http/1.1");
+    let stranger = TlsClient::new(addr, &Ca::new("another CA"), Some(&good));
     assert!(refused(&stranger).await.contains("UnknownIssuer"));
     server.shutdown().await.unwrap();
 }
@@ -158,14 +95,14 @@ async fn one_address_serves_with_and_without_tls() {
     // A connection that sends nothing must not block the others.
     let silent = TcpStream::connect(addr).await.unwrap();
     for round in 0..4 {
-        let mut secure = TlsClient::new(addr, &pki.ca, Some(&client), "h2").kv().await.unwrap();
+        let mut secure = kv(&TlsClient::new(addr, &pki.ca, Some(&client)));
         let mut plain = KvClient::new(Endpoint::from_shared(format!("http://{addr}")).unwrap().connect().await.unwrap());
         insist("a put", || own.put(format!("{round}"), "")).await;
         let get = RangeRequest { key: format!("{round}").into(), ..Default::default() };
         assert_eq!(secure.range(get.clone()).await.unwrap().into_inner().count, 1);
         assert_eq!(plain.range(get).await.unwrap().into_inner().count, 1);
     }
-    assert!(refused(&TlsClient::new(addr, &pki.ca, None, "http/1.1")).await.contains("CertificateRequired"));
+    assert!(refused(&TlsClient::new(addr, &pki.ca, None)).await.contains("CertificateRequired"));
     drop(silent);
     server.shutdown().await.unwrap();
 }
@@ -177,7 +114,7 @@ async fn only_allowed_names_are_accepted() {
     config.client_transport_security.allowed_cn = vec!["alice".into(), "bob".into()];
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
-    let tls_client = |name| TlsClient::new(addr, &pki.ca, Some(&pki.ca.sign(name, &[])), "http/1.1");
+    let tls_client = |name| TlsClient::new(addr, &pki.ca, Some(&pki.ca.sign(name, &[])));
     assert!(tls_client("bob").health().await.unwrap().contains("true"));
     let why = refused(&tls_client("mallory")).await;
     assert!(why.contains("BadCertificate"), "{why}");
@@ -187,7 +124,7 @@ async fn only_allowed_names_are_accepted() {
     config.client_transport_security.allowed_hostname = vec!["alice.example.org".into()];
     let server = Server::start(config).await.unwrap();
     let addr = server.client_addrs()[0];
-    let tls_client = |host: &str| TlsClient::new(addr, &pki.ca, Some(&pki.ca.sign("x", &[host])), "http/1.1");
+    let tls_client = |host: &str| TlsClient::new(addr, &pki.ca, Some(&pki.ca.sign("x", &[host])));
     assert!(tls_client("*.example.org").health().await.unwrap().contains("true"));
     assert!(refused(&tls_client("alice.example.com")).await.contains("BadCertificate"));
     server.shutdown().await.unwrap();
@@ -204,7 +141,7 @@ async fn revoked_clients_are_refused() {
     config.client_transport_security.crl_file = Some(pki.dir.path().join(file));
     config.listen_metrics_urls = vec![format!("https://127.0.0.1:{port}").parse().unwrap()];
     let server = Server::start(config).await.unwrap();
-    let tls_client = |addr, identity| TlsClient::new(addr, &pki.ca, Some(identity), "http/1.1");
+    let tls_client = |addr, identity| TlsClient::new(addr, &pki.ca, Some(identity));
     let addrs = [server.client_addrs()[0], ([127, 0, 0, 1], port).into()];
     for addr in addrs {
         assert!(tls_client(addr, &bad).health().await.unwrap().contains("true"));
@@ -260,7 +197,7 @@ async fn stalled_handshakes_block_no_clients() {
         idle.push(stream);
     }
     let good = pki.ca.sign("a client", &[]);
-    assert!(TlsClient::new(addr, &pki.ca, Some(&good), "http/1.1").health().await.unwrap().contains("true"));
+    assert!(TlsClient::new(addr, &pki.ca, Some(&good)).health().await.unwrap().contains("true"));
     // The oldest connections were closed in favour of the newest.
     let ended = tokio::time::timeout(TIMEOUT, idle[0].read(&mut [0])).await.unwrap();
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
@@ -274,10 +211,11 @@ async fn certificates_are_renewed_without_a_restart() {
     let server = Server::start(single_member(&pki)).await.unwrap();
     let addr = server.client_addrs()[0];
     let good = pki.ca.sign("a client", &[]);
-    let tls_client = TlsClient::new(addr, &pki.ca, Some(&good), "http/1.1");
-    let shown = async || tls_client.connect().await.unwrap().get_ref().1.peer_certificates().unwrap()[0].to_vec();
+    let tls_client = TlsClient::new(addr, &pki.ca, Some(&good));
+    let shown = async || tls_client.connect("http/1.1").await.unwrap().get_ref().1.peer_certificates().unwrap()[0].to_vec();
     let der = |signed: &Signed| CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap().to_vec();
-    let mut open = TlsClient::new(addr, &pki.ca, Some(&good), "h2").kv().await.unwrap();
+    let mut open = kv(&TlsClient::new(addr, &pki.ca, Some(&good)));
+    put(&mut open, PutRequest { key: "first".into(), ..Default::default() }).await;
     let first = shown().await;
 
     replace(&pki.server.0, "-----BEGIN CERTIFICATE-----\nbroken\n");
@@ -295,7 +233,7 @@ async fn certificates_are_renewed_without_a_restart() {
     replace(&pki.ca_file, &next.pem);
     until_within("the old CA is no longer trusted", TIMEOUT, async || tls_client.health().await.is_err()).await;
     let new = next.sign("a client", &[]);
-    assert!(TlsClient::new(addr, &pki.ca, Some(&new), "http/1.1").health().await.unwrap().contains("true"));
+    assert!(TlsClient::new(addr, &pki.ca, Some(&new)).health().await.unwrap().contains("true"));
     put(&mut open, PutRequest { key: "still".into(), value: "open".into(), ..Default::default() }).await;
     server.shutdown().await.unwrap();
 }
@@ -352,13 +290,13 @@ async fn members_use_tls_between_each_other() {
     let _ = plain.read_to_end(&mut answer).await;
     // The response is either empty or a TLS alert.
     assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
-    refused(&TlsClient::new(peer, &pki.ca, None, "http/1.1")).await;
-    refused(&TlsClient::new(peer, &pki.ca, Some(&Ca::new("another CA").sign("x", &["127.0.0.1"])), "http/1.1")).await;
+    refused(&TlsClient::new(peer, &pki.ca, None)).await;
+    refused(&TlsClient::new(peer, &pki.ca, Some(&Ca::new("another CA").sign("x", &["127.0.0.1"])))).await;
     // This certificate is valid for an address other than the client's.
-    let elsewhere = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["192.0.2.1"])), "http/1.1");
+    let elsewhere = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["192.0.2.1"])));
     let _ = refused_or_closed(&elsewhere).await;
     // A valid certificate.
-    let good = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["127.0.0.1"])), "http/1.1");
+    let good = TlsClient::new(peer, &pki.ca, Some(&pki.ca.sign("x", &["127.0.0.1"])));
     assert!(good.health().await.unwrap().contains("true"));
 
     // One member restarts with another certificate.

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
+use harness::etcd_tools::etcdctl;
 use harness::moving::{compare, content, moved, run};
 use harness::pb::auth_client::AuthClient;
 use harness::pb::kv_client::KvClient;
 use harness::pb::{kv as kv_of, *};
-use harness::{Clients, Kind, Process, Standalone, setting};
+use harness::{Clients, Kind, Standalone, setting, until_some};
 use quorate::proto::authpb::Permission;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
@@ -151,32 +152,13 @@ async fn empty_store_and_passwords_survive_restore() {
     let file = first.scratch().join("with-users.db");
     let path = file.to_str().unwrap();
     run(&reference.etcdctl, &["--endpoints", &first.url(), "--user", "root:secret", "snapshot", "save", path]);
-    let mut second = Standalone::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
-    second.stop().await;
-    std::fs::remove_dir_all(second.data_dir()).unwrap();
-    let (data_dir, peer) = (second.data_dir(), format!("http://127.0.0.1:{}", second.peer_port));
-    let cluster = format!("{}={peer}", second.name);
-    let args = ["snapshot", "restore", path, "--data-dir", data_dir.to_str().unwrap(), "--name", &second.name];
-    run(&reference.etcdutl, &[&args[..], &["--initial-cluster", &cluster, "--initial-advertise-peer-urls", &peer]].concat());
-    // Start etcd directly: the readiness check of `Standalone` sends no password, and would be refused.
-    let client = ["--endpoints", &second.url(), "--user", "root:secret", "get", "a"].map(str::to_owned);
-    let mut command = Command::new(&reference.etcd);
-    command
-        .args(["--name", &second.name, "--data-dir", data_dir.to_str().unwrap(), "--initial-cluster", &cluster])
-        .args(["--listen-client-urls", &second.url(), "--advertise-client-urls", &second.url()])
-        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer, "--log-level", "error"]);
-    let etcd = Process::start(&mut command);
-    let mut found = String::new();
-    for _ in 0..30 {
-        let run = Command::new(&reference.etcdctl).args(&client).output().unwrap();
-        found = String::from_utf8_lossy(&run.stdout).into_owned();
-        if run.status.success() {
-            break;
-        }
-        tokio::time::sleep(Duration::from_secs(1)).await;
-    }
-    drop(etcd);
-    assert_eq!(found, "a\n1\n");
+    let mut second = Standalone::new(Kind::Etcd(reference.etcd.clone()), &[]);
+    run(&reference.etcdutl, &[&["snapshot", "restore", path][..], &second.identity().each_ref().map(String::as_str)].concat());
+    // The readiness check of `launch` sends no password, and would be refused.
+    second.spawn();
+    let get = || etcdctl(second.url()).args(["--user", "root:secret", "get", "a"]).output().unwrap();
+    let found = until_some("etcd serves", async || Some(get()).filter(|output| output.status.success())).await;
+    assert_eq!(found.stdout, b"a\n1\n");
 }
 
 /// Writes until the member stops responding. Returns, for each key, the last acknowledged value and the value in flight, if any.
@@ -211,16 +193,8 @@ async fn killed_etcd_is_imported() {
         let writers: Vec<_> = (0..8).map(|writer| tokio::spawn(write_until_killed(KvClient::new(channel.clone()), writer))).collect();
         let (mut kv, load) = (KvClient::new(channel), RangeRequest { key: "load/0/0".into(), ..Default::default() });
         while kv.range(load.clone()).await.unwrap().into_inner().kvs.is_empty() {}
-        let mut member = Standalone::start(subject.clone(), &[]).await;
-        member.stop().await;
-        std::fs::remove_dir_all(member.data_dir()).unwrap();
-        let (from, to, peer) = (etcd.data_dir(), member.data_dir(), format!("http://127.0.0.1:{}", member.peer_port));
-        let cluster = format!("{}={peer}", member.name);
-        let import = || {
-            let mut command = Command::new(subject.program());
-            command.arg("import").arg(&from).arg("--data-dir").arg(&to).args(["--name", &member.name, "--initial-cluster", &cluster]);
-            command.output().unwrap()
-        };
+        let (mut member, from) = (Standalone::new(subject.clone(), &[]), etcd.data_dir());
+        let import = || Command::new(subject.program()).arg("import").arg(&from).args(member.identity()).output().unwrap();
         // The import is refused while etcd runs.
         let refused = import();
         assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("in use"), "{refused:?}");
@@ -231,7 +205,7 @@ async fn killed_etcd_is_imported() {
         etcd.kill();
         let done = import();
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-        member.restart().await;
+        member.launch().await;
         let mut kv = member.clients().await.kv;
         let mut writes = 0;
         for writer in writers {
@@ -248,7 +222,7 @@ async fn killed_etcd_is_imported() {
         }
         assert!(writes >= 45, "{writes}");
         // etcd itself recovers the same state.
-        etcd.restart().await;
+        etcd.launch().await;
         compare(seed, "imported", &content(&etcd).await, &content(&member).await);
     }
 }

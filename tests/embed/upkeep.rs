@@ -1,14 +1,13 @@
 //! Operation of embedded nodes: backups and restores, health, and shutdown.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::build::{self, IntoOp};
 use harness::nodes::{configs, configs_with, get, put, start_writable, stop_all, until_access, until_writable};
 use harness::ports::free_port;
-use harness::{TIMEOUT, nodes, until};
+use harness::trio::url;
+use harness::{TIMEOUT, http1, nodes, until};
 use quorate::backup::BUMP_REVISION;
 use quorate::embed::{Access, BackupConfig, EmbedConfig, Node, Role, Servers};
 use quorate::proto::etcdserverpb::RangeRequest;
@@ -294,19 +293,11 @@ async fn writes_fail_fast_without_quorum() {
     stop_all(vec![survivor, client, back]).await;
 }
 
-/// Status and body of a response; None if the port is closed.
-fn fetch(port: u16, path: &str) -> Option<(u16, String)> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").ok()?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).ok()?;
-    let (head, body) = text.split_once("\r\n\r\n")?;
-    Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
-}
-
+/// Status and body of a response; status 0 if the port is closed.
 async fn http_get(port: u16, path: &'static str) -> (u16, String) {
-    tokio::task::spawn_blocking(move || fetch(port, path)).await.unwrap().unwrap_or_default()
+    let request = move || http1::request(url(port), &format!("GET {path} HTTP/1.1\r\nHost: node"), "").unwrap_or_default();
+    let response = tokio::task::spawn_blocking(request).await.unwrap();
+    (response.status, response.body)
 }
 
 /// Every node has a health port, if configured, and stays live with or without a quorum.

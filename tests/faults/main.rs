@@ -4,6 +4,6 @@
 mod availability;
 mod checkers;
 mod crash;
-mod member;
+mod home;
 mod random;
 mod wire;

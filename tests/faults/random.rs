@@ -354,7 +354,7 @@ impl Run {
     async fn bootstrap(&mut self) -> Result<(), String> {
         for at in 0..MEMBERS {
             let began = Instant::now();
-            while !self.cluster.members[at].answers().await {
+            while !self.cluster.members[at].serves().await {
                 self.cluster.check_running()?;
                 if began.elapsed() > TIMEOUT {
                     return Err(format!("member {at} does not respond after the bootstrap"));
@@ -401,7 +401,7 @@ impl Run {
             }
         }
         // Logs that are purged early lack the first entries.
-        if !self.cluster.members[0].program.is_etcd() && !matches!(plan, Plan::CutOffPastTheLog | Plan::Soak(_)) {
+        if !self.cluster.members[0].kind.is_etcd() && !matches!(plan, Plan::CutOffPastTheLog | Plan::Soak(_)) {
             self.compare_order(rng, seen).await?;
         }
         // Restart the timer, so that the wait for the watchers does not count against this loop.
@@ -463,7 +463,7 @@ impl Run {
             for at in (0..MEMBERS).map(|at| (first + at) % MEMBERS) {
                 let member = &self.cluster.members[at];
                 // A replaced member has only the tail of the log.
-                let read = self.order.read(member.program.program(), &member.data, seen.log.end);
+                let read = self.order.read(member.kind.program(), &member.data_dir(), seen.log.end);
                 if read.map_err(|err| format!("the log of member {at}: {err}"))?.is_none() {
                     continue;
                 }
@@ -537,8 +537,7 @@ impl Run {
         }
         std::fs::write(dir.join("history.txt"), text).expect("space for the history");
         for (at, member) in self.cluster.members.iter().enumerate() {
-            let earlier = std::fs::read_to_string(self.cluster.earlier_log(at)).unwrap_or_default();
-            std::fs::write(dir.join(format!("member-{at}.log")), earlier + &member.log()).expect("space for the logs");
+            std::fs::write(dir.join(format!("member-{at}.log")), member.log()).expect("space for the logs");
         }
         dir
     }

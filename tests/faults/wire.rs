@@ -1,27 +1,10 @@
-//! Connections and watch streams for the clients in `crash/wire.rs` and `random/wire.rs`.
-
-use std::time::Duration;
+//! Watch streams for the clients in `crash/wire.rs` and `random/wire.rs`.
 
 use harness::Clients;
 use harness::pb::*;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Endpoint;
 use tonic::{Status, Streaming};
-
-/// Clients without a request timeout. They connect with the first request, and again after the connection has broken.
-pub fn connect(url: &str, connect_timeout: Duration) -> Clients {
-    let channel = Endpoint::from_shared(url.to_owned()).expect("a valid URL").connect_timeout(connect_timeout).connect_lazy();
-    Clients {
-        kv: kv_client::KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-        watch: watch_client::WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
-        lease: lease_client::LeaseClient::new(channel.clone()),
-        cluster: cluster_client::ClusterClient::new(channel.clone()),
-        maintenance: maintenance_client::MaintenanceClient::new(channel.clone()),
-        channel,
-        url: url.to_owned(),
-    }
-}
 
 /// A stream with one watch.
 pub struct Watch {

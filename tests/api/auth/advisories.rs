@@ -7,10 +7,11 @@ use harness::{Standalone, raw};
 use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Response, Status};
 
-use crate::auth::tls::TlsClient;
+use crate::auth::range_head;
 use crate::auth::watches::UserStream;
 use crate::auth::{CHEAP, Member};
 use crate::kinds;
+use harness::{TlsClient, http1};
 
 const DENIED: &str = "etcdserver: permission denied";
 const NO_USER: &str = "etcdserver: user name is empty";
@@ -322,12 +323,12 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
     let pki = Pki::new();
     // The common names of both the server and the client certificate are user names.
     for kind in kinds() {
-        let member = Member::of(Standalone::start_with_tls(kind, &[CHEAP], Some(pki.server_files())).await).await;
+        let member = Member::of(Standalone::start_with_tls(kind, &[CHEAP], pki.server_files()).await).await;
         let root = member.enable().await;
         for name in ["a server", "a client"] {
             member.add(&root, name, &[(Type::Readwrite, "a", "")]).await;
         }
-        let client = TlsClient::new(member.process.tls_port, &pki.ca_file, (&pki.client.0, &pki.client.1));
+        let client = TlsClient::new(([127, 0, 0, 1], member.process.tls_port).into(), &pki.ca, Some(&pki.ca.sign("a client", &[])));
         let channel = client.channel();
         let by_name = User::nobody(&channel);
         by_name.put("a", "1").await.unwrap();
@@ -336,8 +337,9 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
         refused(by_gateway.put("a", "2").await, Code::InvalidArgument, NO_USER);
         // JSON requests from a client with a common name are always refused, regardless of the token. "YQ==" is "a".
         for token in ["", root.token.text()] {
-            let (status, body) = client.post("/v3/kv/range", token, r#"{"key":"YQ=="}"#).await.unwrap();
-            assert!(status.contains(" 400 ") && body.contains("CommonName of client sending a request"), "{status}\n{body}");
+            let response =
+                http1::exchange(client.connect("http/1.1").await.unwrap(), &range_head(token), r#"{"key":"YQ=="}"#).await.unwrap();
+            assert!(response.status == 400 && response.body.contains("CommonName of client sending a request"), "{response:?}");
         }
         // A token takes precedence over a certificate.
         refused(User::new(&channel, Token::new("x.1")).put("a", "3").await, Code::Unauthenticated, "etcdserver: invalid auth token");

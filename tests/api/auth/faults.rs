@@ -30,9 +30,11 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use crate::auth::CHEAP;
-use crate::auth::tls::{TlsClient, post};
+use crate::auth::range_head;
 use crate::auth::watches::UserStream;
 use crate::auth::windows::{Call, Outcome, Window, check_calls};
+use harness::{TlsClient, http1};
+use tokio::net::TcpStream;
 
 const USERS: usize = 4;
 
@@ -67,20 +69,20 @@ struct ClientPort {
 
 impl ClientPort {
     fn new(port: u16, has_tls: bool) -> ClientPort {
-        let tls = has_tls.then(|| TlsClient::trusting(port));
+        let tls = has_tls.then(|| TlsClient::trusting(([127, 0, 0, 1], port).into()));
         let plain = || Endpoint::from_shared(url(port)).unwrap().connect_timeout(REQUEST_TIMEOUT).connect_lazy();
         ClientPort { channel: tls.as_ref().map_or_else(plain, TlsClient::channel), port, tls }
     }
 
     /// Reads a key through the JSON gateway.
     async fn read(&self, user: &User, key: &str) -> Result<(), Status> {
-        let (path, token, body) = ("/v3/kv/range", user.token.text(), format!(r#"{{"key":"{}"}}"#, base64(key.as_bytes())));
-        let answer = match &self.tls {
-            Some(tls) => tls.post(path, token, &body).await,
-            None => post(self.port, path, token, &body).await,
+        let (head, body) = (range_head(user.token.text()), format!(r#"{{"key":"{}"}}"#, base64(key.as_bytes())));
+        let exchange = async || match &self.tls {
+            Some(tls) => http1::exchange(tls.connect("http/1.1").await?, &head, &body).await,
+            None => http1::exchange(TcpStream::connect(("127.0.0.1", self.port)).await?, &head, &body).await,
         };
-        let (status, body) = answer.map_err(|err| Status::unavailable(err.to_string()))?;
-        match status.contains(" 200 ") {
+        let http1::Response { status, body, .. } = exchange().await.map_err(|err| Status::unavailable(err.to_string()))?;
+        match status == 200 {
             true => Ok(()),
             false if body.contains("etcdserver: permission denied") => Err(Status::permission_denied(body)),
             false if body.contains("etcdserver: invalid auth token") => Err(Status::unauthenticated("etcdserver: invalid auth token")),

@@ -72,7 +72,7 @@ impl Side {
     pub async fn restart(&mut self) {
         self.streams.clear();
         self.tokens = Default::default();
-        self.process.stop_and_restart().await;
+        self.process.restart().await;
         self.channel = self.process.clients().await.channel;
         self.open_streams();
     }

@@ -22,7 +22,7 @@ fn plain(cluster: &TestCluster, member: usize) -> harness::Client {
 
 async fn until_metric(cluster: &TestCluster, member: usize, name: &str, value: u64) {
     eventually(name, TIMEOUT, async || {
-        let (_, metrics) = harness::TestServer::request(plain(cluster, member).address(), "GET /metrics HTTP/1.1\r\nHost: localhost", "");
+        let metrics = harness::raw::http_get(&plain(cluster, member).address().to_string(), "/metrics").unwrap();
         let series: Vec<_> = metrics.lines().filter(|line| line.starts_with(name)).collect();
         if series.iter().any(|line| line.ends_with(&format!(" {value}"))) { Ok(()) } else { Err(series.join(", ")) }
     })

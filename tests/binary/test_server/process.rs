@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use harness::{Cluster, Process, TestServer, binary, eventually};
+use harness::{Cluster, Process, TestServer, binary, eventually, http1};
 use serde_json::{Value, json};
 
 use crate::test_server::TIMEOUT;
@@ -53,8 +53,8 @@ fn control_api_refuses_web_pages_and_explains_mistakes() {
         ("POST", "/restore", "Host: 127.0.0.1", r#"{"name": "a"}"#, 400, "no checkpoint"),
         ("POST", "/stop", "Host: 127.0.0.1", r#"{"member": 1}"#, 400, "from 0 to 0"),
     ] {
-        let answer = TestServer::request(server.control_address(), &format!("{method} {path} HTTP/1.1\r\n{headers}"), body);
-        assert!(answer.0 == status && answer.1.contains(text), "{path} {body}: {answer:?}");
+        let answer = http1::request(server.control_address(), &format!("{method} {path} HTTP/1.1\r\n{headers}"), body).unwrap();
+        assert!(answer.status == status && answer.body.contains(text), "{path} {body}: {answer:?}");
     }
 }
 
@@ -65,8 +65,8 @@ async fn ordinary_member_has_no_control_api() {
     let ports = listening_ports(cluster[0].process().id());
     assert_eq!(ports.len(), 2, "only the ports for clients and for peers");
     for (port, path) in ports.into_iter().flat_map(|port| ["/reset", "/advance", "/faults", "/stop"].map(|path| (port, path))) {
-        let address = (cluster[0].client().address().ip(), port).into();
-        assert_eq!(TestServer::request(address, &format!("POST {path} HTTP/1.1\r\nHost: localhost"), "").0, 404, "{port} {path}");
+        let address = std::net::SocketAddr::new(cluster[0].client().address().ip(), port);
+        assert_eq!(http1::request(address, &format!("POST {path} HTTP/1.1\r\nHost: localhost"), "").unwrap().status, 404, "{port} {path}");
     }
     assert!(cluster[0].client().get("key").await.unwrap().is_some());
 }

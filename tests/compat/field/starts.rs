@@ -59,7 +59,7 @@ async fn foreign_data_dir_is_refused_with_both_ids() {
     let [anew, _] = ids(&trio.url(0)).await;
     refused(&mut trio, dir_c, [&cluster, &anew]).await;
     // The refusal has not damaged the directory.
-    single.restart().await;
+    single.launch().await;
 }
 
 #[tokio::test]
@@ -198,7 +198,7 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
 #[tokio::test]
 async fn expired_certificate_is_logged_as_expired() {
     let pki = Pki::new();
-    let member = Standalone::start_with_tls(quorate(), &[], Some(pki.server_files())).await;
+    let member = Standalone::start_with_tls(quorate(), &[], pki.server_files()).await;
     pki.ca.sign_expired("a client", &[]).write(pki.dir.path(), "client");
     let options = pki.options().with_request_timeout(Duration::from_secs(1));
     let client = Client::remote(vec![member.tls_url().parse::<Url>().unwrap()], options).unwrap();

@@ -1,6 +1,5 @@
 //! Tests the status page of real nodes in each state. With `QUORATE_SCREENSHOTS=DIR`, `browser.py` also opens each page in Chromium.
 
-use std::io::{Read, Write};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -9,7 +8,7 @@ use harness::nodes::{configs_with, put, start, start_all, stop_all};
 use harness::raw::http_get;
 use harness::trio::{Trio, url};
 use harness::users::User;
-use harness::{Kind, Standalone, TIMEOUT, reference, retry, until};
+use harness::{Kind, Standalone, TIMEOUT, http1, reference, retry, until};
 use quorate::backup::BackupConfig;
 use quorate::embed::{Backend, EmbedConfig, Role};
 use quorate::proto::etcdserverpb::AuthenticateRequest;
@@ -168,13 +167,9 @@ async fn client_shows_its_external_etcd() {
 
 /// Sends a GET request with an authorization header, and returns the whole response.
 fn get_with(at: &str, path: &str, authorization: &str) -> String {
-    let mut stream = std::net::TcpStream::connect(at.trim_start_matches("http://")).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let header = if authorization.is_empty() { String::new() } else { format!("Authorization: {authorization}\r\n") };
-    write!(stream, "GET {path} HTTP/1.0\r\n{header}\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
+    let header = if authorization.is_empty() { String::new() } else { format!("\r\nAuthorization: {authorization}") };
+    let response = http1::request(at, &format!("GET {path} HTTP/1.0{header}"), "").unwrap();
+    response.head + &response.body
 }
 
 #[tokio::test]

@@ -14,16 +14,16 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use harness::{Kind, log_tail, until_within};
+use harness::{Kind, Standalone, log_tail, until_within};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::crash::ledger::{Ledger, read_all, replay};
 use crate::crash::load::{Load, Shape};
 use crate::crash::model::{Event, Item, Op, Text};
-use crate::crash::wire::Found;
+use crate::crash::wire::{Client, Found};
 use crate::crash::{random, setting};
-use crate::member::{Home, Member};
+use crate::home::Home;
 
 /// All data that a member serves.
 #[derive(Debug, PartialEq)]
@@ -34,8 +34,8 @@ struct Served {
     leases: Vec<i64>,
 }
 
-async fn served(member: &Member) -> Served {
-    let mut client = member.client();
+async fn served(member: &Standalone) -> Served {
+    let mut client = Client::new(member);
     let hash = client.hash().await.expect("HashKV succeeds");
     let Found { header, items } = read_all(&mut client, 0).await;
     let events = replay(&mut client, hash.1 + 1, header.revision).await;
@@ -142,15 +142,15 @@ async fn await_mark(wal: &Path) {
 /// Creates a data directory with some history, and returns it with the data that its member serves.
 async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, killed: bool) -> (PathBuf, Served) {
     let data = home.path().join(name);
-    let mut member = Member::new(program, home.path(), &data, &[]);
+    let mut member = Standalone::in_dir(program, home.path(), &data, &[]);
     let mut ledger = Ledger::new();
-    member.start().await;
+    member.launch().await;
     // The member runs twice, with a clean stop in between. After a clean stop the state contains every log entry; without one, a
     // damaged entry would exist nowhere else.
     for pass in 0..2 {
         if pass > 0 {
             member.stop().await;
-            member.start().await;
+            member.launch().await;
         }
         let shape = Shape { writers: 3, heavy: false, compact: true, defragment: true };
         let load = Load::start(&member, &ledger, shape, rng).await;
@@ -163,7 +163,7 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
     }
     if killed {
         // The log gets entries that the state, which is written once a second, does not have yet.
-        let mut client = member.client();
+        let mut client = Client::new(&member);
         for number in 0..8 {
             let op = Op::Put { key: Text::new("late"), value: Text::new(format!("value {number}")), lease: 0 };
             client.send(&op).await.expect("a Put succeeds");
@@ -185,8 +185,8 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
 
 /// Starts a member on a damaged copy. Returns whether it refused to start.
 async fn start_damaged(program: &Kind, home: &Home, data: &Path, file: &Path, expected: &Served) -> bool {
-    let mut member = Member::new(program, home.path(), data, &[]);
-    match member.try_start().await {
+    let mut member = Standalone::in_dir(program, home.path(), data, &[]);
+    match member.try_launch().await {
         Ok(()) => {
             assert_eq!(&served(&member).await, expected, "the served data");
             member.kill();
@@ -237,8 +237,8 @@ async fn flips(killed: bool) {
             let refused = start_damaged(&program, &home, &damaged, &file, &expected).await;
             if refused {
                 flip(&damaged.join(&file), at, mask);
-                let mut member = Member::new(&program, home.path(), &damaged, &[]);
-                member.start().await;
+                let mut member = Standalone::in_dir(&program, home.path(), &damaged, &[]);
+                member.launch().await;
                 assert_eq!(served(&member).await, expected, "the served data after the byte is flipped back");
                 member.kill();
             }

@@ -4,14 +4,15 @@
 use std::time::{Duration, Instant};
 
 use harness::disk::{fill, small_disk};
-use harness::{Kind, log_tail, until_within};
+use harness::{Kind, Standalone, log_tail, until_within};
 
 use crate::crash::ledger::Mirror;
 use crate::crash::load::{Entry, Load, Outcome, Round, Shape};
 use crate::crash::model::Op;
 use crate::crash::random;
 use crate::crash::trial::Trial;
-use crate::member::{Home, Member};
+use crate::crash::wire::Client;
+use crate::home::Home;
 
 /// Room for two segments of the log, a small state, and not much more.
 const DISK_BYTES: u64 = 160 << 20;
@@ -70,7 +71,7 @@ async fn load_until(trial: &mut Trial<'_>, shape: Shape, what: &str, count: impl
 /// Kills the member, restarts it, and compares all data again.
 async fn restart(trial: &mut Trial<'_>) {
     trial.kill();
-    trial.member.start().await;
+    trial.member.launch().await;
     trial.settle(Round::default()).await;
 }
 
@@ -102,7 +103,7 @@ async fn free_space(trial: &mut Trial<'_>) {
             // On a busy machine a request may time out and take effect later. Kill the member, because the request cannot take effect after
             // a crash.
             trial.kill();
-            trial.member.start().await;
+            trial.member.launch().await;
         }
         trial.settle(round).await;
         if was_tried && unanswered.is_none() && trial.ledger.compacted > compacted {
@@ -171,6 +172,6 @@ async fn recovers_from_exceeded_quota() {
     println!("{}", trial.ledger.summary("quota"));
 }
 
-async fn has_alarm(member: &Member) -> bool {
-    member.client().has_alarm().await.expect("Alarm succeeds")
+async fn has_alarm(member: &Standalone) -> bool {
+    Client::new(member).has_alarm().await.expect("Alarm succeeds")
 }

@@ -1,12 +1,12 @@
 //! kill -9 at random times, and SIGTERM: the process exits, but the operating system keeps running.
 
-use harness::{Kind, Reference};
+use harness::{Kind, Reference, Standalone};
 
 use crate::crash::ledger::Mirror;
 use crate::crash::load::Shape;
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use crate::member::{Home, Member};
+use crate::home::Home;
 
 async fn killed_under_load(name: &str, rounds: u64, reference: Option<Reference>, one_writer: bool) {
     let (mut rng, home) = (random(), Home::new(name));
@@ -18,7 +18,7 @@ async fn killed_under_load(name: &str, rounds: u64, reference: Option<Reference>
         trial.kill();
         trial.recover(load.finish().await).await;
         trial.compare(&mut mirror).await;
-        trial.member.assert_calm();
+        assert!(!trial.member.has_panicked());
     }
     println!("{}", trial.ledger.summary(name));
 }
@@ -50,10 +50,10 @@ async fn sigterm_exits_cleanly_and_loses_nothing() {
         let load = trial.load_for_a_while(shape).await;
         let status = trial.member.stop().await;
         // etcd re-raises the signal instead of exiting with code 0.
-        assert!(trial.member.program.is_etcd() || status.code() == Some(0), "{status}: {}", trial.member.log());
-        trial.member.assert_calm();
+        assert!(trial.member.kind.is_etcd() || status.code() == Some(0), "{status}: {}", trial.member.log());
+        assert!(!trial.member.has_panicked());
         let round = load.finish().await;
-        trial.ledger.note_start(trial.member.start().await);
+        trial.ledger.note_start(trial.member.launch().await);
         trial.settle(round).await;
     }
     println!("{}", trial.ledger.summary("stop"));
@@ -66,13 +66,13 @@ async fn second_server_on_same_directory_is_refused() {
         return; // etcd waits for the lock instead.
     }
     let data = home.path().join("data");
-    let mut first = Member::new(&program, home.path(), &data, &[]);
-    let mut second = Member::new(&program, home.path(), &data, &[]);
-    first.start().await;
-    let refusal = second.try_start().await.expect_err("the directory is in use");
+    let mut first = Standalone::in_dir(&program, home.path(), &data, &[]);
+    let mut second = Standalone::in_dir(&program, home.path(), &data, &[]);
+    first.launch().await;
+    let refusal = second.try_launch().await.expect_err("the directory is in use");
     assert_eq!(refusal.status.code(), Some(1), "{refusal:?}");
     assert!(refusal.log.contains(&*data.to_string_lossy()) && refusal.log.contains("in use"), "{refusal:?}");
-    assert!(first.answers().await);
+    assert!(first.serves().await);
     first.kill();
-    second.start().await;
+    second.launch().await;
 }

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use harness::{Kind, Reference};
+use harness::{Kind, Reference, Standalone};
 use quorate::proto::etcdserverpb::ResponseHeader;
 use rand::prelude::*;
 use rand::rngs::StdRng;
@@ -29,7 +29,6 @@ use rand::rngs::StdRng;
 use crate::crash::load::{Entry, Outcome, Round, owner};
 use crate::crash::model::{Event, Op, State};
 use crate::crash::wire::{Client, Found};
-use crate::member::Member;
 
 /// The number of older revisions that are read and compared after each round.
 const PAST_READS: usize = 4;
@@ -89,8 +88,8 @@ impl Ledger {
     ///
     /// # Panics
     /// When anything is lost, invented or contradictory.
-    pub async fn settle(&mut self, member: &Member, round: Round, rng: &mut StdRng) {
-        let mut client = member.client();
+    pub async fn settle(&mut self, member: &Standalone, round: Round, rng: &mut StdRng) {
+        let mut client = Client::new(member);
         let Found { header, items } = read_all(&mut client, 0).await;
         let head = header.revision;
         self.check_header(&header);
@@ -339,7 +338,7 @@ async fn check_below_compaction(client: &mut Client, compacted: i64) {
 
 /// A reference member that gets the requests that the ledger recorded as applied.
 pub struct Mirror {
-    member: Member,
+    member: Standalone,
 }
 
 impl Mirror {
@@ -347,8 +346,8 @@ impl Mirror {
     pub async fn start(reference: Option<Reference>, home: &Path) -> Option<Mirror> {
         // Syncing is disabled only for speed; this member will not crash.
         let flags = ["--unsafe-no-fsync", "--quota-backend-bytes=8589934592"];
-        let mut member = Member::new(&Kind::Etcd(reference?.etcd), home, &home.join("mirror"), &flags);
-        member.start().await;
+        let mut member = Standalone::in_dir(&Kind::Etcd(reference?.etcd), home, &home.join("mirror"), &flags);
+        member.launch().await;
         Some(Mirror { member })
     }
 
@@ -356,8 +355,8 @@ impl Mirror {
     ///
     /// # Panics
     /// When they differ.
-    pub async fn compare(&mut self, ledger: &mut Ledger, member: &Member) {
-        let mut client = self.member.client();
+    pub async fn compare(&mut self, ledger: &mut Ledger, member: &Standalone) {
+        let mut client = Client::new(&self.member);
         for (op, revision) in std::mem::take(&mut ledger.applied) {
             let answer = client.send(&op).await.unwrap_or_else(|err| panic!("the reference refused {op:?}: {err}"));
             assert!(
@@ -366,7 +365,7 @@ impl Mirror {
             );
         }
         let theirs = client.hash().await.expect("HashKV succeeds");
-        let ours = member.client().hash().await.expect("HashKV succeeds");
-        assert_eq!(ours, theirs, "revision, compaction and HashKV of {} and of the reference", member.program.program().display());
+        let ours = Client::new(member).hash().await.expect("HashKV succeeds");
+        assert_eq!(ours, theirs, "revision, compaction and HashKV of {} and of the reference", member.kind.program().display());
     }
 }

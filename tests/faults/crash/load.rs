@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use harness::Standalone;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -21,7 +22,9 @@ use tonic::Code;
 use crate::crash::ledger::Ledger;
 use crate::crash::model::{Answer, Event, Item, Op, State, Text};
 use crate::crash::wire::Client;
-use crate::member::{Member, REQUEST_LIMIT};
+
+/// Request timeout, after which the outcome is unknown. It exceeds the member's own timeout of 7 seconds.
+const REQUEST_LIMIT: Duration = Duration::from_secs(20);
 
 /// The number of keys per writer. It is small, so that most requests touch keys that earlier requests used.
 const KEYS: usize = 24;
@@ -137,7 +140,7 @@ pub struct Load {
 
 impl Load {
     /// Starts the load, with the ledger's state as the writers' initial state.
-    pub async fn start(member: &Member, ledger: &Ledger, shape: Shape, rng: &mut StdRng) -> Load {
+    pub async fn start(member: &Standalone, ledger: &Ledger, shape: Shape, rng: &mut StdRng) -> Load {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
             newest: AtomicI64::new(ledger.head),
@@ -154,12 +157,12 @@ impl Load {
         for number in 0..shape.writers {
             let state = ledger.state.part(&prefix(number), |lease| lease_owner(lease) == number);
             let writer = Writer { number, state, shape, shared: shared.clone(), rng: seeded(), entries: Vec::new() };
-            writers.push(tokio::spawn(writer.run(member.client())));
+            writers.push(tokio::spawn(writer.run(Client::new(member))));
         }
-        let janitor = tokio::spawn(run_janitor(member.client(), shared.clone(), shape, ledger.compacted, seeded()));
+        let janitor = tokio::spawn(run_janitor(Client::new(member), shared.clone(), shape, ledger.compacted, seeded()));
         let observers = vec![
-            tokio::spawn(witness(member.client(), shared.clone(), ledger.head + 1)),
-            tokio::spawn(read(member.client(), shared.clone(), shape, seeded())),
+            tokio::spawn(witness(Client::new(member), shared.clone(), ledger.head + 1)),
+            tokio::spawn(read(Client::new(member), shared.clone(), shape, seeded())),
         ];
         println!("{shape:?}");
         Load { shared, writers, janitor, observers }

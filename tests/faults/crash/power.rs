@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::crash::ledger::Mirror;
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use crate::member::Home;
+use crate::home::Home;
 
 const DISK_BYTES: u64 = 3 << 30;
 
@@ -23,7 +23,7 @@ async fn power_loss_loses_no_acknowledged_data() {
         let shape = trial.random_shape();
         let load = trial.load_for_a_while(shape).await;
         // Suspend the process first, because an fsync that the power cut interrupts may return success, which no program can prevent.
-        trial.member.signal(Signal::STOP);
+        trial.member.process().signal(Signal::STOP);
         tokio::time::sleep(Duration::from_millis(30)).await;
         disk.cut_power().expect("the power can be cut");
         trial.kill();
@@ -32,7 +32,7 @@ async fn power_loss_loses_no_acknowledged_data() {
         disk.power_on().expect("the file system recovers");
         trial.recover(round).await;
         trial.compare(&mut mirror).await;
-        trial.member.assert_calm();
+        assert!(!trial.member.has_panicked());
     }
     trial.member.kill();
     println!("{}", trial.ledger.summary("power"));

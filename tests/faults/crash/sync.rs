@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::{Process, log_tail, read_log};
+use harness::{Process, Standalone, log_tail, read_log};
 
 use crate::crash::load::{Outcome, Shape};
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use crate::member::{Home, LIMIT, Member};
+use crate::home::Home;
 
 /// An strace attached to a member. It is killed on drop; a traced process continues when its tracer is gone.
 struct Fault {
@@ -26,16 +26,16 @@ struct Fault {
 impl Fault {
     /// Makes these calls fail with EIO in all threads; strace counts the calls of each thread separately. If a thread named `thread`
     /// exists, the fault counts as triggered only when a call of that thread has failed.
-    fn inject(member: &Member, home: &Home, inject: &str, thread: Option<&str>) -> Fault {
+    fn inject(member: &Standalone, home: &Home, inject: &str, thread: Option<&str>) -> Fault {
         let (trace, stderr_path) = (home.path().join("trace"), home.path().join("strace"));
         let _ = std::fs::remove_file(&trace);
         let _ = std::fs::remove_file(&stderr_path);
         let mut command = Command::new("strace");
-        command.arg("-f").args(["-p", &member.pid().as_raw_nonzero().to_string()]).arg("-o").arg(&trace);
+        command.arg("-f").args(["-p", &member.process().id().to_string()]).arg("-o").arg(&trace);
         let calls = inject.split(':').next().unwrap_or(inject);
         command.args(["-e", &format!("trace={calls}"), "-e", &format!("inject={inject}")]);
         let strace = Process::logged(&mut command, &stderr_path);
-        let tasks = std::fs::read_dir(format!("/proc/{}/task", member.pid().as_raw_nonzero())).expect("the member is running");
+        let tasks = std::fs::read_dir(format!("/proc/{}/task", member.process().id())).expect("the member is running");
         let is_target = |task: &std::fs::DirEntry| {
             std::fs::read_to_string(task.path().join("comm")).is_ok_and(|name| thread.is_some_and(|thread| name.trim_end() == thread))
         };
@@ -49,7 +49,7 @@ impl Fault {
     }
 
     /// Waits until a call has failed. Returns an error if strace does not work here.
-    async fn wait_for_trigger(&mut self, member: &mut Member) -> Result<(), String> {
+    async fn wait_for_trigger(&mut self, member: &mut Standalone) -> Result<(), String> {
         let begun = Instant::now();
         while !self.has_triggered() && member.exited().is_none() {
             if let Some(status) = self.strace.exit_status()
@@ -57,7 +57,7 @@ impl Fault {
             {
                 return Err(format!("strace: {status}: {}", read_log(&self.stderr_path)));
             }
-            assert!(begun.elapsed() < LIMIT, "no such call within {LIMIT:?}");
+            assert!(begun.elapsed() < harness::TIMEOUT, "the member made no such call");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())
@@ -123,7 +123,7 @@ async fn failed_sync_stops_acknowledgements_and_loses_nothing() {
                 // The load continues until the member has exited, or reports that it is unhealthy.
                 let status = trial.member.wait().await;
                 assert!(!status.success(), "{status}, although a sync or write has failed");
-                let log = trial.member.log();
+                let log = trial.member.recent_log();
                 assert!(
                     program.is_etcd() || log.contains("Input/output error") || log.contains("os error 5"),
                     "no reason given:\n{}",

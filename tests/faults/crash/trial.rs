@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::Kind;
+use harness::{Kind, Standalone};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::crash::ledger::{Ledger, Mirror};
 use crate::crash::load::{Load, Round, Shape};
-use crate::member::{Home, Member};
+use crate::home::Home;
 
 /// The largest number of requests in a round. More requests would not add coverage.
 const MAX_REQUESTS: u64 = 800;
 
 /// The member under test, and the data that it must have.
 pub struct Trial<'a> {
-    pub member: Member,
+    pub member: Standalone,
     pub ledger: Ledger,
     rng: &'a mut StdRng,
 }
@@ -24,8 +24,8 @@ pub struct Trial<'a> {
 impl<'a> Trial<'a> {
     /// Starts a new member with its data in `data`.
     pub async fn start(home: &Home, data: &Path, flags: &[&str], rng: &'a mut StdRng) -> Trial<'a> {
-        let mut member = Member::new(&Kind::subject(), home.path(), data, flags);
-        member.start().await;
+        let mut member = Standalone::in_dir(&Kind::subject(), home.path(), data, flags);
+        member.launch().await;
         Trial { member, ledger: Ledger::new(), rng }
     }
 
@@ -62,7 +62,7 @@ impl<'a> Trial<'a> {
 
     /// Kills the member, which must not have panicked.
     pub fn kill(&mut self) {
-        self.member.assert_calm();
+        assert!(!self.member.has_panicked());
         self.member.kill();
     }
 
@@ -73,7 +73,7 @@ impl<'a> Trial<'a> {
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..150))).await;
             self.member.kill();
         }
-        self.ledger.note_start(self.member.start().await);
+        self.ledger.note_start(self.member.launch().await);
         self.settle(round).await;
     }
 

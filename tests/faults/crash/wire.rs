@@ -3,17 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use harness::Clients;
 use harness::build::{self, IntoOp};
 use harness::checkers::requests::revision;
 use harness::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use harness::pb::*;
+use harness::{Clients, Standalone};
 use quorate::proto::mvccpb::event::EventType;
 use tonic::Status;
 
 use crate::crash::model::{Answer, Event, Item, Op, Text};
-use crate::member::Member;
-use crate::wire::{Watch, connect};
+use crate::wire::Watch;
 
 /// Timeout for a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,14 +27,12 @@ pub struct Found {
     pub items: BTreeMap<Text, Item>,
 }
 
-impl Member {
-    /// A client with its own connection, which is opened by the first request.
-    pub fn client(&self) -> Client {
-        Client(connect(&self.client_url(), CONNECT_TIMEOUT))
-    }
-}
-
 impl Client {
+    /// The connection is opened by the first request.
+    pub fn new(member: &Standalone) -> Client {
+        Client(Clients::lazy(&member.url(), CONNECT_TIMEOUT))
+    }
+
     /// Sends a request that changes something.
     pub async fn send(&mut self, op: &Op) -> Result<Answer, Status> {
         let (mut deleted, mut succeeded) = (0, true);

@@ -1,7 +1,5 @@
 //! Three members as processes, and the faults injected into them.
 
-use std::io::Write;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -10,13 +8,13 @@ use harness::checkers::history::Request;
 use harness::disk::PowerDisk;
 use harness::raw::http_get;
 use harness::trio::NAMES;
-use harness::{Kind, retry};
+use harness::{Kind, Standalone, retry};
 use quorate::storage::wal;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use crate::member::{Home, Member};
+use crate::home::Home;
 use crate::random::TIMEOUT;
 use crate::random::links::{Links, MEMBERS};
 use crate::random::load::Record;
@@ -44,10 +42,10 @@ const FLAGS: &[&str] = &["--experimental-watch-progress-notify-interval=200ms"];
 
 pub struct Cluster {
     // Fields are dropped in this order.
-    pub members: Vec<Member>,
+    pub members: Vec<Standalone>,
     /// The members' disks; empty if this machine cannot create them.
     disks: Vec<PowerDisk>,
-    pub home: Home,
+    _home: Home,
     pub links: Links,
     pub record: Arc<Record>,
     /// An unexpected exit or panic of a member, which `check_running` reports.
@@ -115,7 +113,7 @@ impl Cluster {
         let data = |at: usize, name: &str| disks.get(at).map_or_else(|| home.path().join(name), |disk| disk.mount.path.join("data"));
         let urls: Vec<String> = links.addresses.iter().map(|address| format!("http://{address}")).collect();
         let all = urls.iter().enumerate().map(|(at, url)| format!("{}={url}", NAMES[at])).collect::<Vec<_>>().join(",");
-        let members: Vec<Member> = (0..MEMBERS)
+        let members: Vec<Standalone> = (0..MEMBERS)
             .map(|at| {
                 let own = [
                     format!("--name={}", NAMES[at]),
@@ -127,30 +125,23 @@ impl Cluster {
                 flags.extend(FLAGS);
                 let threads = format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or([1, 2, 8][at]));
                 flags.extend((!program.is_etcd()).then_some(&*threads));
-                Member::new(program, home.path(), &data(at, NAMES[at]), &flags)
+                Standalone::in_dir(program, home.path(), &data(at, NAMES[at]), &flags)
             })
             .collect();
-        links.serve(std::array::from_fn(|at| members[at].peer_address));
-        let mut cluster = Cluster { home, members, disks, links, record: record.clone(), deferred_error: None };
+        links.serve(std::array::from_fn(|at| ([127, 0, 0, 1], members[at].peer_port).into()));
+        let mut cluster = Cluster { _home: home, members, disks, links, record: record.clone(), deferred_error: None };
         (0..MEMBERS).for_each(|at| cluster.spawn(at));
         cluster
     }
 
     pub fn urls(&self) -> [String; MEMBERS] {
-        std::array::from_fn(|at| self.members[at].client_url())
-    }
-
-    /// The file that collects a member's logs from before its latest start.
-    pub fn earlier_log(&self, at: usize) -> PathBuf {
-        self.home.path().join(format!("earlier-{at}.log"))
+        std::array::from_fn(|at| self.members[at].url())
     }
 
     fn spawn(&mut self, at: usize) {
-        let mut earlier = std::fs::File::options().create(true).append(true).open(self.earlier_log(at)).expect("a log file");
-        earlier.write_all(self.members[at].log().as_bytes()).expect("space for a log");
         self.record.starts[at].fetch_add(1, SeqCst);
         self.members[at].spawn();
-        self.links.set_pid(at, self.members[at].pid().as_raw_nonzero().get() as u32);
+        self.links.set_pid(at, self.members[at].process().id());
         self.record.note(&format!("member {at} starts"));
     }
 
@@ -163,7 +154,7 @@ impl Cluster {
 
     fn signal(&self, at: usize, signal: Signal) {
         self.record.note(&format!("member {at}: signal {signal:?}"));
-        self.members[at].signal(signal);
+        self.members[at].process().signal(signal);
     }
 
     /// The leader, according to any member except `without`.
@@ -188,7 +179,7 @@ impl Cluster {
     pub async fn inject_fault(&mut self, rng: &mut StdRng) -> Result<(), String> {
         let weight = |(fault, weight): &(Fault, u32)| if fault.needs_disk() && self.disks.is_empty() { 0 } else { *weight };
         let (mut fault, _) = *FAULTS.choose_weighted(rng, weight).expect("not empty");
-        if self.members[0].program.is_etcd() && fault == Fault::FullDisk {
+        if self.members[0].kind.is_etcd() && fault == Fault::FullDisk {
             // Kill the member instead, because etcd exits when its disk is full.
             fault = Fault::Kill;
         }
@@ -356,12 +347,12 @@ impl Cluster {
     pub async fn cut_off_past_the_log(&mut self, at: usize) -> Result<(), String> {
         self.record.note(&format!("member {at} is cut off until it needs a snapshot"));
         self.links.isolate(at);
-        if self.members[at].program.is_etcd() {
+        if self.members[at].kind.is_etcd() {
             tokio::time::sleep(Duration::from_secs(20)).await;
             self.links.heal(true);
             return Ok(());
         }
-        let log = |at: usize| wal::dump(self.members[at].data.join("member/wal")).map(|(log, _)| log.state);
+        let log = |at: usize| wal::dump(self.members[at].data_dir().join("member/wal")).map(|(log, _)| log.state);
         let end = log(at).map_err(|err| err.to_string())?.next();
         // The state is synced every few seconds, and the log is purged after a sync.
         let others: Vec<usize> = (0..MEMBERS).filter(|other| *other != at).collect();
@@ -375,7 +366,7 @@ impl Cluster {
 
     /// The number of snapshots that a member has received since its start.
     async fn received_snapshots(&self, at: usize) -> Option<u64> {
-        let url = self.members[at].client_url();
+        let url = self.members[at].url();
         let text = attempt(tokio::task::spawn_blocking(move || http_get(&url, "/metrics"))).await?.ok()?;
         text.lines().find_map(|line| line.strip_prefix("quorate_snapshots_received_total "))?.trim().parse().ok()
     }
@@ -386,7 +377,7 @@ impl Cluster {
             self.record.note(&format!("member {at} is asked to stop"));
             self.check_member(at);
             let status = self.members[at].stop().await;
-            if !self.members[at].program.is_etcd() && status.code() != Some(0) {
+            if !self.members[at].kind.is_etcd() && status.code() != Some(0) {
                 return Err(format!("member {at} exited with {status} on graceful shutdown"));
             }
             self.spawn(at);
@@ -413,11 +404,11 @@ impl Cluster {
         .await?;
         let status = self.members[at].wait().await;
         self.record.note(&format!("it exited with {status}"));
-        if self.members[at].log().contains("panicked at") {
+        if self.members[at].has_panicked() {
             return Err(format!("member {at} has panicked"));
         }
         self.links.set_pid(at, 0);
-        std::fs::remove_dir_all(&self.members[at].data).map_err(|err| err.to_string())?;
+        std::fs::remove_dir_all(self.members[at].data_dir()).map_err(|err| err.to_string())?;
         wait_for("adding a learner", async || match members(&mut client).await {
             Some(Some(_)) => true,
             Some(None) => attempt(client.add_learner(&url)).await.is_some(),
@@ -475,7 +466,7 @@ impl Cluster {
         let began = Instant::now();
         self.record.note(&format!("the disk of member {at} is stalled"));
         // With etcd the leader does not change.
-        let is_replaced = async || self.members[at].program.is_etcd() || self.leader(Some(at)).await.is_some_and(|leader| leader != at);
+        let is_replaced = async || self.members[at].kind.is_etcd() || self.leader(Some(at)).await.is_some_and(|leader| leader != at);
         let led = retry(TIMEOUT, LEADER_POLL_INTERVAL, async || is_replaced().await.then_some(()).ok_or(())).await;
         let took = began.elapsed();
         tokio::time::sleep(at_least.saturating_sub(took)).await;
@@ -575,7 +566,7 @@ impl Cluster {
         if let Some(status) = member.exited() {
             self.deferred_error = Some(format!("member {at} exited unexpectedly: {status}"));
         }
-        if !member.program.is_etcd() && member.log().contains("panicked at") {
+        if member.has_panicked() {
             self.deferred_error = Some(format!("member {at} has panicked"));
         }
     }
@@ -588,7 +579,7 @@ impl Cluster {
     }
 
     pub fn client(&self, at: usize) -> Client {
-        Client::new(&self.members[at].client_url())
+        Client::new(&self.members[at].url())
     }
 }
 

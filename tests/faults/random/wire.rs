@@ -13,7 +13,7 @@ use quorate::proto::etcdserverpb::*;
 use quorate::proto::mvccpb::event::EventType;
 use tonic::Status;
 
-use crate::wire::{Watch, connect};
+use crate::wire::Watch;
 
 /// Time limit of a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ pub struct Client(Clients);
 impl Client {
     /// Connects with the first request, and again after a connection has broken.
     pub fn new(url: &str) -> Client {
-        Client(connect(url, CONNECT_LIMIT))
+        Client(Clients::lazy(url, CONNECT_LIMIT))
     }
 
     /// Sends a request, using the simplest etcd RPC that can express it.

@@ -17,12 +17,12 @@ use quorate::proto::etcdserverpb::{
     CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, StatusRequest,
     StatusResponse,
 };
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 
 use crate::host::Host;
+use crate::http1;
 
 /// Longer than the servers' own request timeout of 7 s, so that the server's error is reported instead of a client timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,20 +116,12 @@ impl Client {
 
     /// The HTTP status code of `GET /health`.
     pub async fn health(&self) -> io::Result<u16> {
-        http_get(&self.host, self.address, "/health").await.map(|(code, _)| code)
+        http_get(&self.host, self.address, "/health").await.map(|response| response.status)
     }
 }
 
-/// Returns the status code and the body.
-pub(crate) async fn http_get(host: &Host, address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
-    let request = async {
-        let (mut stream, mut response) = (connect(host, address).await?, String::new());
-        stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
-        stream.read_to_string(&mut response).await?;
-        let parse = || Some((response.split(' ').nth(1)?.parse().ok()?, response.split_once("\r\n\r\n")?.1.to_owned()));
-        parse().ok_or_else(|| io::Error::other(format!("invalid response {response:?}")))
-    };
-    tokio::time::timeout(REQUEST_TIMEOUT, request).await?
+pub(crate) async fn http_get(host: &Host, address: SocketAddr, path: &str) -> io::Result<http1::Response> {
+    tokio::time::timeout(REQUEST_TIMEOUT, async { http1::exchange(connect(host, address).await?, &http1::get(path), "").await }).await?
 }
 
 async fn connect(host: &Host, address: SocketAddr) -> io::Result<TcpStream> {

@@ -28,7 +28,15 @@ pub struct Clients {
 
 impl Clients {
     pub async fn connect(url: &str) -> Clients {
-        let channel = endpoint(url).connect().await.unwrap_or_else(|e| panic!("{url}: {e}"));
+        Clients::over(endpoint(url).connect().await.unwrap_or_else(|e| panic!("{url}: {e}")), url)
+    }
+
+    /// Clients without a request timeout. They connect with the first request, and again after the connection has broken.
+    pub fn lazy(url: &str, connect_timeout: Duration) -> Clients {
+        Clients::over(Endpoint::from_shared(url.to_owned()).expect("a valid URL").connect_timeout(connect_timeout).connect_lazy(), url)
+    }
+
+    fn over(channel: Channel, url: &str) -> Clients {
         Clients {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
@@ -47,7 +55,7 @@ impl Clients {
     }
 }
 
-pub(crate) fn endpoint(url: &str) -> Endpoint {
+fn endpoint(url: &str) -> Endpoint {
     let endpoint = Endpoint::from_shared(url.to_owned()).expect("a member's URL is valid");
     endpoint.connect_timeout(Duration::from_secs(5)).timeout(CALL_LIMIT)
 }

@@ -171,7 +171,7 @@ impl Fleet {
     /// The JSON at a path of the node's health port; null if the node does not answer.
     pub async fn get_json(&self, node: usize, path: &str) -> Value {
         let response = http_get(&self.hosts[self.nodes[node].host], (self.address(node), HEALTH_PORT).into(), path).await;
-        response.ok().and_then(|(_, body)| serde_json::from_str(&body).ok()).unwrap_or_default()
+        response.ok().and_then(|response| serde_json::from_str(&response.body).ok()).unwrap_or_default()
     }
 
     pub async fn health(&self, node: usize) -> Value {

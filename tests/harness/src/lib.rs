@@ -7,7 +7,7 @@
 //! | members or embedded nodes in the test's process | [`in_process`], [`nodes`] |
 //! | processes under faults and load | [`Cluster`], [`Fleet`], [`Probe`], [`load`], [`disk`], [`gate`] |
 //! | checks of a recorded history | [`checkers`] |
-//! | TLS, users, an object store | [`certificates`], [`secure`], [`users`], [`bucket`] |
+//! | HTTP, TLS, users, an object store | [`http1`], [`TlsClient`], [`certificates`], [`secure`], [`users`], [`bucket`] |
 //! | a benchmark's main function and measurements | [`mod@bench`], [`Usage`] |
 //!
 //! # Faults
@@ -58,6 +58,7 @@ mod fleet;
 pub mod gate;
 pub mod generate;
 mod host;
+pub mod http1;
 pub mod in_process;
 mod lease;
 pub mod load;
@@ -77,6 +78,7 @@ mod standalone;
 mod syncs;
 mod test_process;
 mod test_server;
+mod tls_client;
 pub mod trio;
 mod usage;
 pub mod users;
@@ -96,8 +98,9 @@ pub use ports::free_addresses;
 pub use probe::Probe;
 pub use process::{Process, log_tail, read_log};
 pub use program::{Kind, Reference, Version, binary, optional_reference, reference};
-pub use standalone::Standalone;
+pub use standalone::{Refusal, Standalone};
 pub use syncs::{Disk, Syncs};
 pub use test_process::{in_own_process, setting};
 pub use test_server::TestServer;
+pub use tls_client::TlsClient;
 pub use usage::Usage;

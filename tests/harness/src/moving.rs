@@ -72,13 +72,9 @@ pub async fn moved(reference: &Reference, from: &Standalone, into: Kind) -> Stan
     let path = file.to_str().unwrap();
     run(&reference.etcdctl, &["--endpoints", &from.url(), "snapshot", "save", path]);
     let status: serde_json::Value = serde_json::from_str(&run(&reference.etcdutl, &["snapshot", "status", path, "-w", "json"])).unwrap();
-    let mut to = Standalone::start(into, &[]).await;
-    to.stop().await;
-    std::fs::remove_dir_all(to.data_dir()).unwrap();
-    let (data_dir, peer) = (to.data_dir(), format!("http://127.0.0.1:{}", to.peer_port));
-    let cluster = format!("{}={peer}", to.name);
-    let args = [path, "--data-dir", data_dir.to_str().unwrap(), "--name", &to.name, "--initial-cluster", &cluster];
-    let args = [&args[..], &["--initial-advertise-peer-urls", &peer]].concat();
+    let mut to = Standalone::new(into, &[]);
+    let identity = to.identity();
+    let args: Vec<&str> = identity.iter().map(String::as_str).chain([path]).collect();
     if to.kind.is_etcd() {
         run(&reference.etcdutl, &[&["snapshot", "restore"], &args[..]].concat());
     } else {
@@ -86,7 +82,7 @@ pub async fn moved(reference: &Reference, from: &Standalone, into: Kind) -> Stan
         let keys = from.clients().await.kv.range(crate::build::everything()).await.unwrap().into_inner().count;
         assert!(output.contains(&format!("with {keys} keys")), "{keys} keys: {output}");
     }
-    to.restart().await;
+    to.launch().await;
     let answer = to.clients().await.kv.range(RangeRequest { key: "a".into(), ..Default::default() }).await.unwrap();
     // An empty history has no revision yet.
     let revision = status["revision"].as_i64().unwrap().max(1);

@@ -5,6 +5,8 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use crate::http1;
+
 /// Passes messages through unchanged.
 #[derive(Default, Clone, Copy)]
 struct RawCodec;
@@ -79,13 +81,5 @@ pub async fn streaming(channel: &Channel, path: &'static str, messages: Vec<Byte
 
 /// The body of the response to `GET path` over HTTP/1 from the port that also serves gRPC.
 pub fn http_get(url: &str, path: &str) -> std::io::Result<String> {
-    use std::io::{Read, Write};
-    let address = url.trim_start_matches("http://");
-    let mut stream = std::net::TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(crate::CALL_LIMIT))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer)?;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    Ok(answer.split_once("\r\n\r\n").map_or(String::new(), |(_, body)| body.to_owned()))
+    http1::request(url, &http1::get(path), "").map(|response| response.body)
 }

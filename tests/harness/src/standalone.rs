@@ -1,169 +1,190 @@
-//! A single-member cluster that runs quorate or etcd, with the same flags for both.
+//! One member as a process that runs quorate or etcd, with the same flags for both. It forms a cluster of one unless flags say otherwise.
 //!
 //! ```text
 //! let mut member = Standalone::start(Kind::subject(), &[]).await;
 //! member.clients().await.kv.put(build::put("a", "1")).await.unwrap();
 //! member.kill();
-//! member.restart().await; // the same data, the same ports
+//! member.launch().await; // the same data, the same ports
 //! ```
 //!
 //! Dropping the member kills its process, and prints its last log lines if the test failed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::clients::endpoint;
-use crate::pb::cluster_client::ClusterClient;
-use crate::pb::kv_client::KvClient;
 use crate::ports::free_port;
-use crate::{Clients, Kind, Process, TestServer, log_tail, pb, read_log};
+use crate::trio::url;
+use crate::{Clients, Kind, Process, TestServer, log_tail, pb, read_log, serves};
 
-/// Timeout for a member's first response. Generous, because several members may start at once.
-const START_LIMIT: Duration = Duration::from_secs(120);
+/// Timeout for a start or a stop. Generous, because several members may start at once.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How many times a start is retried on other ports when another process has taken one of the member's ports.
-const START_TRIES: u32 = 8;
-
-/// A running (or stopped) single-member cluster, with its own directory and ports.
+/// A running or stopped member, with its own ports.
 pub struct Standalone {
     pub kind: Kind,
-    /// The member's name. It is unique in the process and on the machine, so that a response identifies its member.
     pub name: String,
     pub client_port: u16,
     pub peer_port: u16,
-    /// The port for TLS clients, if there is one.
+    /// The port for TLS clients, or 0.
     pub tls_port: u16,
-    tls_flags: Vec<String>,
+    data_dir: PathBuf,
     flags: Vec<String>,
-    dir: TempDir,
+    log: PathBuf,
+    /// The length of the log at the latest start.
+    log_offset: usize,
     process: Option<Process>,
     test_server: Option<TestServer>,
+    /// The directory of the data and the log, unless the caller owns it.
+    temporary: Option<TempDir>,
+}
+
+/// A failed start: the process exited before it served.
+#[derive(Debug)]
+pub struct Refusal {
+    pub status: ExitStatus,
+    /// The output of this start.
+    pub log: String,
 }
 
 impl Standalone {
-    /// Starts a member with `flags` added to the usual ones and waits until it responds.
-    pub async fn start(kind: Kind, flags: &[&str]) -> Standalone {
-        Standalone::start_with_tls(kind, flags, None).await
+    /// A stopped member named "default", with its log in `home`.
+    pub fn in_dir(kind: &Kind, home: &Path, data_dir: &Path, flags: &[&str]) -> Standalone {
+        let client_port = free_port();
+        Standalone {
+            kind: kind.clone(),
+            name: "default".into(),
+            client_port,
+            peer_port: free_port(),
+            tls_port: 0,
+            data_dir: data_dir.into(),
+            flags: flags.iter().map(|flag| flag.to_string()).collect(),
+            log: home.join(format!("log-{client_port}")),
+            log_offset: 0,
+            process: None,
+            test_server: None,
+            temporary: None,
+        }
     }
 
-    /// Like [`Standalone::start`], with a second client port for TLS. `tls` holds the server's certificate, its key, and the CA that
-    /// verifies client certificates, which are required.
-    pub async fn start_with_tls(kind: Kind, flags: &[&str], tls: Option<[&Path; 3]>) -> Standalone {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("m{}x{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let flags = flags.iter().map(|f| f.to_string()).collect();
+    /// A stopped member in a temporary directory. Its name is unique, so that a response identifies its member.
+    pub fn new(kind: Kind, flags: &[&str]) -> Standalone {
         let dir = tempfile::Builder::new().prefix("quorate-test-").tempdir().expect("a temporary directory");
-        let tls_flags = tls.map(|[cert, key, ca]| {
-            let flags = [("--cert-file", cert), ("--key-file", key), ("--trusted-ca-file", ca)];
-            let flags = flags.into_iter().flat_map(|(name, path)| [name.to_owned(), path.display().to_string()]);
-            flags.chain(["--client-cert-auth".to_owned()]).collect()
-        });
-        let tls_flags: Vec<String> = tls_flags.unwrap_or_default();
-        let mut member =
-            Standalone { kind, name, client_port: 0, peer_port: 0, tls_port: 0, tls_flags, flags, dir, process: None, test_server: None };
-        if let Kind::TestServer(binary) = &member.kind {
-            let flags: Vec<_> = ["--"].into_iter().chain(member.flags.iter().map(String::as_str)).collect();
-            let server = TestServer::start(binary, &flags);
-            (member.name, member.client_port) = ("member-0".into(), server.client(0).address().port());
-            member.test_server = Some(server);
-            return member;
+        let mut member = Standalone::in_dir(&kind, dir.path(), &dir.path().join("data"), flags);
+        (member.name, member.temporary) = (format!("m{}x{}", std::process::id(), member.client_port), Some(dir));
+        if kind.is_etcd() {
+            // This flag only saves time; no test depends on the reference's durability.
+            member.add_flag("--unsafe-no-fsync");
         }
-        member.launch(true).await;
         member
     }
 
-    /// Starts a stopped member again, on the same data and the same ports.
-    pub async fn restart(&mut self) {
-        assert!(self.process.is_none(), "restart of a running member");
-        self.launch(false).await;
+    /// Starts a [new](Standalone::new) member and waits until it serves.
+    pub async fn start(kind: Kind, flags: &[&str]) -> Standalone {
+        let mut member = Standalone::new(kind, flags);
+        if let Kind::TestServer(binary) = &member.kind {
+            let server = TestServer::start(binary, &[&["--"], flags].concat());
+            (member.name, member.client_port) = ("member-0".into(), server.client(0).address().port());
+            member.test_server = Some(server);
+        } else {
+            member.launch().await;
+        }
+        member
+    }
+
+    /// Like [`Standalone::start`], with a second client port for TLS. `files` holds the server's certificate, its key, and the CA that
+    /// verifies client certificates, which are required.
+    pub async fn start_with_tls(kind: Kind, flags: &[&str], files: [&Path; 3]) -> Standalone {
+        let mut member = Standalone::new(kind, flags);
+        member.tls_port = free_port();
+        for (flag, file) in ["cert-file", "key-file", "trusted-ca-file"].into_iter().zip(files) {
+            member.add_flag(format!("--{flag}={}", file.display()));
+        }
+        member.add_flag("--client-cert-auth");
+        member.add_flag(format!("--listen-client-urls={},{}", member.url(), member.tls_url()));
+        member.launch().await;
+        member
+    }
+
+    /// Adds a flag for future starts. It overrides an earlier flag of the same name.
+    pub fn add_flag(&mut self, flag: impl Into<String>) {
+        self.flags.push(flag.into());
+    }
+
+    /// The flags that a restore or an import must share with the start.
+    pub fn identity(&self) -> [String; 4] {
+        let (name, peer) = (&self.name, url(self.peer_port));
+        [
+            format!("--name={name}"),
+            format!("--data-dir={}", self.data_dir.display()),
+            format!("--initial-cluster={name}={peer}"),
+            format!("--initial-advertise-peer-urls={peer}"),
+        ]
+    }
+
+    /// Starts the process without waiting for it.
+    pub fn spawn(&mut self) {
+        assert!(self.process.is_none(), "the member is already running");
+        self.log_offset = self.log().len();
+        let (mut command, client, peer) = (Command::new(self.kind.program()), self.url(), url(self.peer_port));
+        command.env_clear().args(self.identity());
+        command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer]).args(&self.flags);
+        self.process = Some(Process::logged(&mut command, &self.log));
+    }
+
+    /// Starts the process and waits until it serves or exits. Its name distinguishes it from another process on the same port.
+    pub async fn try_launch(&mut self) -> Result<(), Refusal> {
+        self.spawn();
+        let began = Instant::now();
+        while began.elapsed() < TIMEOUT {
+            if let Some(status) = self.exited() {
+                self.process = None;
+                return Err(Refusal { status, log: self.recent_log() });
+            }
+            if self.serves().await
+                && let Ok(list) =
+                    Clients::lazy(&self.url(), TIMEOUT).cluster.member_list(pb::MemberListRequest { linearizable: true }).await
+                && list.get_ref().members.iter().any(|member| member.name == self.name)
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        panic!("{} neither served nor exited within {TIMEOUT:?}", self.name);
+    }
+
+    /// Starts the process, waits until it serves, and returns the time that this took.
+    pub async fn launch(&mut self) -> Duration {
+        let began = Instant::now();
+        while let Err(Refusal { status, log }) = self.try_launch().await {
+            // Another program may have bound the port for a moment.
+            let is_taken = log.to_lowercase().contains("address already in use");
+            assert!(is_taken && began.elapsed() < TIMEOUT, "{} did not start: {status}", self.name);
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+        began.elapsed()
     }
 
     /// Stops the member, and starts it again on the same data.
-    pub async fn stop_and_restart(&mut self) {
+    pub async fn restart(&mut self) {
         match &self.test_server {
             Some(server) => ["/stop", "/start"].into_iter().for_each(|path| drop(server.control(path, r#"{"member": 0}"#))),
             None => {
                 self.stop().await;
-                self.restart().await;
+                self.launch().await;
             }
         }
     }
 
-    /// Starts a stopped member again; returns false if it exits before it responds.
-    pub async fn try_restart(&mut self) -> bool {
-        self.spawn();
-        self.wait_ready().await
-    }
-
-    /// Starts the process and waits until it responds. If another process has taken a port meanwhile, the start is retried, on new ports if
-    /// `choose_ports` is set.
-    async fn launch(&mut self, choose_ports: bool) {
-        for _ in 0..START_TRIES {
-            if choose_ports {
-                (self.client_port, self.peer_port, self.tls_port) = (free_port(), free_port(), free_port());
-                // A failed attempt may have left an incomplete directory with the old URLs.
-                let _ = std::fs::remove_dir_all(self.data_dir());
-            }
-            let log_start = std::fs::metadata(self.log_path()).map_or(0, |m| m.len() as usize);
-            self.spawn();
-            if self.wait_ready().await {
-                return;
-            }
-            let log = self.log();
-            let this_try = log.get(log_start..).unwrap_or(&log);
-            assert!(this_try.to_lowercase().contains("in use"), "{} did not start:\n{}", self.name, log_tail(this_try));
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-        panic!("{}: no free ports after {START_TRIES} tries", self.name);
-    }
-
-    fn spawn(&mut self) {
-        let (client, peer) = (self.url(), format!("http://127.0.0.1:{}", self.peer_port));
-        let listen = if self.tls_flags.is_empty() { client.clone() } else { format!("{client},{}", self.tls_url()) };
-        let mut command = Command::new(self.kind.program());
-        command
-            .env_clear()
-            .args(["--name", &self.name, "--data-dir"])
-            .arg(self.data_dir())
-            .args(["--listen-client-urls", &listen, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-            .args(["--initial-cluster", &format!("{}={peer}", self.name)])
-            .args(&self.tls_flags)
-            .args(&self.flags);
-        if self.kind.is_etcd() {
-            // This flag only saves time; no test depends on the reference's durability.
-            command.arg("--unsafe-no-fsync");
-        }
-        self.process = Some(Process::logged(&mut command, &self.log_path()));
-    }
-
-    /// Waits until the member responds with its own name; returns false if it exits first. The name distinguishes the member from another
-    /// process on the same port.
-    async fn wait_ready(&mut self) -> bool {
-        let deadline = Instant::now() + START_LIMIT;
-        while Instant::now() < deadline {
-            if self.exited().is_some() {
-                self.process = None;
-                return false;
-            }
-            if let Ok(channel) = endpoint(&self.url()).connect().await {
-                let list = ClusterClient::new(channel.clone()).member_list(pb::MemberListRequest { linearizable: true }).await;
-                let range = KvClient::new(channel).range(pb::RangeRequest { key: "a".into(), ..Default::default() }).await;
-                if let (Ok(list), Ok(_)) = (list, range) {
-                    return list.into_inner().members.iter().any(|m| m.name == self.name);
-                }
-            }
-            tokio::time::sleep(Duration::from_millis(30)).await;
-        }
-        panic!("{} did not respond within {START_LIMIT:?}:\n{}", self.name, log_tail(&self.log()));
+    /// Whether the member serves a linearizable read within 5 seconds.
+    pub async fn serves(&self) -> bool {
+        tokio::time::timeout(Duration::from_secs(5), serves(&self.url())).await.unwrap_or(false)
     }
 
     pub fn url(&self) -> String {
-        format!("http://127.0.0.1:{}", self.client_port)
+        url(self.client_port)
     }
 
     pub fn tls_url(&self) -> String {
@@ -171,25 +192,32 @@ impl Standalone {
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        self.dir.path().join("data")
+        self.data_dir.clone()
     }
 
-    /// A directory for the test's own files, removed with the member.
+    /// A directory for the test's own files.
     pub fn scratch(&self) -> &Path {
-        self.dir.path()
+        self.log.parent().expect("the log is in a directory")
     }
 
-    fn log_path(&self) -> PathBuf {
-        self.dir.path().join("log")
-    }
-
-    /// The member's complete output since its first start.
+    /// The output since the first start.
     pub fn log(&self) -> String {
-        read_log(&self.log_path())
+        read_log(&self.log)
     }
 
-    pub fn pid(&self) -> u32 {
-        self.process.as_ref().expect("a running member").id()
+    /// The output since the latest start.
+    pub fn recent_log(&self) -> String {
+        self.log().split_off(self.log_offset)
+    }
+
+    /// Whether quorate has panicked since its latest start, even if it kept running.
+    pub fn has_panicked(&self) -> bool {
+        !self.kind.is_etcd() && self.recent_log().contains("panicked at")
+    }
+
+    /// The process. Panics if the member is stopped.
+    pub fn process(&self) -> &Process {
+        self.process.as_ref().expect("a running member")
     }
 
     /// The exit status, if the process has exited on its own.
@@ -202,12 +230,16 @@ impl Standalone {
         self.process = None;
     }
 
-    /// Asks the process to stop (SIGTERM) and waits for it.
+    /// Waits until the process exits on its own.
+    pub async fn wait(&mut self) -> ExitStatus {
+        let status = self.process.take().expect("a running member").exit_within(TIMEOUT).await;
+        status.unwrap_or_else(|| panic!("{} did not exit within {TIMEOUT:?}", self.name))
+    }
+
+    /// Sends SIGTERM and waits for the exit.
     pub async fn stop(&mut self) -> ExitStatus {
-        let mut process = self.process.take().expect("a running member");
-        process.terminate();
-        let status = process.exit_within(START_LIMIT).await;
-        status.unwrap_or_else(|| panic!("{} did not stop within {START_LIMIT:?}:\n{}", self.name, log_tail(&self.log())))
+        self.process().terminate();
+        self.wait().await
     }
 
     /// Clients over one new connection.
@@ -218,10 +250,9 @@ impl Standalone {
 
 impl Drop for Standalone {
     fn drop(&mut self) {
-        let status = self.exited();
-        self.kill();
         if std::thread::panicking() {
-            let state = status.map_or("still running".to_owned(), |s| format!("{s}"));
+            let state =
+                self.exited().map_or(if self.process.is_some() { "running" } else { "stopped" }.into(), |status| status.to_string());
             eprintln!("---- {} ({:?}), {state}; the end of its log:\n{}", self.name, self.kind, log_tail(&self.log()));
         }
     }

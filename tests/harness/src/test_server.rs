@@ -1,13 +1,13 @@
 //! A `quorate test-server` process, and its control API.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use crate::{Client, Process};
+use crate::{Client, Process, http1};
 
 /// The process is killed on drop.
 pub struct TestServer {
@@ -36,18 +36,10 @@ impl TestServer {
 
     /// Calls an endpoint of the control API, and panics if the call fails.
     pub fn control(&self, path: &str, body: &str) -> Value {
-        let (status, answer) = TestServer::request(self.control_address(), &format!("POST {path} HTTP/1.1\r\nHost: localhost"), body);
-        assert_eq!(status, 200, "{path} {body}: {answer}");
-        serde_json::from_str(&answer).expect("the answer is JSON")
-    }
-
-    /// Sends an HTTP request with this first line and these headers. Returns the status and the body.
-    pub fn request(to: SocketAddr, head: &str, body: &str) -> (u16, String) {
-        let (mut stream, mut answer) = (TcpStream::connect(to).expect("the port is open"), String::new());
-        let request = format!("{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer)).expect("the request is answered");
-        let (head, body) = answer.split_once("\r\n\r\n").expect("the answer has a head");
-        (head[9..12].parse().expect("a status"), body.to_owned())
+        let response =
+            http1::request(self.control_address(), &format!("POST {path} HTTP/1.1\r\nHost: localhost"), body).expect("a response");
+        assert_eq!(response.status, 200, "{path} {body}: {}", response.body);
+        serde_json::from_str(&response.body).expect("the response is JSON")
     }
 }
 
