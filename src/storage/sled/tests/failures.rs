@@ -4,19 +4,16 @@ use std::process::Command;
 
 use super::*;
 
-/// A private tmpfs; `mount` returns `None` where mounting is not permitted.
+/// A private tmpfs.
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
-    fn mount(megabytes: u32) -> Option<Tmpfs> {
+    fn mount(megabytes: u32) -> Tmpfs {
         let dir = tempdir();
         let options = format!("size={megabytes}m,mode=700");
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(dir.path()).output();
-        if mounted.is_ok_and(|output| output.status.success()) {
-            return Some(Tmpfs(dir));
-        }
-        eprintln!("skipped: mounting a tmpfs is not permitted here");
-        None
+        let output = Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(dir.path()).output().unwrap();
+        assert!(output.status.success(), "failed to mount a tmpfs: {}", String::from_utf8_lossy(&output.stderr));
+        Tmpfs(dir)
     }
 
     fn resize(&self, megabytes: u32) {
@@ -32,8 +29,9 @@ impl Drop for Tmpfs {
 }
 
 #[test]
+#[ignore = "needs root to mount a tmpfs"]
 fn full_disk_is_detected_before_any_change() {
-    let Some(mount) = Tmpfs::mount(48) else { return };
+    let mount = Tmpfs::mount(48);
     let dir = mount.0.path().join("state");
     let backend = Sled::open(&dir).unwrap();
     let mut applied = Vec::new();
@@ -80,9 +78,10 @@ fn full_disk_is_detected_before_any_change() {
 
 /// The store also recovers when the reserve is not enough and sled itself runs out of space in the middle of a batch.
 #[test]
+#[ignore = "needs root to mount a tmpfs"]
 fn reopen_recovers_after_sled_runs_out_of_space() {
     for batch_values in [1, 7, 60] {
-        let Some(mount) = Tmpfs::mount(40) else { return };
+        let mount = Tmpfs::mount(40);
         let dir = mount.0.path().join("state");
         let backend = Sled::open(&dir).unwrap();
         let mut batches = Vec::new();
