@@ -5,8 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::build::{IntoOp, delete, everything, put, range, txn, watch};
-use harness::http1;
-use harness::{until, until_some};
+use harness::{http1, until, until_some};
 use quorate::client::{EventKind, WatchMessage};
 use quorate::proto::EncodedKv;
 use quorate::proto::etcdserverpb::compare::CompareResult;

@@ -3,15 +3,13 @@
 use harness::pb::*;
 use harness::secure::Pki;
 use harness::users::{ROOT_PASSWORD, Token, User};
-use harness::{Standalone, raw};
+use harness::{Standalone, TlsClient, http1, raw};
 use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Response, Status};
 
-use crate::auth::range_head;
 use crate::auth::watches::UserStream;
-use crate::auth::{CHEAP, Member};
+use crate::auth::{CHEAP, Member, range_head};
 use crate::kinds;
-use harness::{TlsClient, http1};
 
 const DENIED: &str = "etcdserver: permission denied";
 const NO_USER: &str = "etcdserver: user name is empty";

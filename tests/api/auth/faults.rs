@@ -20,21 +20,19 @@ use base64::prelude::*;
 use harness::pb::*;
 use harness::trio::{NAMES, Trio, url};
 use harness::users::{ROOT_PASSWORD, User, changed, enable, settled};
-use harness::{Kind, TIMEOUT, eventually, setting};
+use harness::{Kind, TIMEOUT, TlsClient, eventually, http1, setting};
 use quorate::ApplyError;
 use quorate::proto::authpb::permission::Type;
 use rand::prelude::*;
 use rand::rngs::StdRng;
+use tokio::net::TcpStream;
 use tokio::task::{LocalSet, spawn_local};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use crate::auth::CHEAP;
-use crate::auth::range_head;
 use crate::auth::watches::UserStream;
 use crate::auth::windows::{Call, Outcome, Window, check_calls};
-use harness::{TlsClient, http1};
-use tokio::net::TcpStream;
+use crate::auth::{CHEAP, range_head};
 
 const USERS: usize = 4;
 

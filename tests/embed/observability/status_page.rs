@@ -169,7 +169,7 @@ async fn client_shows_its_external_etcd() {
 fn get_with(at: &str, path: &str, authorization: &str) -> String {
     let header = if authorization.is_empty() { String::new() } else { format!("\r\nAuthorization: {authorization}") };
     let response = http1::request(at, &format!("GET {path} HTTP/1.0{header}"), "").unwrap();
-    response.head + &response.body
+    [response.head, response.body].join("\r\n\r\n")
 }
 
 #[tokio::test]

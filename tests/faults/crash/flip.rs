@@ -184,18 +184,17 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
 }
 
 /// Starts a member on a damaged copy. Returns whether it refused to start.
-async fn start_damaged(program: &Kind, home: &Home, data: &Path, file: &Path, expected: &Served) -> bool {
-    let mut member = Standalone::in_dir(program, home.path(), data, &[]);
+async fn start_damaged(member: &mut Standalone, file: &Path, expected: &Served) -> bool {
     match member.try_launch().await {
         Ok(()) => {
-            assert_eq!(&served(&member).await, expected, "the served data");
+            assert_eq!(&served(member).await, expected, "the served data");
             member.kill();
             false
         }
         Err(refusal) => {
             assert_eq!(refusal.status.signal(), None, "the member died of a signal:\n{}", log_tail(&refusal.log));
             assert_eq!(refusal.status.code(), Some(1), "{}", log_tail(&refusal.log));
-            let path = data.join(file);
+            let path = member.data_dir().join(file);
             // If the damaged file is one of several state files that are read together, the error names their directory.
             let named =
                 [Some(path.as_path()), path.parent()].into_iter().flatten().any(|path| refusal.log.contains(&*path.to_string_lossy()));
@@ -223,21 +222,21 @@ async fn flips(killed: bool) {
     let count = setting("QUORATE_FLIPS", 3, 12);
     let how = if killed { "killed" } else { "closed" };
     let (data, expected) = template(&program, &home, how, &mut rng, killed).await;
+    let damaged = home.path().join("damaged");
+    let mut member = Standalone::in_dir(&program, home.path(), &damaged, &[]);
     let mut tally: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for file in files(&data) {
         let used = used(&data.join(&file));
         for at in offsets(used, count, &mut rng) {
             let mask = 1 << rng.random_range(0..8);
             let what = format!("{how}: {} at {at} of {used}, bits {mask:#04x}", file.display());
-            let damaged = home.path().join("damaged");
             copy(&data, &damaged);
             flip(&damaged.join(&file), at, mask);
             // Printed when the test fails.
             println!("flipping {what}");
-            let refused = start_damaged(&program, &home, &damaged, &file, &expected).await;
+            let refused = start_damaged(&mut member, &file, &expected).await;
             if refused {
                 flip(&damaged.join(&file), at, mask);
-                let mut member = Standalone::in_dir(&program, home.path(), &damaged, &[]);
                 member.launch().await;
                 assert_eq!(served(&member).await, expected, "the served data after the byte is flipped back");
                 member.kill();

@@ -18,7 +18,7 @@ async fn killed_under_load(name: &str, rounds: u64, reference: Option<Reference>
         trial.kill();
         trial.recover(load.finish().await).await;
         trial.compare(&mut mirror).await;
-        assert!(!trial.member.has_panicked());
+        assert!(!trial.member.has_panicked(), "the member panicked");
     }
     println!("{}", trial.ledger.summary(name));
 }
@@ -51,7 +51,7 @@ async fn sigterm_exits_cleanly_and_loses_nothing() {
         let status = trial.member.stop().await;
         // etcd re-raises the signal instead of exiting with code 0.
         assert!(trial.member.kind.is_etcd() || status.code() == Some(0), "{status}: {}", trial.member.log());
-        assert!(!trial.member.has_panicked());
+        assert!(!trial.member.has_panicked(), "the member panicked");
         let round = load.finish().await;
         trial.ledger.note_start(trial.member.launch().await);
         trial.settle(round).await;

@@ -32,7 +32,7 @@ async fn power_loss_loses_no_acknowledged_data() {
         disk.power_on().expect("the file system recovers");
         trial.recover(round).await;
         trial.compare(&mut mirror).await;
-        assert!(!trial.member.has_panicked());
+        assert!(!trial.member.has_panicked(), "the member panicked");
     }
     trial.member.kill();
     println!("{}", trial.ledger.summary("power"));

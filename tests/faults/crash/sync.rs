@@ -57,7 +57,7 @@ impl Fault {
             {
                 return Err(format!("strace: {status}: {}", read_log(&self.stderr_path)));
             }
-            assert!(begun.elapsed() < harness::TIMEOUT, "the member made no such call");
+            assert!(begun.elapsed() < Duration::from_secs(60), "the member made no such call");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())

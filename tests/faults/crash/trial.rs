@@ -62,7 +62,7 @@ impl<'a> Trial<'a> {
 
     /// Kills the member, which must not have panicked.
     pub fn kill(&mut self) {
-        assert!(!self.member.has_panicked());
+        assert!(!self.member.has_panicked(), "the member panicked");
         self.member.kill();
     }
 

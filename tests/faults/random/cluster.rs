@@ -1,5 +1,6 @@
 //! Three members as processes, and the faults injected into them.
 
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -106,7 +107,8 @@ impl Cluster {
             PowerDisk::new(&place, DISK_BYTES)
         };
         let disks = (0..MEMBERS).map(disk).collect::<Result<Vec<_>, _>>().unwrap_or_else(|why| {
-            println!("skipped: disk faults, because no test disks are available: {why}");
+            // The test runner would capture `eprintln!`.
+            let _ = writeln!(std::io::stderr(), "skipped: disk faults, because no test disks are available: {why}");
             assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "no fault may be skipped with CI=true");
             Vec::new()
         });
@@ -115,17 +117,15 @@ impl Cluster {
         let all = urls.iter().enumerate().map(|(at, url)| format!("{}={url}", NAMES[at])).collect::<Vec<_>>().join(",");
         let members: Vec<Standalone> = (0..MEMBERS)
             .map(|at| {
-                let own = [
-                    format!("--name={}", NAMES[at]),
-                    format!("--initial-advertise-peer-urls={}", urls[at]),
-                    format!("--experimental-snapshot-catchup-entries={catchup_entries}"),
-                ];
-                let mut flags: Vec<&str> = own.iter().map(String::as_str).collect();
-                flags.extend(["--initial-cluster", &all]);
-                flags.extend(FLAGS);
-                let threads = format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or([1, 2, 8][at]));
-                flags.extend((!program.is_etcd()).then_some(&*threads));
-                Standalone::in_dir(program, home.path(), &data(at, NAMES[at]), &flags)
+                let mut member = Standalone::in_dir(program, home.path(), &data(at, NAMES[at]), FLAGS);
+                member.name = NAMES[at].into();
+                member.add_flag(format!("--initial-advertise-peer-urls={}", urls[at]));
+                member.add_flag(format!("--initial-cluster={all}"));
+                member.add_flag(format!("--experimental-snapshot-catchup-entries={catchup_entries}"));
+                if !program.is_etcd() {
+                    member.add_flag(format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or([1, 2, 8][at])));
+                }
+                member
             })
             .collect();
         links.serve(std::array::from_fn(|at| ([127, 0, 0, 1], members[at].peer_port).into()));

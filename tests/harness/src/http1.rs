@@ -21,7 +21,7 @@ pub fn get(path: &str) -> String {
 /// Sends a request to an address or an `http` URL, and blocks until the response is complete.
 pub fn request(to: impl Display, head: &str, body: &str) -> io::Result<Response> {
     let (mut stream, mut received) = (std::net::TcpStream::connect(to.to_string().trim_start_matches("http://"))?, Vec::new());
-    stream.set_read_timeout(Some(crate::TIMEOUT))?;
+    stream.set_read_timeout(Some(crate::CALL_LIMIT))?;
     stream.write_all(encode(head, body).as_bytes())?;
     stream.read_to_end(&mut received)?;
     parse(&received)

@@ -14,13 +14,13 @@ use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
+use tokio::time::timeout;
 
 use crate::ports::free_port;
 use crate::trio::url;
-use crate::{Clients, Kind, Process, TestServer, log_tail, pb, read_log, serves};
+use crate::{CALL_LIMIT, Clients, Kind, Process, TIMEOUT, TestServer, log_tail, pb, read_log, serves};
 
-/// Timeout for a start or a stop. Generous, because several members may start at once.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running or stopped member, with its own ports.
 pub struct Standalone {
@@ -143,9 +143,9 @@ impl Standalone {
                 self.process = None;
                 return Err(Refusal { status, log: self.recent_log() });
             }
+            let mut cluster = Clients::lazy(&self.url(), CALL_LIMIT).cluster;
             if self.serves().await
-                && let Ok(list) =
-                    Clients::lazy(&self.url(), TIMEOUT).cluster.member_list(pb::MemberListRequest { linearizable: true }).await
+                && let Ok(Ok(list)) = timeout(CALL_LIMIT, cluster.member_list(pb::MemberListRequest { linearizable: true })).await
                 && list.get_ref().members.iter().any(|member| member.name == self.name)
             {
                 return Ok(());
@@ -180,7 +180,7 @@ impl Standalone {
 
     /// Whether the member serves a linearizable read within 5 seconds.
     pub async fn serves(&self) -> bool {
-        tokio::time::timeout(Duration::from_secs(5), serves(&self.url())).await.unwrap_or(false)
+        timeout(Duration::from_secs(5), serves(&self.url())).await.unwrap_or(false)
     }
 
     pub fn url(&self) -> String {
@@ -232,8 +232,8 @@ impl Standalone {
 
     /// Waits until the process exits on its own.
     pub async fn wait(&mut self) -> ExitStatus {
-        let status = self.process.take().expect("a running member").exit_within(TIMEOUT).await;
-        status.unwrap_or_else(|| panic!("{} did not exit within {TIMEOUT:?}", self.name))
+        let status = self.process.take().expect("a running member").exit_within(EXIT_TIMEOUT).await;
+        status.unwrap_or_else(|| panic!("{} did not exit within {EXIT_TIMEOUT:?}", self.name))
     }
 
     /// Sends SIGTERM and waits for the exit.
