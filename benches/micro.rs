@@ -23,7 +23,7 @@
 //! Times are the thread's CPU time, so that a busy machine has little effect; but `log` waits for other threads and the disk, and uses
 //! wall-clock time.
 //!
-//! # What the figures leave out
+//! # Excluded costs
 //! - Stores are in the state of a member that compacts often: each write changes an existing key, and from time to time everything is compacted
 //!   and written out, *while the clock is stopped*. That work belongs to the background thread, and would need its own benchmark.
 //! - Keys are visited in a scattered order, so that the processor's caches and branch prediction are no better than in production. Both

@@ -162,7 +162,7 @@ pub fn help_command(first_arg: &OsStr) -> String {
 /// Parses the arguments (without the program's name) and the variables; `read_file` reads the configuration file, if one is named.
 ///
 /// # Errors
-/// [`Error::Config`], whose text names the flag, variable or key, its value, and what is valid. The binary exits with 2.
+/// [`Error::Config`], whose text names the flag, variable or key, its value, and the valid values. The binary exits with 2.
 pub fn parse_invocation(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,

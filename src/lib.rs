@@ -61,6 +61,8 @@ mod dns;
 pub mod embed;
 mod error;
 mod etcd_data;
+#[cfg(test)]
+mod golden;
 mod lease;
 #[cfg(feature = "cli")]
 pub mod log_dump;
@@ -80,8 +82,6 @@ pub mod spans;
 mod status;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
-#[cfg(test)]
-mod golden;
 #[doc(hidden)]
 pub mod snapshot;
 #[doc(hidden)]

@@ -145,7 +145,7 @@ impl Fan {
             match field? {
                 Field::Number(4, 1) => return Err("a watcher was cancelled".into()),
                 Field::Bytes(11, event) => {
-                    let slot = slot_of(event)?.and_then(|slot| self.slots.get(slot)).ok_or("an event of a key that nobody wrote")?;
+                    let slot = slot_of(event)?.and_then(|slot| self.slots.get(slot)).ok_or("an event for an unknown key")?;
                     let arrived = slot.arrived.fetch_add(1, Ordering::Relaxed) + 1;
                     if arrived == self.watchers {
                         slot.all_arrived.notify_one();
@@ -253,7 +253,7 @@ impl Watches {
         }
         let mut state = lock(&self.state);
         if created && !cancelled {
-            let waiter = state.starting.remove(&id).ok_or("a watch that nobody asked for")?;
+            let waiter = state.starting.remove(&id).ok_or("a response for an unknown watch")?;
             state.live.push_back(id);
             let _ = waiter.send(());
         } else if cancelled && (created || state.live.contains(&id)) {
@@ -341,7 +341,7 @@ impl Mixed {
             return Ok(());
         }
         if *revision != 0 {
-            return Err(format!("key {number} is no longer as of revision {revision}, though nobody else writes it").into());
+            return Err(format!("key {number} changed after revision {revision}, although it has no other writer").into());
         }
         let Some(response_op::Response::ResponseRange(found)) = answer.responses.into_iter().next().and_then(|op| op.response) else {
             return Err("a transaction without its read".into());

@@ -15,7 +15,7 @@ const NAME_BYTES_MAX: usize = 1024;
 /// Maximum total length of a member's advertised client URLs. The length is limited because every member stores them.
 const ADVERTISED_BYTES_MAX: usize = 4096;
 
-/// The error for a setting: its name, its value, and what is valid.
+/// The error for a setting: its name, its value, and the valid values.
 pub(super) fn invalid(setting: &str, value: impl Display, expected: impl Display) -> Error {
     Error::Config(format!("{setting} is {value}; {expected}"))
 }

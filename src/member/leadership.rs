@@ -368,6 +368,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn member_outside_the_membership_counts_all_members_as_peers() {
+        let members = std::collections::BTreeMap::from([(1, Default::default())]);
+        let membership = Membership::new(vec![[1].into()], members).unwrap();
+        assert_eq!((peer_count(&membership, 1), peer_count(&membership, 2)), (0, 1));
+    }
+
+    #[test]
     fn newest_of_quorum_needs_a_quorum_of_each_set() {
         let newest = |sets: &[BTreeSet<u64>]| newest_of_quorum(sets, |id| (*id < 10).then_some(*id));
         assert_eq!(newest(&[[1, 2, 3].into()]), Some(2));
