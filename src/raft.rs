@@ -8,7 +8,7 @@
 //! | [`log`] | stores openraft's log in the segments of the write-ahead log |
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
 //! | [`apply`] | applies entries to the state |
-//! | [`config`] | openraft's settings |
+//! | [`config`] | openraft's settings, and the departures from its contracts |
 //! | [`network`], [`rpc`] | clients of the other members; Raft's messages, and pipelined appends |
 //! | [`commit_notice`] | delays the appends that only announce a commit |
 //! | [`transfer`] | snapshots from one member to another |
@@ -50,6 +50,8 @@ pub(crate) mod network;
 pub(crate) mod restored;
 pub(crate) mod rpc;
 pub(crate) mod seed;
+#[cfg(test)]
+mod storage_tests;
 pub(crate) mod transfer;
 
 /// The type parameters with which this crate instantiates openraft.
@@ -65,7 +67,9 @@ impl openraft::RaftTypeConfig for TypeConfig {
     // At most one leader per term, as in the Raft paper and in etcd.
     type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
-    type Payload = EntryPayload<Proposal, u64, internal::Member>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, internal::Member>;
+    type Payload = Payload;
     type Entry = openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = crate::util::environment::Runtime;
     type Responder<T>
@@ -81,6 +85,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
 
 pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(crate) type Payload = EntryPayload<Proposal, Membership>;
 pub(crate) type RaftEntry = openraft::alias::EntryOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, internal::Member>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
@@ -162,7 +167,7 @@ mod kind {
 }
 
 /// Encodes a payload for the log.
-pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, internal::Member>) -> Bytes {
+pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
     match payload {
         EntryPayload::Blank => Bytes::from_static(&[kind::BLANK]),
         EntryPayload::Normal(proposal) => proposal.0.encoded.get_or_init(|| proposal.encode()).clone(),
@@ -178,7 +183,7 @@ pub(crate) fn encode_payload(payload: &EntryPayload<Proposal, u64, internal::Mem
 ///
 /// # Errors
 /// Returns a message if the payload is malformed. The caller adds the entry's index.
-pub(crate) fn decode_payload(encoded: Bytes) -> Result<EntryPayload<Proposal, u64, internal::Member>, String> {
+pub(crate) fn decode_payload(encoded: Bytes) -> Result<Payload, String> {
     let kind = *encoded.first().ok_or("the entry has no kind byte")?;
     let bytes = encoded.slice(1..);
     match kind {

@@ -228,7 +228,7 @@ impl MemberContext {
         self.tasks.close();
         self.tasks.wait().await;
         self.network.transport.stop().await;
-        if let Err(err) = self.raft.shutdown().await {
+        if let Err(err) = Box::pin(self.raft.shutdown()).await {
             tracing::error!(error = %err, "failed to stop Raft");
         }
     }
@@ -357,7 +357,7 @@ impl MemberContext {
                 && self.reported_commit.fetch_max(committed.index, Ordering::Relaxed) < committed.index
             {
                 let notice = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: Some(committed) };
-                let _ = self.raft.append_entries(notice).await;
+                let _ = Box::pin(self.raft.append_entries(notice)).await;
             }
             std::future::pending().await
         };

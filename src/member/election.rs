@@ -1,11 +1,11 @@
 //! Elections: decides when this member stands as a candidate, and which candidates it votes for.
 //!
 //! A voter stands after one to 1.25 election timeouts without a leader, or immediately if the transport reports the leader as lost. It
-//! first collects pre-votes, which change no state, so a member that wrongly believes the leader is gone does not disturb the cluster.
-//! openraft then runs the election.
+//! first collects pre-votes, which start no new term, so a member that wrongly believes the leader is gone does not disturb the cluster.
+//! openraft runs both rounds; `raft::config` explains why it does not decide their timing.
 //!
 //! ```text
-//! leader silent or lost -> pre-votes of a quorum -> openraft: new term, votes -> leader
+//! leader silent or lost -> openraft: pre-votes of a quorum, new term, votes -> leader
 //! ```
 //!
 //! - A member refuses its vote while it has a live leader, unless that leader is transferring its leadership.
@@ -21,32 +21,27 @@
 //!   by an election timeout, which covers the renewals that the old leader may still accept.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::future::pending;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
 
 use super::context::MemberContext;
 use super::fitness::{Fitness, IDLE_POLLS};
-use super::leadership::is_quorum;
 use crate::error::{Error, Result};
 use crate::proto::peer::{VoteRequest, VoteResponse};
 use crate::proto::stream::Problem;
-use crate::raft::network::MemberClient;
-use crate::raft::{LogId, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
-use crate::util::backoff::Backoff;
+use crate::raft::{LogId, TypeConfig, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::util::environment;
 use crate::util::sync::lock;
 
-/// The initial delay before asking again for a pre-vote that was refused. The delay doubles, up to a quarter of an election timeout.
-const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);
+/// An id that no member has.
+const NO_MEMBER: u64 = 0;
 
 /// How much longer an unfit member waits than a fit member before it stands for election, in election timeouts.
 const UNFIT_TIMEOUTS: u32 = 2;
@@ -70,8 +65,17 @@ struct State {
     voted: Option<Instant>,
     /// After granting a pre-vote, this member does not stand until this time, so that the candidate can go first.
     yields_until: Option<Instant>,
-    is_pre_voting: bool,
+    round: Option<PreVoteRound>,
 }
+
+/// This member's round of pre-votes.
+struct PreVoteRound {
+    rank: Rank,
+    abandon: CancellationToken,
+}
+
+/// A candidate's last log id and member id. Of two simultaneous candidates, the greater proceeds.
+type Rank = (Option<LogId>, Reverse<u64>);
 
 /// A random duration below `most`.
 fn jitter(most: Duration) -> Duration {
@@ -167,83 +171,75 @@ impl Election {
         Some(due + penalty).max(yields_until)
     }
 
-    /// Collects pre-votes while `is_due` holds, and starts an election if a quorum grants them.
+    /// Starts an election, if a quorum grants its pre-votes while `is_due` holds.
     async fn stand(&self, is_due: impl Fn() -> bool) -> Result<()> {
+        // This call queues behind the vote requests of other members, which may change whether an election is due.
+        let (before, last) = self.position().await?;
+        if !is_due() {
+            return Ok(());
+        }
         // A lost connection does not prove that the leader is down, so a quorum must agree even if `pre-vote` is disabled.
         if self.ctx.options.pre_vote || self.ctx.leadership.leader_lost().is_some() {
-            lock(&self.state).is_pre_voting = true;
-            let (vote, last) = self.position().await?;
-            let term = self.pre_vote(vote, last, &is_due).await;
-            // This call queues behind any pre-vote requests that other members sent meanwhile, because those also wait for Raft.
-            let has_voted = self.position().await?.0 != vote;
-            lock(&self.state).is_pre_voting = false;
-            let Some(term) = term.filter(|_| !has_voted && is_due()) else { return Ok(()) };
-            if term > vote.leader_id.term {
-                self.abstain(term).await?;
-            }
+            self.pre_vote(before, last, is_due).await?;
+        } else {
+            self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
         }
-        tracing::info!(term = self.ctx.leadership.term() + 1, "standing for election");
-        lock(&self.state).voted = Some(Instant::now());
-        self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
         // Wait until this member's own vote is on disk, because the other voters are asked only after that.
-        self.position().await?;
-        lock(&self.state).voted = Some(Instant::now());
+        let candidate = self.position().await?.0.leader_id;
+        if candidate != before.leader_id && candidate.voted_for == self.ctx.id() {
+            tracing::info!(term = candidate.term, "standing for election");
+            lock(&self.state).voted = Some(Instant::now());
+        }
         Ok(())
     }
 
-    /// Requests pre-votes until a quorum grants them. Returns the highest term seen among the voters, or `None` if the attempt is
-    /// abandoned.
-    async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Option<u64> {
-        let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
-        let (own, term) = (self.ctx.id(), AtomicU64::new(vote.leader_id.term));
-        let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
-        let mut grants: FuturesUnordered<_> =
-            others.map(|(&id, member)| self.until_granted(self.ctx.network.client(id, member), last, &term)).collect();
-        // Limit the attempt, because pre-votes go stale and the membership may change.
+    /// Runs a round of pre-votes until the term advances or the round is abandoned. The term advances when openraft starts the election, or
+    /// learns of a later term from a voter.
+    async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Result<()> {
+        let abandon = self.ctx.network.begin_pre_vote();
+        let _round = abandon.clone().drop_guard();
+        lock(&self.state).round = Some(PreVoteRound { rank: (last, Reverse(self.ctx.id())), abandon: abandon.clone() });
+        self.end_lease(vote).await?;
+        // openraft drops the round silently if it accepts an append, which also renews the vote's timestamp.
+        let vote_time = async || self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await.map_err(Error::failed);
+        let began = vote_time().await?;
+        self.ctx.raft.trigger().elect(true).await.map_err(Error::failed)?;
+        // Limit the round, because pre-votes go stale and the membership may change.
         let expiry = Instant::now() + 2 * self.fitness.election_timeout();
-        let mut granted = BTreeSet::from([own]);
-        while !is_quorum(&granted, membership.get_joint_config()) {
+        let mut metrics = self.ctx.raft.metrics();
+        while metrics.borrow_and_update().current_term <= vote.leader_id.term && is_due() && Instant::now() < expiry {
             tokio::select! {
                 biased;
-                Some(id) = grants.next() => drop(granted.insert(id)),
-                () = self.ctx.next_tick(self.ctx.options.heartbeat) => {}
-            }
-            if !is_due() || Instant::now() >= expiry {
-                return None;
-            }
-        }
-        Some(term.load(Ordering::Relaxed))
-    }
-
-    /// Asks one voter for its pre-vote until the voter grants it. Returns the voter's id.
-    async fn until_granted(&self, client: MemberClient, last: Option<LogId>, term: &AtomicU64) -> u64 {
-        let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.ctx.options.election_timeout / 4);
-        loop {
-            let vote = vote_to_proto(&Vote::new(term.load(Ordering::Relaxed).saturating_add(1), self.ctx.id()));
-            let request = VoteRequest { vote: Some(vote), last: last.map(log_id_to_proto), transfer: false, ask_only: true };
-            if let Ok(response) = client.call(request, client.vote_limit()).await {
-                term.fetch_max(response.vote.map_or(0, |vote| vote.term), Ordering::Relaxed);
-                if response.granted {
-                    return client.id();
+                () = abandon.cancelled() => break,
+                changed = metrics.changed() => changed.map_err(|_| Error::Stopped)?,
+                () = self.ctx.next_tick(self.ctx.options.heartbeat) => {
+                    if vote_time().await? != began {
+                        break;
+                    }
                 }
             }
-            sleep(backoff.next_delay()).await;
         }
+        Ok(())
     }
 
-    /// Stops leading in a term, without a successor.
+    /// Ends openraft's lease on the leader that `vote` names, if any, so that openraft takes part in an election.
+    async fn end_lease(&self, vote: Vote) -> Result<()> {
+        if !vote.committed {
+            return Ok(());
+        }
+        self.ctx.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_MEMBER, None)).await.map(drop).map_err(Error::failed)
+    }
+
+    /// Stops leading in a term, without a successor: advances to the next term with a vote for no member.
     pub(super) async fn step_down(&self, term: u64) {
-        if self.abstain(term + 1).await.is_err() {
+        let request = openraft::raft::VoteRequest {
+            vote: Vote::new(term + 1, NO_MEMBER),
+            last_log_id: Some(log_id(u64::MAX, 0)),
+            leadership_transfer_from: Some(Vote::new_committed(term, self.ctx.id())),
+        };
+        if self.ctx.raft.vote(request).await.is_err() {
             pending().await
         }
-    }
-
-    /// Advances to `term` with a vote for no member, unless this member has already reached that term. openraft has no other way to leave a
-    /// term.
-    async fn abstain(&self, term: u64) -> Result<()> {
-        let mut request = openraft::raft::VoteRequest::new(Vote::new(term, 0), Some(log_id(u64::MAX, 0)));
-        request.leadership_transfer = true;
-        self.ctx.raft.vote(request).await.map(drop).map_err(Error::failed)
     }
 
     /// Returns this member's vote and last log id. Waits if Raft is writing a vote to disk.
@@ -255,28 +251,36 @@ impl Election {
 
     /// Answers a request for a vote, or for a pre-vote (`ask_only`).
     pub async fn serve(&self, request: VoteRequest) -> Result<VoteResponse> {
-        let (vote, their_last) = (vote_from_proto(request.vote.unwrap_or_default()), request.last.map(log_id_from_proto));
-        let candidate = vote.leader_id.voted_for;
-        let (own_vote, last) = self.position().await?;
-        let respond = |vote, last: Option<LogId>, granted| {
-            Ok(VoteResponse { vote: Some(vote_to_proto(&vote)), granted, last: last.map(log_id_to_proto) })
-        };
+        let mut rpc = openraft::raft::VoteRequest::<TypeConfig>::new(
+            vote_from_proto(request.vote.unwrap_or_default()),
+            request.last.map(log_id_from_proto),
+        );
+        let candidate = rpc.vote.leader_id.voted_for;
+        let rank = (rpc.last_log_id, Reverse(candidate));
         let prefers_another = || self.supports_leader(candidate) || self.waits_for_reachable(candidate);
-        if self.fitness.lost_entries.is_missing(last) || (!request.transfer && prefers_another()) {
-            return respond(own_vote, last, false);
+        if request.ask_only && !prefers_another() {
+            // Do this before any wait: the candidate's grant may be right behind its request, and would start this member's election.
+            self.abandon_round_below(rank);
         }
-        if request.ask_only {
-            let goes_first = (last, Reverse(self.ctx.id())) > (their_last, Reverse(candidate));
-            return respond(own_vote, last, their_last >= last && self.grant_pre_vote(own_vote, goes_first));
+        let (own_vote, last) = self.position().await?;
+        let is_refused = self.fitness.lost_entries.is_missing(last)
+            || (!request.transfer && prefers_another())
+            || (request.ask_only && (rpc.last_log_id < last || !self.yield_to(rank, own_vote)));
+        if is_refused {
+            return Ok(VoteResponse { vote: Some(vote_to_proto(&own_vote)), granted: false, last: last.map(log_id_to_proto) });
         }
-        // The flag skips openraft's leader lease, which `supports_leader` replaces.
-        let mut rpc = openraft::raft::VoteRequest::new(vote, their_last);
-        rpc.leadership_transfer = true;
-        let response = self.ctx.raft.vote(rpc).await.map_err(Error::failed)?;
-        if response.vote_granted {
+        if request.transfer {
+            rpc.leadership_transfer_from = Some(own_vote);
+        } else {
+            self.end_lease(own_vote).await?;
+        }
+        let response = if request.ask_only { self.ctx.raft.pre_vote(rpc).await } else { self.ctx.raft.vote(rpc).await };
+        let response = response.map_err(Error::failed)?;
+        if response.vote_granted && !request.ask_only {
             lock(&self.state).voted = Some(Instant::now());
         }
-        respond(response.vote, response.last_log_id, response.vote_granted)
+        let last = response.last_log_id.map(log_id_to_proto);
+        Ok(VoteResponse { vote: Some(vote_to_proto(&response.vote)), granted: response.vote_granted, last })
     }
 
     /// How long this member keeps supporting a leader, or a candidate that it voted for, after last hearing from it.
@@ -288,7 +292,7 @@ impl Election {
     fn supports_leader(&self, candidate: u64) -> bool {
         let leadership = &self.ctx.leadership;
         let is_live = || leadership.leader_lost().is_none() && leadership.heard().is_some_and(|heard| heard.elapsed() < self.support());
-        leadership.is_leader() || (![0, candidate].contains(&leadership.leader()) && is_live())
+        leadership.is_leader() || (![NO_MEMBER, candidate].contains(&leadership.leader()) && is_live())
     }
 
     /// Whether this member cannot call the candidate, and another candidate may still win. Under a leader that it cannot call, this member
@@ -300,13 +304,23 @@ impl Election {
             && leaderless < UNREACHABLE_TIMEOUTS * self.fitness.election_timeout()
     }
 
-    fn grant_pre_vote(&self, own_vote: Vote, goes_first: bool) -> bool {
-        let (mut state, timeout) = (lock(&self.state), self.ctx.options.election_timeout);
+    /// Abandons this member's round of pre-votes if a candidate of this rank goes first.
+    fn abandon_round_below(&self, rank: Rank) {
+        if let Some(round) = lock(&self.state).round.as_ref().filter(|round| round.rank < rank) {
+            round.abandon.cancel();
+        }
+    }
+
+    /// Whether a candidate may have this member's pre-vote. If so, this member lets it stand first, unless its own round outranks it.
+    fn yield_to(&self, rank: Rank, own_vote: Vote) -> bool {
+        self.abandon_round_below(rank);
+        let mut state = lock(&self.state);
         // Refuse the pre-vote, because the election in which this member last voted may still succeed.
         if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support()) {
             return false;
         }
-        if !(state.is_pre_voting && goes_first) {
+        if state.round.as_ref().is_none_or(|round| round.abandon.is_cancelled()) {
+            let timeout = self.ctx.options.election_timeout;
             state.yields_until = Some(Instant::now() + timeout / 4 + jitter(timeout / 4));
         }
         true

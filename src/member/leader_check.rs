@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::context::MemberContext;
 use super::leadership::{has_applied_own_term, is_quorum};
 use crate::raft::{LogId, Membership, StoredMembership, Vote};
+use crate::util::environment::{self, Fault};
 use crate::util::sync::lock;
 
 /// A reply counts as late after twice the usual round trip plus this margin, which allows for scheduling delays on a busy machine.
@@ -87,7 +88,7 @@ impl LeaderCheck {
                 if now.state != ServerState::Leader || self.ctx.vote()?.leader_id != vote.leader_id {
                     return None;
                 }
-                if has_applied_own_term(&now) {
+                if has_applied_own_term(&now) || environment::has_fault(Fault::EarlyReads) {
                     return Some((vote, now.membership_config.clone()));
                 }
             }

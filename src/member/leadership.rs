@@ -132,6 +132,11 @@ pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
     now.last_applied.is_some_and(|applied| *applied.leader_id == now.current_term)
 }
 
+/// The last known leader. openraft still names a removed leader that has stepped down, because its vote is unchanged.
+fn current_leader(now: &RaftMetrics<TypeConfig>) -> Option<u64> {
+    now.current_leader.filter(|leader| *leader != now.id || now.state == ServerState::Leader)
+}
+
 impl LeaderTracker {
     /// Creates the tracker for member `id`.
     pub(super) fn new(id: u64, election_timeout: Duration, raft: Raft, machine: Arc<StateMachine>, network: Network) -> Arc<LeaderTracker> {
@@ -267,7 +272,7 @@ impl LeaderTracker {
     /// Updates the tracker from Raft's metrics.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         self.term.store(now.current_term, Ordering::Relaxed);
-        let leader = now.current_leader.unwrap_or(0);
+        let leader = current_leader(now).unwrap_or(0);
         if leader != self.leader.swap(leader, Ordering::Relaxed) {
             *lock(&self.leader_since) = Instant::now();
             self.leader_changed.notify_waiters();
@@ -325,7 +330,7 @@ impl LeaderTracker {
         let mut metrics = self.raft.metrics();
         // Read the metrics instead of `leader()`, which may be updated only after this check. A stale value would be noticed only at the
         // next change of the metrics, which could take a long time.
-        while metrics.borrow_and_update().current_leader == Some(leader) && metrics.changed().await.is_ok() {}
+        while current_leader(&metrics.borrow_and_update()) == Some(leader) && metrics.changed().await.is_ok() {}
     }
 
     /// Estimates the time that a request from this member spends on the network: one round trip to the leader, plus one from the leader to
@@ -338,15 +343,6 @@ impl LeaderTracker {
     }
 
     // ---- The leader's view of other members
-
-    /// The last instant at which this member is known to have been the leader in `term`, meaning that a quorum has acknowledged messages
-    /// sent at or after that instant.
-    ///
-    /// openraft's own timestamp may be too recent, because it credits one reply to all pipelined appends that end at the same entry.
-    pub(super) fn confirmed(&self, now: &RaftMetrics<TypeConfig>, term: u64) -> Option<Instant> {
-        let sent = |id: &u64| if *id == self.id { Some(Instant::now()) } else { Some(self.network.acknowledged(*id, term)?.sent) };
-        newest_of_quorum(now.membership_config.membership().get_joint_config(), sent)
-    }
 
     /// When this leader last heard from a member. Its contact with itself is always current.
     pub(super) fn contact(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> Contact {

@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use openraft::{RaftMetrics, ServerState};
+use openraft::alias::InstantOf;
+use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -66,7 +67,7 @@ pub(crate) struct LeaseKeeper {
     /// The term in which this member's lessor tracks time, or 0. Changed only with the lessor locked.
     term: AtomicU64,
     /// The send time of the newest message that a quorum has acknowledged in that term.
-    confirmed: watch::Sender<Option<Instant>>,
+    confirmed: watch::Sender<Option<InstantOf<TypeConfig>>>,
     /// The next lease id to try. It starts at a random number on each startup.
     next_id: OnceLock<AtomicU64>,
     refusals: LogLimiter,
@@ -97,7 +98,8 @@ impl LeaseKeeper {
         let before = self.term.load(Ordering::Relaxed);
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
         let term = if leads { now.current_term } else { 0 };
-        let confirmed = if leads && !self.ctx.leadership.is_sole_voter() { self.ctx.leadership.confirmed(now, term) } else { None };
+        // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then.
+        let confirmed = now.last_quorum_acked.filter(|_| leads && !self.ctx.leadership.is_sole_voter()).map(|sent| sent.into_inner());
         let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
         if term != before {
             self.restart_clocks(term);
@@ -124,7 +126,8 @@ impl LeaseKeeper {
     /// Whether this member was still the leader half an election timeout before `asked`. That suffices because a later leader extends every
     /// lease by a full election timeout.
     fn is_confirmed(&self, asked: Instant) -> bool {
-        let is_recent = |confirmed: Instant| confirmed + self.ctx.options.election_timeout / 2 > asked;
+        let age_max = asked.elapsed() + self.ctx.options.election_timeout / 2;
+        let is_recent = |confirmed: InstantOf<TypeConfig>| confirmed.elapsed() < age_max;
         self.ctx.leadership.is_sole_voter()
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
     }

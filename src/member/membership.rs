@@ -329,13 +329,16 @@ impl ClusterMembership {
     async fn append(&self, plan: Plan, at: Option<LogId>) -> Result<Appended> {
         let is_current = [Precondition::LastMembershipLogId { last_membership_log_id: at }];
         let raft = &self.ctx.raft;
+        // Boxed, because openraft's futures are so deeply nested that a host's own would exceed the compiler's recursion limit.
         let result = match plan {
             Plan::Replace(membership) => {
                 let has_other_voters = !membership.voter_ids().eq([self.ctx.id()]);
                 let _adding = has_other_voters.then(|| self.ctx.leadership.adding_voters());
-                raft.append_membership(membership, EntryPayload::Blank, is_current).await
+                Box::pin(raft.append_membership(membership, EntryPayload::Blank, is_current)).await
             }
-            Plan::Update(id, member) => raft.change_membership_if(ChangeMembers::SetNodes([(id, member)].into()), true, is_current).await,
+            Plan::Update(id, member) => {
+                Box::pin(raft.change_membership_if(ChangeMembers::SetNodes([(id, member)].into()), true, is_current)).await
+            }
         };
         use ChangeMembershipError::{InProgress, UncommittedLeaderLog};
         match result {

@@ -1,10 +1,9 @@
 //! Passes the leader's messages (entries, heartbeats and leadership transfers) to openraft.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 use prost::Message;
 use tokio::sync::Mutex;
 use tonic::Code;
@@ -73,7 +72,7 @@ impl RaftService {
     async fn pass_to_raft(&self, request: AppendRequest) -> Result<AppendResponse> {
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
         let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
-        if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(answer, Err(AppendError::HigherVote(_))) {
             // Only the leader sends appends, so this counts as contact with the leader.
             self.ctx.leadership.hear_leader();
         }
@@ -89,22 +88,9 @@ impl RaftService {
         // A read confirmation only checks the vote, so it can be answered without going through Raft's event loop.
         if previous.is_none() && request.committed.is_none() && vote.is_some() && vote == self.ctx.vote() {
             self.ctx.leadership.hear_leader();
-            return Ok(rpc::append_answer(AppendEntriesResponse::Success));
+            return Ok(rpc::append_answer(Ok(None)));
         }
-        let is_disk_busy = self.ctx.wal.waits_at().is_some();
-        let mut answer = pin!(self.pass_to_raft(request));
-        // openraft answers only when all earlier entries are on disk. A heartbeat only confirms the vote, so it need not wait for the disk.
-        let accepted = self.ctx.raft.with_raft_state(move |state| {
-            Some(*state.vote_ref()) == vote && previous.is_none_or(|previous| state.log_ids.get(previous.index) == Some(previous))
-        });
-        let answer = tokio::select! {
-            biased;
-            answer = &mut answer => answer?,
-            Ok(true) = accepted, if is_disk_busy => {
-                self.ctx.leadership.hear_leader();
-                rpc::append_answer(AppendEntriesResponse::Success)
-            }
-        };
+        let answer = self.pass_to_raft(request).await?;
         if let (Some(Outcome::Conflict(_)), Some(acknowledged)) = (&answer.outcome, previous) {
             self.fitness.lost_entries.record(acknowledged).await?;
         }

@@ -214,8 +214,7 @@ impl SnapshotReceiver {
         let store = prepared.store().clone();
         let snapshot = openraft::storage::Snapshot { meta: prepared.meta(), snapshot: SnapshotHandle::Incoming(Box::new(prepared)) };
         // First send a heartbeat that commits the snapshot's last entry if the log has it: the log is then applied, and the snapshot is
-        // ignored. Otherwise openraft (0.10.0-alpha.37) moves its log position back to the snapshot, and applies no later entry until a new
-        // one arrives.
+        // ignored, so that the member keeps its store and its clients' tokens.
         let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
         // Ignore the result, because the next call also reports a rejected vote or a stopped Raft.
         let _ = self.ctx.raft.append_entries(commit).await;

@@ -76,11 +76,14 @@ impl LeadershipTransfer {
             }
             let why = reason.description();
             let Some(to) = successor else {
-                match reason {
-                    Reason::Removed => tracing::info!(reason = why, "this leader steps down"),
-                    _ => tracing::warn!(reason = why, "this leader steps down"),
+                if reason == Reason::Removed {
+                    tracing::info!(reason = why, "this leader steps down");
+                    // This fails only if Raft has stopped, which `Member` reports.
+                    let _ = self.ctx.raft.trigger().refresh_server_state(None, None).await;
+                } else {
+                    tracing::warn!(reason = why, "this leader steps down");
+                    self.election.step_down(term).await;
                 }
-                self.election.step_down(term).await;
                 continue;
             };
             tracing::warn!(to = %format_args!("{to:x}"), reason = why, "this leader transfers its leadership");
@@ -93,7 +96,7 @@ impl LeadershipTransfer {
     /// Asks a voter to lead in this member's place.
     async fn transfer(&self, to: u64) -> Result<()> {
         self.ctx.leadership.begin_transfer(to);
-        self.ctx.raft.trigger().transfer_leader(to).await.map_err(Error::failed)
+        Box::pin(self.ctx.raft.trigger().transfer_leader(to)).await.map_err(Error::failed)
     }
 
     /// Prepares for shutdown. This member will not lead again, and hands over to another voter if one is ready, so that the cluster need

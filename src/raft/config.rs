@@ -1,38 +1,49 @@
-//! openraft's configuration.
+//! openraft's configuration, and every departure from its contracts.
 //!
-//! openraft derives its RPC deadlines and its leader lease from its heartbeat and election timers, and discards replies that miss them. Its
-//! timers are therefore disabled and set too long to matter. The member uses its own timers to send heartbeats, stand for election, support
-//! a live leader and step down (`member::heartbeat`, `member::election`, `member::transfer`), and the transport fails calls that make no
-//! progress.
+//! openraft replicates the log, counts votes and pre-votes, and accepts replies however late they arrive. The member decides *when* to act,
+//! because its timeouts follow the latency of its disks and the state of its connections, whereas openraft's are fixed at startup.
+//!
+//! | departure | reason | code |
+//! |---|---|---|
+//! | The member sends heartbeats and starts elections. | Timeouts vary, and an unfit member stands last. | `member::heartbeat`, `member::election` |
+//! | RPCs ignore `RPCOption::soft_ttl`. | A call fails when it makes no progress, so that a large append can cross a slow link. | [`rpc`](super::rpc) |
+//! | The leader lease lasts an hour. A voter ends it with a transfer notice that names no successor. | A voter that has lost its connection to the leader must vote at once, and openraft has no other way to end a lease. A short lease would make the leader refuse writes. No read relies on the lease. | `Election::end_lease` |
+//! | A transfer's vote request overrides the voter's lease, whichever leader authorized it. | The released message has only a flag. | `Election::serve` |
+//! | A leader steps down by voting for no member in the next term. | openraft can be told to step down only when it is removed. It keeps leading without a quorum, and ends a failed transfer only by its election timer. | `Election::step_down` |
+//! | `pre_vote` asks again instead of returning a refusal, and returns a grant from a later term as a refusal. | Voters notice the loss of a leader at different times, and earlier releases ignore the term. | `rpc::vote` |
+//! | Some heartbeats are sent and answered without openraft. | They confirm a read with the fewest messages, or tell a follower which entries it has lost. | `MemberClient::accepts`, `MemberClient::append`, `RaftService::heartbeat` |
+//! | A follower passes openraft empty appends in the leader's name. | A reply or a snapshot from the leader shows that an entry is committed, before the leader's own notice does. | `MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state` |
+//! | A follower's log may revert. | A data directory may be replaced with an older copy. The member then does not vote until it has caught up. | `member::lost_entries` |
+//! | `build_snapshot` returns only the position of the durable state; `get_current_snapshot` captures the applied state. | The state on disk is the snapshot, so building one only tells openraft how much of the log it may purge. | [`apply`](super::apply) |
+//! | `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never does. | Losing either in a crash is harmless. | [`log`](super::log) |
 
 use openraft::StepDownPolicy;
 
 use crate::error::{Error, Result};
-use crate::util::environment::{self, Fault};
 
-/// The value for openraft's unused timers: one hour, which is longer than any transport timeout.
+/// The value for openraft's unused timers, and thus for its leader lease: one hour, which is longer than any transport timeout.
 const UNUSED_TIMER_MS: u64 = 3_600_000;
 
 pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
     let config = openraft::Config {
         cluster_name: format!("{cluster_id:x}"),
         enable_tick: false,
+        enable_elect: false,
+        // A restarted leader would stand at once, without a pre-vote and whether or not it is fit.
+        enable_leader_restore: Some(false),
         heartbeat_interval: UNUSED_TIMER_MS,
         election_timeout_min: UNUSED_TIMER_MS + 1,
         election_timeout_max: UNUSED_TIMER_MS + 2,
+        // The automatic step-down waits for `heartbeat_interval`, so `member::transfer` triggers it instead.
         removed_leader_step_down: StepDownPolicy::Never,
-        // The delays after a member has rejected an append.
-        backoff: "20ms 40ms ...500ms".into(),
-        // A member that has lost entries is sent them again, and does not vote meanwhile: see `member::lost_entries`.
+        // The delays after a failed append.
+        backoff: Some("20ms 40ms ...500ms".into()),
         allow_log_reversion: Some(true),
         // Snapshots are triggered by the background writer's syncs, not by the number of entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         // `member::maintenance` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
-        // A leader that resumed its term after a restart would use its applied index as the read index, although later entries may have
-        // been committed. It must be elected again, and commit an entry of a new term, before it serves reads.
-        enable_leader_restore: Some(environment::has_fault(Fault::RestoredLeader)),
         ..openraft::Config::default()
     };
     config.validate().map_err(|err| Error::Config(err.to_string()))

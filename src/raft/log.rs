@@ -69,6 +69,12 @@ impl RecentEntries {
         }
     }
 
+    fn purge(&mut self, upto: u64) {
+        while self.entries.front().is_some_and(|(entry, _)| entry.log_id.index <= upto) {
+            self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
+        }
+    }
+
     /// The entries in `start..end`, up to `max_bytes` but at least one. `None` if `start` may precede the cache.
     fn get(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<RaftEntry>> {
         let first = self.entries.front()?.0.log_id.index;
@@ -268,6 +274,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
+        lock(&self.recent).purge(upto.index);
         // Purged entries are not read again, so it does not matter when the purge becomes durable.
         self.wal.purge(to_wal(upto), Box::new(|_| ())).map_err(to_io)
     }

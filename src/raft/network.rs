@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::machine::StateMachine;
@@ -22,14 +23,15 @@ pub(crate) struct Network {
     pub(super) machine: Option<Arc<StateMachine>>,
     pub(super) election_timeout: Duration,
     acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
+    /// The latest round of pre-votes; see [`Network::begin_pre_vote`].
+    pub(super) pre_vote_round: Arc<Mutex<CancellationToken>>,
 }
 
 /// Summarizes the replies in which one member accepted this member as the leader of a term.
 #[derive(Clone, Copy)]
 pub(crate) struct Acknowledged {
     pub term: u64,
-    /// When the latest acknowledged request was sent, and when the last reply arrived.
-    pub sent: Instant,
+    /// When the last reply arrived.
     pub replied: Instant,
     /// The highest entry that the member has acknowledged.
     pub entry: Option<LogId>,
@@ -46,7 +48,7 @@ pub(crate) struct MemberClient {
 
 impl Network {
     pub fn new(transport: Arc<Transport>, machine: Option<Arc<StateMachine>>, election_timeout: Duration) -> Network {
-        Network { transport, machine, election_timeout, acknowledged: Arc::default() }
+        Network { transport, machine, election_timeout, acknowledged: Arc::default(), pre_vote_round: Arc::default() }
     }
 
     /// Updates the transport's links to match a new membership.
@@ -58,6 +60,14 @@ impl Network {
     /// Returns a client for calls to member `id`.
     pub fn client(&self, id: u64, member: &internal::Member) -> MemberClient {
         MemberClient { network: self.clone(), link: self.transport.link(id, &member.peer_urls), sends_heartbeats: false }
+    }
+
+    /// Begins a round of pre-votes. openraft's requests are repeated until they are granted. Cancelling the returned token abandons them,
+    /// so that no later grant starts an election.
+    pub fn begin_pre_vote(&self) -> CancellationToken {
+        let round = CancellationToken::new();
+        std::mem::replace(&mut *lock(&self.pre_vote_round), round.clone()).cancel();
+        round
     }
 
     /// When a member last showed that it follows this leader in `term`, either by replying or, after a reply, by receiving a large append.
@@ -73,7 +83,7 @@ impl Network {
         let mut acknowledged = lock(&self.acknowledged);
         let known = acknowledged.entry(id).or_insert(reply);
         if known.term == reply.term {
-            *known = Acknowledged { sent: known.sent.max(reply.sent), entry: known.entry.max(reply.entry), ..reply };
+            *known = Acknowledged { entry: known.entry.max(reply.entry), ..reply };
         } else if known.term < reply.term {
             *known = reply;
         }

@@ -9,10 +9,9 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption, RaftNetworkFactory};
+use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
 };
 use openraft::{AnyError, OptionalSend};
 use tokio::time::Instant;
@@ -32,6 +31,7 @@ use super::{
 };
 
 mod replication;
+mod vote;
 
 use replication::pipeline;
 
@@ -39,7 +39,7 @@ use replication::pipeline;
 /// reply still counts; a member that is gone is detected much sooner, because its streams fall silent.
 const REPLY_TIMEOUTS: u32 = 10;
 
-type AppendReply = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendReply = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = MemberClient;
@@ -71,8 +71,8 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
         Box::pin(async move {
             let method = if self.sends_heartbeats { Method::Heartbeat } else { Method::Append };
             if !self.sends_heartbeats {
-                // Wait for a connection, because openraft retries a failed pipeline start without backoff. The wait is limited, because the
-                // log would never be purged unless the attempt failed from time to time.
+                // Wait for a connection, so that replication resumes as soon as the member is back. The wait is limited, because the log
+                // would never be purged unless the attempt failed from time to time.
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
@@ -80,15 +80,6 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
-    }
-}
-
-impl NetVote<TypeConfig> for MemberClient {
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let (vote, last) = (Some(vote_to_proto(&rpc.vote)), rpc.last_log_id.map(log_id_to_proto));
-        let request = peer::VoteRequest { vote, last, transfer: rpc.leadership_transfer, ask_only: false };
-        let response = self.call(request, self.vote_limit()).await.map_err(|status| unreachable(self.id(), &status))?;
-        Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))
     }
 }
 
@@ -149,11 +140,6 @@ impl MemberClient {
         REPLY_TIMEOUTS * self.network.election_timeout
     }
 
-    /// The timeout of a vote or pre-vote request.
-    pub fn vote_limit(&self) -> Duration {
-        if environment::has_fault(Fault::LateRepliesDropped) { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }
-    }
-
     /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. The reply does not count as contact, because
     /// a member replies even while its Raft task is blocked.
     pub async fn accepts(&self, vote: Vote) -> Option<bool> {
@@ -164,7 +150,8 @@ impl MemberClient {
 
     /// Sends an append or a heartbeat now, and returns its reply.
     fn append(&self, route: &Route, method: Method, request: AppendRequest) -> BoxFuture<'static, AppendReply> {
-        let (client, vote, sent) = (self.clone(), request.vote, Instant::now());
+        let client = self.clone();
+        let vote = request.vote;
         if let (Some(machine), Some(committed)) = (&self.network.machine, request.committed) {
             machine.expose(log_id_from_proto(committed));
         }
@@ -175,14 +162,14 @@ impl MemberClient {
         Box::pin(async move {
             let (id, term) = (client.id(), vote.map_or(0, |vote| vote.term));
             let result = match (response.await.map_err(|err| unreachable(id, &err.into()))?.outcome, previous) {
-                (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(StreamAppendError::HigherVote(vote_from_proto(vote)))),
+                (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(AppendError::HigherVote(vote_from_proto(vote)))),
                 (Some(Outcome::Success(_)), _) => Ok(last),
                 (Some(Outcome::Partial(upto)), _) => Ok(upto.id.map(log_id_from_proto).min(last)),
-                (Some(Outcome::Conflict(_)), Some(previous)) => Err(StreamAppendError::Conflict(previous)),
+                (Some(Outcome::Conflict(_)), Some(previous)) => Err(AppendError::Conflict { log_id: previous, hint: None }),
                 _ => return Err(unreachable(id, &Status::internal("the response has no valid outcome"))),
             };
             let entry = result.as_ref().ok().copied().flatten();
-            client.network.record_reply(id, Acknowledged { term, sent, replied: Instant::now(), entry });
+            client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
             // If a heartbeat caused the conflict, the member already knows that it lacks the entry which that heartbeat named.
             let is_unreported = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
             if result.is_err()
@@ -233,12 +220,11 @@ pub(crate) fn append_from_proto(request: AppendRequest) -> Result<AppendEntriesR
     })
 }
 
-pub(crate) fn append_answer(answer: AppendEntriesResponse<TypeConfig>) -> AppendResponse {
-    let outcome = match answer {
-        AppendEntriesResponse::Success => Outcome::Success(peer::Nothing {}),
-        AppendEntriesResponse::PartialSuccess(upto) => Outcome::Partial(peer::Upto { id: upto.map(log_id_to_proto) }),
-        AppendEntriesResponse::Conflict => Outcome::Conflict(peer::Nothing {}),
-        AppendEntriesResponse::HigherVote(vote) => Outcome::HigherVote(vote_to_proto(&vote)),
+pub(crate) fn append_answer(result: AppendResult<TypeConfig>) -> AppendResponse {
+    let outcome = match result {
+        Ok(_) => Outcome::Success(peer::Nothing {}),
+        Err(AppendError::Conflict { .. }) => Outcome::Conflict(peer::Nothing {}),
+        Err(AppendError::HigherVote(vote)) => Outcome::HigherVote(vote_to_proto(&vote)),
     };
     AppendResponse { outcome: Some(outcome) }
 }

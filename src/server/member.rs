@@ -232,12 +232,12 @@ impl OpenMember {
         let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
         let log_store = LogStore::new(wal.clone());
         let (raft_config, applier) = (Arc::new(crate::raft::config::config(identity.cluster_id)?), Applier { machine: machine.clone() });
-        let raft = Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier).await;
+        let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
-        let initialized = raft.is_initialized().await.map_err(Error::failed)?;
+        let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
         if !initialized && !identity.joined {
             let members = initial_membership(config, &identity)?;
-            raft.initialize(members).await.map_err(Error::failed)?;
+            Box::pin(raft.initialize(members)).await.map_err(Error::failed)?;
         }
         let options = MemberOptions {
             quota_bytes: config.quota(),

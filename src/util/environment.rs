@@ -27,8 +27,8 @@ pub(crate) use system::*;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(dead_code, reason = "some are used by simulations only")]
 pub enum Fault {
-    /// A restarted leader resumes its term, and confirms reads before it knows the commit index.
-    RestoredLeader,
+    /// A new leader confirms reads before it knows the commit index.
+    EarlyReads,
     /// The log reports entries as durable before they are on disk.
     EarlyAcknowledgement,
     /// Linearizable reads skip the read index.

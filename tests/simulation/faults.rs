@@ -139,14 +139,8 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
         rest(&mut rng, 300, 1500).await;
         let Some(leader) = cluster.leader() else { continue };
         match fault {
-            // The leader restarts before the other members notice.
-            Fault::RestoredLeader => {
-                cluster.end(leader, End::Killed);
-                rest(&mut rng, 1, 200).await;
-                cluster.start(leader);
-            }
-            // Entries that were synced on at most one disk are lost.
-            Fault::EarlyAcknowledgement => {
+            // Every member forgets its latest commit index, and entries that were synced on at most one disk are lost.
+            Fault::EarlyReads | Fault::EarlyAcknowledgement => {
                 (0..cluster.slot_count()).for_each(|member| cluster.end(member, End::PowerLoss));
                 (0..cluster.slot_count()).for_each(|member| cluster.start(member));
                 rest(&mut rng, 2000, 3000).await;

@@ -77,7 +77,7 @@ const COVERAGE_SEEDS: u64 = 200;
 
 /// The bugs that can be built in, each with a word from the error of the checker that finds it.
 const BUILT_IN_BUGS: [(Fault, &str); 7] = [
-    (Fault::RestoredLeader, "stale: "),
+    (Fault::EarlyReads, "stale: "),
     (Fault::EarlyAcknowledgement, ""),
     (Fault::UnconfirmedReads, "stale: "),
     (Fault::UnsureRenewals, "lease"),

@@ -132,7 +132,7 @@ fn check(header: &Header, cluster_id: u64, last: LogId) -> std::result::Result<(
 }
 
 #[cfg(test)]
-mod tests {
+pub(in crate::raft) mod tests {
     use std::fs;
     use std::time::Duration;
 
@@ -145,18 +145,19 @@ mod tests {
     use crate::proto::etcdserverpb::{AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest};
     use crate::proto::internal::{Command, command::Op};
     use crate::raft::apply::Applier;
+    use crate::raft::machine::snapshots::SnapshotStart;
     use crate::raft::transfer::write::SnapshotWriter;
-    use crate::raft::{Membership, Proposal, RaftEntry};
+    use crate::raft::{Membership, Payload, Proposal, RaftEntry};
     use crate::storage::sled::Sled;
     use crate::util::sync::lock;
 
     const CLUSTER: u64 = 0xc;
 
-    fn tempdir() -> tempfile::TempDir {
+    pub fn tempdir() -> tempfile::TempDir {
         tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
     }
 
-    fn open(dir: &Path) -> Arc<StateMachine> {
+    pub fn open(dir: &Path) -> Arc<StateMachine> {
         let mut attached = Vec::new();
         let backend = Arc::new(Sled::open(dir).unwrap());
         let (store, saved) = Store::open(backend, HistoryOptions::default(), &mut |lease, key| attached.push((lease, key))).unwrap();
@@ -166,7 +167,7 @@ mod tests {
         Arc::new(machine.unwrap())
     }
 
-    fn apply(machine: &Arc<StateMachine>, payloads: impl IntoIterator<Item = EntryPayload<Proposal, u64, internal::Member>>) {
+    fn apply(machine: &Arc<StateMachine>, payloads: impl IntoIterator<Item = Payload>) {
         let next = machine.applied_log_id().map_or(1, |id| id.index + 1);
         let entries = (next..).zip(payloads).map(|(index, payload)| Ok((RaftEntry { log_id: log_id(2, index), payload }, None)));
         let entries: Vec<_> = entries.collect();
@@ -174,7 +175,7 @@ mod tests {
         state.apply(futures_util::stream::iter(entries)).now_or_never().unwrap().unwrap();
     }
 
-    fn commands(ops: impl IntoIterator<Item = Op>) -> EntryPayload<Proposal, u64, internal::Member> {
+    fn commands(ops: impl IntoIterator<Item = Op>) -> Payload {
         let commands = ops.into_iter().map(|op| Command { id: 0, op: Some(op), ..Command::default() }).collect();
         EntryPayload::Normal(Proposal::new(commands))
     }
@@ -236,7 +237,10 @@ mod tests {
     }
 
     fn written(machine: &StateMachine, to: &Path) -> LogId {
-        let start = machine.begin_snapshot().unwrap();
+        write(machine.begin_snapshot().unwrap(), to)
+    }
+
+    pub fn write(start: SnapshotStart, to: &Path) -> LogId {
         let last = start.position.log_id.unwrap();
         let mut writer = SnapshotWriter::new(CLUSTER, 1, 0, start).unwrap();
         let mut bytes = Vec::new();
@@ -247,7 +251,7 @@ mod tests {
         last
     }
 
-    fn built(machine: &StateMachine, file: &Path, last: LogId) -> Result<PreparedState> {
+    pub fn built(machine: &StateMachine, file: &Path, last: LogId) -> Result<PreparedState> {
         let mut builder = StateBuilder::begin(file, machine, CLUSTER, last)?;
         while builder.step()? {}
         builder.finish(machine, HistoryOptions::default())

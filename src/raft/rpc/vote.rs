@@ -1,0 +1,67 @@
+//! The candidate's requests for votes and pre-votes.
+//!
+//! openraft sends each request once. Voters notice the loss of a leader at slightly different times, so a refused pre-vote is requested
+//! again until its [round](crate::raft::network::Network::begin_pre_vote) is abandoned.
+
+use std::time::Duration;
+
+use openraft::error::RPCError;
+use openraft::network::{NetVote, RPCOption};
+use openraft::raft::{VoteRequest, VoteResponse};
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::unreachable;
+use crate::proto::peer;
+use crate::raft::network::MemberClient;
+use crate::raft::{TypeConfig, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::util::backoff::Backoff;
+use crate::util::environment::{self, Fault};
+use crate::util::sync::lock;
+
+/// The initial delay before asking again for a pre-vote that was refused. The delay doubles, up to a quarter of an election timeout.
+const PRE_VOTE_RETRY: Duration = Duration::from_millis(5);
+
+impl NetVote<TypeConfig> for MemberClient {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(&rpc, false).await.map_err(|status| unreachable(self.id(), &status))
+    }
+
+    async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let round = lock(&self.network.pre_vote_round).clone();
+        tokio::select! {
+            biased;
+            () = round.cancelled() => Err(unreachable(self.id(), &Status::cancelled("the round of pre-votes has ended"))),
+            response = self.poll_pre_vote(&rpc) => Ok(response),
+        }
+    }
+}
+
+impl MemberClient {
+    /// Asks for a pre-vote until the voter grants it, or has already reached the proposed term.
+    async fn poll_pre_vote(&self, rpc: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+        let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
+        loop {
+            match self.request_vote(rpc, true).await {
+                // Releases up to 0.1.2 grant a pre-vote for any term, but openraft adopts a voter's term only from a refusal.
+                Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
+                    return VoteResponse { vote_granted: false, ..response };
+                }
+                Ok(response) if response.vote_granted => return response,
+                _ => sleep(backoff.next_delay()).await,
+            }
+        }
+    }
+
+    async fn request_vote(&self, rpc: &VoteRequest<TypeConfig>, ask_only: bool) -> Result<VoteResponse<TypeConfig>, Status> {
+        let request = peer::VoteRequest {
+            vote: Some(vote_to_proto(&rpc.vote)),
+            last: rpc.last_log_id.map(log_id_to_proto),
+            transfer: rpc.leadership_transfer_from.is_some(),
+            ask_only,
+        };
+        let drops_late = environment::has_fault(Fault::LateRepliesDropped);
+        let response = self.call(request, if drops_late { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }).await?;
+        Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))
+    }
+}
