@@ -1,31 +1,48 @@
-//! A stub resolver, for lookups that `getaddrinfo` does not support (SRV records, all names of an address) or that must not block a thread.
+//! Lookups that `getaddrinfo` does not support (SRV records, all names of an address) or that must not block a thread.
 //!
-//! Like the resolver in etcd's release binaries, it reads `/etc/hosts` and then queries the name servers in `/etc/resolv.conf`, with that
+//! Like the resolver in etcd's release binaries, this reads `/etc/hosts` and then queries the name servers in `/etc/resolv.conf`, with that
 //! file's search domains, timeout and attempts. Dropping a lookup cancels it.
+//!
+//! hickory-resolver implements the protocol, with EDNS and TCP. This module chooses the names and servers to query, because hickory's own
+//! `Resolver` differs from etcd's: it either never gets past a silent server or lets a later server's denial win, it hides a failure behind
+//! the next search domain's denial, and it resolves every loopback address to `localhost`.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use simple_dns::rdata::RData;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use hickory_resolver::config::{NameServerConfig, ResolverOpts};
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::net::xfer::{DnsHandle, FirstAnswer, RetryDnsHandle};
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::op::{DnsRequestOptions, Query, ResponseCode};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use hickory_resolver::{Hosts, NameServerPool, PoolContext, TlsConfig};
 
-/// The size of the buffer for a response over UDP. Servers truncate larger responses, which are then requested over TCP.
-const DATAGRAM_BYTES_MAX: usize = 4096;
+#[cfg(test)]
+pub(crate) mod tests;
+
+/// The kind of a lookup's error if every name server has refused the query.
+pub(crate) const REFUSED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 
 /// How long to wait for a name server before also querying the next one.
 const STAGGER: Duration = Duration::from_millis(500);
 
+/// How long a silent name server delays a later server's denial of an address or name. The check of a peer's certificate allows only a few
+/// seconds for the whole search list. The denial of SRV records waits for the timeout of `/etc/resolv.conf`.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A resolver with a snapshot of the system's name configuration.
 pub(crate) struct Resolver {
-    /// The lines of `/etc/hosts`.
-    hosts: Vec<(IpAddr, Vec<String>)>,
+    hosts: Hosts,
     servers: Vec<SocketAddr>,
     config: resolv_conf::Config,
+    /// Whether [`SILENCE_TIMEOUT`] has expired once. Later lookups do not wait for it again.
+    has_silent_server: AtomicBool,
     /// Whether `getaddrinfo` has the same configuration.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub is_system: bool,
@@ -35,17 +52,16 @@ impl Resolver {
     /// Reads the system's files. A file that cannot be read counts as empty.
     pub fn system() -> Resolver {
         let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
-        Resolver { is_system: true, ..Resolver::new(&read("/etc/hosts"), &read("/etc/resolv.conf"), 53) }
+        Resolver { is_system: true, ..Resolver::new(&read("/etc/hosts"), &read("/etc/resolv.conf")) }
     }
 
-    pub fn new(hosts: &str, resolv_conf: &str, port: u16) -> Resolver {
-        let host = |line: &str| {
-            let mut words = line.split('#').next()?.split_whitespace();
-            Some((words.next()?.parse::<IpAddr>().ok()?.to_canonical(), words.map(normalized).collect()))
-        };
+    fn new(hosts_file: &str, resolv_conf: &str) -> Resolver {
+        let mut hosts = Hosts::default();
+        // Reading a string cannot fail, and invalid lines are skipped.
+        let _ = hosts.read_hosts_conf(hosts_file.as_bytes());
         let (config, _) = resolv_conf::Config::parse_with_errors(resolv_conf.as_bytes());
-        let servers = config.get_nameservers_or_local().iter().map(|ip| SocketAddr::new(ip.into(), port)).collect();
-        Resolver { hosts: hosts.lines().filter_map(host).collect(), servers, config, is_system: false }
+        let servers = config.get_nameservers_or_local().iter().map(|ip| SocketAddr::new(ip.into(), 53)).collect();
+        Resolver { hosts, servers, config, has_silent_server: AtomicBool::new(false), is_system: false }
     }
 
     /// Looks up the names of an address, in lower case and without a trailing dot.
@@ -54,17 +70,13 @@ impl Resolver {
     /// Fails if no name server responds. In all lookups, a name or an address that does not exist yields an empty list.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub async fn names(&self, ip: IpAddr) -> io::Result<Vec<String>> {
-        let listed: Vec<String> = self.hosts.iter().filter(|(at, _)| *at == ip).flat_map(|(_, names)| names.clone()).collect();
-        if !listed.is_empty() {
-            return Ok(listed);
-        }
-        let name = match ip {
-            IpAddr::V4(ip) => ip.octets().iter().rev().map(|byte| format!("{byte}.")).collect::<String>() + "in-addr.arpa.",
-            IpAddr::V6(ip) => {
-                ip.octets().iter().rev().map(|byte| format!("{:x}.{:x}.", byte & 15, byte >> 4)).collect::<String>() + "ip6.arpa."
-            }
+        let query = Query::query(ip.into(), RecordType::PTR);
+        let records = match self.hosts.lookup_static_host(&query) {
+            Some(listed) => listed.answers().to_vec(),
+            None => self.query(query).await?,
         };
-        self.search(&name, TYPE::PTR, |data| if let RData::PTR(name) = data { Some(normalized(&name.0.to_string())) } else { None }).await
+        let name = |record: Record| if let RData::PTR(name) = record.data { Some(normalized(&name.to_ascii())) } else { None };
+        Ok(records.into_iter().filter_map(name).collect())
     }
 
     /// Returns a fully qualified name, and the shorter names that expand to it through the search domains.
@@ -73,6 +85,14 @@ impl Resolver {
         let shorter =
             self.config.get_last_search_or_domain().filter_map(|domain| name.strip_suffix(&normalized(domain))?.strip_suffix('.'));
         std::iter::once(name).chain(shorter)
+    }
+
+    /// The fully qualified names that a name may stand for, in the order in which to try them.
+    pub fn search_list(&self, name: &str) -> Vec<String> {
+        let domains = self.config.get_last_search_or_domain().filter(|domain| !name.ends_with('.') && *domain != ".");
+        let mut names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
+        names.insert(if name.matches('.').count() >= self.config.ndots as usize { 0 } else { names.len() }, name.to_owned());
+        names
     }
 
     /// The addresses of a host.
@@ -92,191 +112,110 @@ impl Resolver {
     /// # Errors
     /// As [`names`](Self::names).
     pub async fn addresses_in_family(&self, host: &str, is_ipv4: bool) -> io::Result<Vec<IpAddr>> {
-        let name = normalized(host);
-        let listed = self.hosts.iter().filter(|(_, names)| names.contains(&name)).map(|(ip, _)| *ip);
-        let known: Vec<IpAddr> = host.parse().ok().into_iter().chain(listed).collect();
+        let known = host.parse().map_or_else(|_| self.listed_addresses(host), |ip| vec![ip]);
         if !known.is_empty() {
             return Ok(known.into_iter().filter(|ip| ip.is_ipv4() == is_ipv4).collect());
         }
-        let address = |data: &RData<'_>| match data {
-            RData::A(record) => Some(IpAddr::from(Ipv4Addr::from(record.address))),
-            RData::AAAA(record) => Some(IpAddr::from(Ipv6Addr::from(record.address))),
-            _ => None,
-        };
-        self.search(host, if is_ipv4 { TYPE::A } else { TYPE::AAAA }, address).await
-    }
-
-    /// The hosts and ports in the SRV records of a name.
-    ///
-    /// # Errors
-    /// As [`names`](Self::names).
-    pub async fn services(&self, name: &str) -> io::Result<Vec<(String, u16)>> {
-        self.search(name, TYPE::SRV, |data| if let RData::SRV(srv) = data { Some((srv.target.to_string(), srv.port)) } else { None }).await
-    }
-
-    /// Queries a name with each search domain in turn, until one of the queries returns records.
-    async fn search<T>(&self, name: &str, kind: TYPE, record: impl Fn(&RData<'_>) -> Option<T>) -> io::Result<Vec<T>> {
-        let domains = self.config.get_last_search_or_domain().filter(|_| !name.ends_with('.'));
-        let mut names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
-        names.insert(if name.matches('.').count() >= self.config.ndots as usize { 0 } else { names.len() }, name.to_owned());
         let mut outcome = Ok(Vec::new());
-        for name in names {
-            match self.query(&name, kind).await {
-                Ok(response) => {
-                    let response = Packet::parse(&response).map_err(io::Error::other)?;
-                    let records: Vec<T> = response.answers.iter().filter_map(|answer| record(&answer.rdata)).collect();
-                    if !records.is_empty() {
-                        return Ok(records);
-                    }
-                }
-                Err(err) => outcome = Err(io::Error::new(err.kind(), format!("failed to look up {name}: {err}"))),
+        for name in self.search_list(host) {
+            match self.lookup(&name, if is_ipv4 { RecordType::A } else { RecordType::AAAA }).await {
+                Ok(records) if records.is_empty() => {}
+                Ok(records) => return Ok(records.iter().filter_map(|record| record.data.ip_addr()).collect()),
+                Err(err) => outcome = Err(err),
             }
         }
         outcome
     }
 
-    /// Queries the servers with staggered starts, and returns the first definitive response.
-    async fn query(&self, name: &str, kind: TYPE) -> io::Result<Vec<u8>> {
-        let mut query = Packet::new_query(rand::random());
-        query.set_flags(PacketFlag::RECURSION_DESIRED);
-        query.questions.push(Question::new(Name::new(name).map_err(io::Error::other)?, kind.into(), CLASS::IN.into(), false));
-        let limit = Duration::from_secs(self.config.timeout.max(1).into());
-        let mut failure = io::ErrorKind::TimedOut.into();
-        for _ in 0..self.config.attempts.max(1) {
-            let query = &query;
-            let ask = |(&server, turn): (&SocketAddr, u32)| async move {
-                tokio::time::sleep(STAGGER * turn).await;
-                tokio::time::timeout(limit, exchange(query, server)).await?
-            };
-            let mut responses: FuturesUnordered<_> = FuturesUnordered::new();
-            for turn in self.servers.iter().zip(0u32..) {
-                responses.push(ask(turn));
-            }
-            while let Some(response) = responses.next().await {
-                match response {
-                    Ok(response) => return Ok(response),
-                    Err(err) => failure = err,
-                }
-            }
-        }
-        Err(failure)
+    /// The addresses of a host in `/etc/hosts`.
+    fn listed_addresses(&self, host: &str) -> Vec<IpAddr> {
+        let listed = |kind| self.hosts.lookup_static_host(&Query::query(Name::from_ascii(host).ok()?, kind));
+        let records = [RecordType::A, RecordType::AAAA].into_iter().filter_map(listed).flat_map(|lookup| lookup.answers().to_vec());
+        records.filter_map(|record| Some(record.data.ip_addr()?.to_canonical())).collect()
     }
-}
 
-async fn exchange(query: &Packet<'_>, server: SocketAddr) -> io::Result<Vec<u8>> {
-    let request = query.build_bytes_vec().map_err(io::Error::other)?;
-    let socket = UdpSocket::bind((if server.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) }, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(&request).await?;
-    let mut response = vec![0; DATAGRAM_BYTES_MAX];
-    let len = loop {
-        let len = socket.recv(&mut response).await?;
-        if response[..len].starts_with(&query.id().to_be_bytes()) {
-            break len;
-        }
-    };
-    response.truncate(len);
-    // A response that was cut off within a record cannot be parsed.
-    if Packet::parse(&response).ok().is_none_or(|parsed| parsed.has_flags(PacketFlag::TRUNCATION)) {
-        let mut stream = TcpStream::connect(server).await?;
-        stream.write_all(&[&(request.len() as u16).to_be_bytes(), &request[..]].concat()).await?;
-        response = vec![0; stream.read_u16().await?.into()];
-        stream.read_exact(&mut response).await?;
+    /// The hosts and ports in the SRV records of a name from a [search list](Self::search_list).
+    ///
+    /// # Errors
+    /// As [`names`](Self::names).
+    pub async fn services(&self, name: &str) -> io::Result<Vec<(String, u16)>> {
+        let service = |record: Record| match record.data {
+            RData::SRV(srv) => Some((srv.target.to_ascii().trim_end_matches('.').to_owned(), srv.port)),
+            _ => None,
+        };
+        Ok(self.lookup(name, RecordType::SRV).await?.into_iter().filter_map(service).collect())
     }
-    let parsed = Packet::parse(&response).map_err(io::Error::other)?;
-    let name = |packet: &Packet<'_>| packet.questions.first().map(|question| normalized(&question.qname.to_string()));
-    match parsed.rcode() {
-        RCODE::NoError | RCODE::NameError if name(&parsed) == name(query) => Ok(response),
-        RCODE::NoError | RCODE::NameError => Err(io::Error::other(format!("the response from {server} does not match the query"))),
-        code => Err(io::Error::other(format!("{server} answered {code:?}"))),
+
+    async fn lookup(&self, name: &str, kind: RecordType) -> io::Result<Vec<Record>> {
+        let mut parsed = Name::from_ascii(name).map_err(|err| io::Error::other(format!("invalid name {name:?}: {err}")))?;
+        parsed.set_fqdn(true);
+        self.query(Query::query(parsed, kind)).await
+    }
+
+    /// Queries the servers with staggered starts. Records count as soon as any server returns them, but a denial only once the servers
+    /// before it have failed or stayed silent: a public server that is listed second knows nothing of a private zone.
+    async fn query(&self, query: Query) -> io::Result<Vec<Record>> {
+        let mut in_flight = FuturesUnordered::new();
+        for (turn, &server) in self.servers.iter().enumerate() {
+            let query = &query;
+            in_flight.push(async move {
+                tokio::time::sleep(STAGGER * turn as u32).await;
+                (turn, self.ask(server, query).await)
+            });
+        }
+        // A server that has not responded yet is `None`; a denial is `Ok`.
+        let mut outcomes: Vec<Option<Result<(), NetError>>> = vec![None; self.servers.len()];
+        let may_pass_over = query.query_type() != RecordType::SRV;
+        let mut silence = std::pin::pin!(tokio::time::sleep(SILENCE_TIMEOUT));
+        while !in_flight.is_empty() {
+            let is_denied = outcomes.iter().any(|outcome| matches!(outcome, Some(Ok(()))));
+            tokio::select! {
+                Some((turn, response)) = in_flight.next() => match response {
+                    Ok(records) if !records.is_empty() => return Ok(records),
+                    response => outcomes[turn] = Some(response.map(drop)),
+                },
+                () = &mut silence, if is_denied && may_pass_over => self.has_silent_server.store(true, Ordering::Relaxed),
+            }
+            let waits = !(may_pass_over && self.has_silent_server.load(Ordering::Relaxed));
+            if let Some(Some(Ok(()))) = outcomes.iter().find(|outcome| outcome.as_ref().map_or(waits, Result::is_ok)) {
+                return Ok(Vec::new());
+            }
+        }
+        let failures = self.servers.iter().zip(outcomes).filter_map(|(server, outcome)| Some((server.ip(), outcome?.err()?)));
+        let is_refusal = |err: &NetError| matches!(err, NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)));
+        let (server, err) = failures.min_by_key(|(_, err)| is_refusal(err)).ok_or_else(|| io::Error::other("there is no name server"))?;
+        let kind = if is_refusal(&err) { REFUSED } else { io::ErrorKind::Other };
+        Err(io::Error::new(kind, format!("failed to look up {} at {server}: {err}", query.name())))
+    }
+
+    /// Queries one server, and returns the records of the queried type.
+    async fn ask(&self, server: SocketAddr, query: &Query) -> Result<Vec<Record>, NetError> {
+        let mut options = ResolverOpts::default();
+        options.timeout = Duration::from_secs(self.config.timeout.max(1).into());
+        // hickory would otherwise bind any port above 1023, including those on which the host is about to listen.
+        options.os_port_selection = true;
+        let mut config = NameServerConfig::udp_and_tcp(server.ip());
+        config.connections.iter_mut().for_each(|connection| connection.port = server.port());
+        let context = Arc::new(PoolContext::new(options, TlsConfig::new()?));
+        let pool = NameServerPool::from_config([config], context, TokioRuntimeProvider::default());
+        let client = RetryDnsHandle::new(pool, self.config.attempts.saturating_sub(1) as usize);
+        let mut request = DnsRequestOptions::default();
+        loop {
+            return match client.lookup(query.clone(), request).first_answer().await {
+                Ok(response) => Ok(response.answers.iter().filter(|record| record.record_type() == query.query_type()).cloned().collect()),
+                Err(err) if err.is_no_records_found() => Ok(Vec::new()),
+                // The server does not support EDNS.
+                Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::FormErr))) if request.use_edns => {
+                    request.use_edns = false;
+                    continue;
+                }
+                Err(err) => Err(err),
+            };
+        }
     }
 }
 
 /// Returns a name in lower case, without a trailing dot.
 pub(crate) fn normalized(name: &str) -> String {
     name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
-}
-
-#[cfg(test)]
-pub(crate) mod tests {
-    use simple_dns::ResourceRecord;
-    use simple_dns::rdata::{A, PTR, SRV};
-    use tokio::net::TcpListener;
-    use tokio_util::task::AbortOnDropHandle;
-
-    use super::*;
-
-    /// Answers a query for the zone `peers.test`, in which `mN` has the address 10.0.0.N. The SRV records are served over TCP only.
-    fn respond(request: &[u8], is_tcp: bool) -> Vec<u8> {
-        let mut packet = Packet::parse(request).unwrap().into_reply();
-        let (qname, kind) = (packet.questions[0].qname.clone(), packet.questions[0].qtype);
-        let host = |number| Name::new_unchecked(["m1.peers.test", "m2.peers.test", "m3.peers.test"][number]);
-        let records: Vec<RData<'_>> = match qname.to_string().as_str() {
-            "_etcd-server._tcp.peers.test" if !is_tcp => {
-                packet.set_flags(PacketFlag::TRUNCATION);
-                Vec::new()
-            }
-            "_etcd-server._tcp.peers.test" => {
-                [2, 0, 1].map(|at| RData::SRV(SRV { priority: 0, weight: 0, port: 2380, target: host(at) })).into()
-            }
-            "2.0.0.10.in-addr.arpa" => vec![RData::PTR(PTR(host(1)))],
-            name => match (0..3).find(|&at| host(at).to_string() == name) {
-                Some(at) if kind == TYPE::A.into() => vec![RData::A(A { address: 0x0a00_0001 + at as u32 })],
-                _ => Vec::new(),
-            },
-        };
-        packet.answers.extend(records.into_iter().map(|data| ResourceRecord::new(qname.clone(), CLASS::IN, 5, data)));
-        packet.build_bytes_vec_compressed().unwrap()
-    }
-
-    #[tokio::test]
-    async fn second_server_is_asked_while_the_first_is_silent() {
-        let (mut resolver, _server, _) = resolver("").await;
-        let silent = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        resolver.servers.insert(0, silent.local_addr().unwrap());
-        resolver.config.timeout = 3600;
-        assert_eq!(resolver.names([10, 0, 0, 2].into()).await.unwrap(), ["m2.peers.test"]);
-    }
-
-    /// Starts a name server for the zone of [`respond`]. It stops answering, but keeps its port, when the handle is dropped.
-    pub(crate) async fn resolver(hosts: &str) -> (Resolver, AbortOnDropHandle<()>, std::sync::Arc<UdpSocket>) {
-        let (udp, tcp) = loop {
-            let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-            if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
-                break (std::sync::Arc::new(udp), tcp);
-            }
-        };
-        let resolver =
-            Resolver::new(hosts, "nameserver 127.0.0.1\nsearch other.test test\noptions ndots:2\n", tcp.local_addr().unwrap().port());
-        let socket = udp.clone();
-        let server = tokio::spawn(async move {
-            let mut request = [0; 512];
-            loop {
-                tokio::select! {
-                    Ok((len, from)) = udp.recv_from(&mut request) => {
-                        udp.send_to(&respond(&request[..len], false), from).await.unwrap();
-                    }
-                    Ok((mut stream, _)) = tcp.accept() => {
-                        let mut request = vec![0; stream.read_u16().await.unwrap().into()];
-                        stream.read_exact(&mut request).await.unwrap();
-                        let response = respond(&request, true);
-                        stream.write_all(&[&(response.len() as u16).to_be_bytes(), &response[..]].concat()).await.unwrap();
-                    }
-                }
-            }
-        });
-        (resolver, AbortOnDropHandle::new(server), socket)
-    }
-
-    #[tokio::test]
-    async fn lookups_use_hosts_search_domains_and_tcp() {
-        let (resolver, _server, _socket) = resolver("10.0.0.9 Nine nine.example. # ten\n").await;
-        let ip = |last| IpAddr::from([10, 0, 0, last]);
-        for (host, expected) in [("m1.peers.test", vec![ip(1)]), ("m2.peers", vec![ip(2)]), ("m2.peers.", vec![]), ("NINE", vec![ip(9)])] {
-            assert_eq!(resolver.addresses(host).await.unwrap(), expected, "{host}");
-        }
-        assert_eq!(resolver.names(ip(9)).await.unwrap(), ["nine", "nine.example"]);
-        assert_eq!(resolver.names(ip(2)).await.unwrap(), ["m2.peers.test"]);
-        assert_eq!(resolver.services("_etcd-server._tcp.peers.test").await.unwrap()[0], ("m3.peers.test".into(), 2380));
-    }
 }

@@ -9,32 +9,53 @@
 //! numbers as names until they publish their own.
 //!
 //! # Invariants
-//! - A failed lookup never shortens the list, because members with different lists would bootstrap different clusters. A record whose host
-//!   has no address yet is kept.
+//! - A failed lookup never shortens the list, because members with different lists would bootstrap different clusters. Both services are
+//!   taken from the same name of the search list, and a record whose host has no address yet is kept.
+
+use std::io;
 
 use futures_util::future::join_all;
 
 use crate::config::{Config, Url, parse_url};
-use crate::dns::{Resolver, normalized};
+use crate::dns::{REFUSED, Resolver, normalized};
 use crate::error::{Error, Result};
 
-/// The URLs in the records of a service, with and without TLS, sorted.
+/// The URLs in the records of a service, with and without TLS, sorted. They come from the first name in the search list that has any.
 ///
 /// # Errors
-/// `Config` if a lookup fails.
+/// `Config` if a lookup fails, and the list may therefore be incomplete.
 pub(crate) async fn service_urls(resolver: &Resolver, service: &str, name: &str, domain: &str) -> Result<Vec<Url>> {
     let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
-    let mut urls = Vec::new();
-    for (scheme, service) in [("https", format!("{service}-ssl")), ("http", service.to_owned())] {
-        let records = resolver.services(&format!("_{service}{suffix}._tcp.{domain}")).await;
-        for (host, port) in records.map_err(|err| Error::Config(format!("error querying DNS SRV records for _{service}: {err}")))? {
-            let url = parse_url(&format!("{scheme}://{host}:{port}"));
-            urls.push(url.map_err(|why| Error::Config(format!("an SRV record of {domain}: {why}")))?);
+    let with_tls = resolver.search_list(&format!("_{service}-ssl{suffix}._tcp.{domain}"));
+    let without_tls = resolver.search_list(&format!("_{service}{suffix}._tcp.{domain}"));
+    let failed = |err: io::Error| Error::Config(format!("error querying DNS SRV records for _{service}: {err}"));
+    let mut failure = None;
+    for (with_tls, without_tls) in with_tls.iter().zip(&without_tls) {
+        let (https, http) = tokio::join!(resolver.services(with_tls), resolver.services(without_tls));
+        let mut urls = Vec::new();
+        let mut errors = Vec::new();
+        for (scheme, records) in [("https", https), ("http", http)] {
+            match records {
+                Ok(records) => urls.extend(records.iter().map(|(host, port)| parse_url(&format!("{scheme}://{host}:{port}")))),
+                Err(err) => errors.push(err),
+            }
         }
+        let error = errors.into_iter().min_by_key(|err| err.kind() == REFUSED);
+        if urls.is_empty() {
+            failure = failure.or(error);
+            continue;
+        }
+        // A name server without an upstream refuses the names that it does not have.
+        if let Some(err) = error.filter(|err| err.kind() != REFUSED) {
+            return Err(failed(err));
+        }
+        let urls: std::result::Result<Vec<Url>, _> = urls.into_iter().collect();
+        let mut urls = urls.map_err(|why| Error::Config(format!("an SRV record of {domain}: {why}")))?;
+        urls.sort();
+        urls.dedup();
+        return Ok(urls);
     }
-    urls.sort();
-    urls.dedup();
-    Ok(urls)
+    failure.map_or(Ok(Vec::new()), |err| Err(failed(err)))
 }
 
 /// The configuration with the initial members from DNS.
@@ -76,11 +97,30 @@ pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Con
 
 #[cfg(test)]
 mod tests {
+    use hickory_resolver::proto::op::ResponseCode;
+
     use super::*;
+    use crate::dns::tests::{Behavior, NameServer, resolver};
+
+    #[tokio::test]
+    async fn only_a_refusal_counts_as_a_missing_service() {
+        let urls = async |unknown, domain| {
+            let server = NameServer::start(Behavior { unknown, ..Behavior::default() }).await;
+            service_urls(&resolver("", &[&server]), "etcd-server", "", domain).await.map(|urls| urls.len()).map_err(|err| err.to_string())
+        };
+        assert_eq!(urls(ResponseCode::Refused, "peers.test").await, Ok(3));
+        assert_eq!(urls(ResponseCode::Refused, "peers").await, Ok(3));
+        assert_eq!(urls(ResponseCode::NXDomain, "absent.test").await, Ok(0));
+        let error = urls(ResponseCode::Refused, "absent.test").await.unwrap_err();
+        assert!(error.contains("Refused"), "{error}");
+        let error = urls(ResponseCode::ServFail, "peers.test").await.unwrap_err();
+        assert!(error.contains("_etcd-server-ssl._tcp.peers.test"), "{error}");
+    }
 
     #[tokio::test]
     async fn member_finds_its_record_by_name_or_address() {
-        let (resolver, _server, _socket) = crate::dns::tests::resolver("").await;
+        let server = NameServer::start(Behavior::default()).await;
+        let resolver = resolver("", &[&server]);
         let members = async |name: &str, url: &str, srv_name: &str| {
             let mut config = Config { name: name.into(), initial_advertise_peer_urls: vec![url.parse().unwrap()], ..Config::default() };
             (config.discovery.srv, config.discovery.srv_name) = ("peers.test".into(), srv_name.into());

@@ -128,16 +128,15 @@ impl PeerAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dns::tests::{Behavior, NameServer, resolver};
 
     #[tokio::test]
     async fn address_must_match_a_name() {
-        let (_, server, socket) = crate::dns::tests::resolver("").await;
-        let (peers, port) = (PeerAddresses::default(), socket.local_addr().unwrap().port());
+        let server = NameServer::start(Behavior::default()).await;
+        let peers = PeerAddresses::default();
         let check = async |names: &[&str], last: u8| {
             let hosts = Hosts { names: names.iter().map(|name| name.to_string()).collect(), addresses: Vec::new() };
-            peers
-                .check(hosts, [10, 0, 0, last].into(), || Resolver::new("10.0.0.9 nine\n", "nameserver 127.0.0.1\nsearch test\n", port))
-                .await
+            peers.check(hosts, [10, 0, 0, last].into(), || resolver("10.0.0.9 nine\n", &[&server])).await
         };
         assert_eq!(check(&["other", "m1.peers.test"], 1).await, Ok(()));
         assert_eq!(check(&["*.peers"], 2).await, Ok(()));
@@ -146,8 +145,7 @@ mod tests {
             assert_eq!(check(&[name], last).await, Err(format!("tls: \"10.0.0.{last}\" does not match any of DNSNames [\"{name}\"]")));
         }
 
-        // The name server stops responding.
-        drop(server);
+        server.fall_silent();
         tokio::time::pause();
         assert_eq!(check(&["other", "nine"], 9).await, Ok(()));
         assert_eq!((check(&["m1.peers.test"], 1).await, check(&["*.test"], 2).await), (Ok(()), Ok(())));
