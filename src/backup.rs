@@ -102,7 +102,7 @@ pub(crate) use restore::restore_as;
 pub use restore::{Restored, restore};
 pub use store::{BackupInfo, LastTry, Soundness};
 
-use schedule::{Schedule, sleep_until};
+use schedule::{Attempt, Schedule, sleep_until};
 use store::BackupStore;
 
 /// Bytes written to the store per batch. Reading from the member pauses until the batch is written.
@@ -195,7 +195,7 @@ pub struct Status {
     pub last_try: Option<LastTry>,
     /// Whether a backup is in progress.
     pub is_running: bool,
-    /// When the next scheduled backup starts, including jitter; `None` without a schedule.
+    /// When the next scheduled backup starts, including jitter, or a failed one is retried; `None` without a schedule.
     pub next: Option<SystemTime>,
 }
 
@@ -410,19 +410,24 @@ impl BackupMaker {
     }
 
     /// Runs backups when they are due.
-    async fn follow(self: Arc<Self>, schedule: Schedule) {
+    async fn follow(self: Arc<Self>, mut schedule: Schedule) {
         let mut after = SystemTime::now();
+        let mut has_failed = false;
         loop {
-            let Some(due) = schedule.next(after) else {
+            let Some(Attempt { due, is_retry }) = schedule.next(after, has_failed) else {
                 tracing::warn!(schedule = self.config.schedule, "the backup schedule has no further times");
                 *lock(&self.next) = None;
                 return;
             };
-            let due = due + schedule.delay();
             *lock(&self.next) = Some(due);
             if let Err(now) = sleep_until(due).await {
                 // The clock was set back, perhaps by years. Schedule from the earlier time, so that no pending backup is skipped.
                 after = after.min(now);
+                continue;
+            }
+            has_failed = false;
+            // A backup on request has made the retry unnecessary.
+            if is_retry && lock(&self.last_try).as_ref().is_some_and(|last| last.outcome.is_ok()) {
                 continue;
             }
             after = SystemTime::now();
@@ -431,11 +436,15 @@ impl BackupMaker {
             }
             let Ok(_making) = self.making.try_lock() else {
                 tracing::warn!("skipped a scheduled backup because another one is in progress");
+                has_failed = is_retry;
                 continue;
             };
-            if matches!(self.attempt().await, Err(Error::Stopped)) {
-                *lock(&self.next) = None;
-                return;
+            match self.attempt().await {
+                Err(Error::Stopped) => {
+                    *lock(&self.next) = None;
+                    return;
+                }
+                outcome => has_failed = outcome.is_err(),
             }
             // Skip scheduled times that passed during the backup.
             after = SystemTime::now();

@@ -43,7 +43,7 @@ use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path as Key;
-use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, ObjectStoreScheme, RetryConfig};
+use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, ObjectStoreScheme};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -71,18 +71,12 @@ const HEADER_BYTES: u64 = 64 << 10;
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
 
-/// Timeout for a request including retries, or for a listing including all pages. On expiry the backup fails.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for a request including retries, or for a listing including all pages. On expiry the backup fails. It exceeds the
+/// three minutes for which `object_store` retries, so that the error names the cause.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Extra time to wait for the request thread. After that, the thread is assumed to be blocked, for example on an unresponsive disk.
 const THREAD_GRACE: Duration = Duration::from_secs(10);
-
-/// The retry policy. A request fails once its retries are used up.
-const RETRIES: RetryConfig = RetryConfig {
-    backoff: object_store::BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(5), base: 2.0 },
-    max_retries: 3,
-    retry_timeout: Duration::from_secs(60),
-};
 
 /// Timeouts for aborting an upload, normally and during shutdown. On expiry the parts remain until the store removes them.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -138,7 +132,7 @@ fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn O
                 let key = name.parse().map_err(|_| invalid(format!("there is no option {name:?}")))?;
                 builder = builder.with_config(key, value);
             }
-            Arc::new(builder.with_url(url).with_http_connector(StoreConnector::default()).with_retry(RETRIES).build()?)
+            Arc::new(builder.with_url(url).with_http_connector(StoreConnector::default()).build()?)
         }};
     }
     let store: Arc<dyn ObjectStore> = match scheme {

@@ -1,38 +1,61 @@
-//! The backup schedule: a timetable, and a random delay.
+//! The backup schedule: a timetable, a random delay, and retries.
 //!
 //! ```text
 //! schedule "0 */12 * * *"    next(10:00) = 12:00    next(12:00) = 24:00    plus a random delay up to the jitter
 //! ```
 //!
-//! A scheduled time is skipped if a backup is in progress or the process is down.
+//! A scheduled time is skipped if a backup is in progress or the process is down. A failed backup is retried with backoff, until it
+//! succeeds or the next scheduled time comes first.
 
 use std::time::{Duration, SystemTime};
 
+use crate::util::backoff::Backoff;
 use crate::util::environment;
 use crate::util::timetable::Timetable;
 
 /// Maximum sleep before the clock is read again, because the clock may be adjusted or the machine suspended.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
+/// The first and the longest delay before a failed backup is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
+
 /// When backups are due.
 #[derive(Debug)]
 pub(super) struct Schedule {
     timetable: Timetable,
     jitter: Duration,
+    retries: Backoff,
+}
+
+/// The next attempt at a backup.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Attempt {
+    pub due: SystemTime,
+    pub is_retry: bool,
 }
 
 impl Schedule {
     pub fn new(timetable: Timetable, jitter: Duration) -> Self {
-        Schedule { timetable, jitter }
+        Schedule { timetable, jitter, retries: Backoff::new(RETRY_DELAY, RETRY_DELAY_MAX) }
     }
 
-    /// The first scheduled time after `after`, if any.
-    pub fn next(&self, after: SystemTime) -> Option<SystemTime> {
-        self.timetable.next(after)
+    /// The first attempt after `after`, if any, given whether the previous attempt has failed.
+    pub fn next(&mut self, after: SystemTime, has_failed: bool) -> Option<Attempt> {
+        let scheduled = self.timetable.next(after);
+        if has_failed {
+            let due = after + self.retries.next_delay();
+            if scheduled.is_none_or(|scheduled| due < scheduled) {
+                return Some(Attempt { due, is_retry: true });
+            }
+        } else {
+            self.retries.reset();
+        }
+        Some(Attempt { due: scheduled? + self.delay(), is_retry: false })
     }
 
     /// A random delay below the jitter.
-    pub fn delay(&self) -> Duration {
+    fn delay(&self) -> Duration {
         let jitter = u64::try_from(self.jitter.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(environment::random().checked_rem(jitter).unwrap_or(0))
     }
@@ -76,7 +99,7 @@ mod tests {
     }
 
     fn next(cron: &str, after: &str) -> Option<SystemTime> {
-        Schedule::new(timetable(cron), Duration::ZERO).next(at(after))
+        Schedule::new(timetable(cron), Duration::ZERO).next(at(after), false).map(|attempt| attempt.due)
     }
 
     #[test]
@@ -96,6 +119,23 @@ mod tests {
             assert_eq!(next(cron, after), Some(at(due)), "{cron} after {after}");
         }
         assert_eq!(next("0 0 30 2 *", "2026-11-23T12:00:00Z"), None);
+    }
+
+    #[test]
+    fn retries_back_off_until_the_next_scheduled_time() {
+        let mut schedule = Schedule::new(timetable("@hourly"), Duration::ZERO);
+        let mut now = at("2026-11-23T12:00:00Z");
+        let mut delays = Vec::new();
+        while let Some(Attempt { due, is_retry: true }) = schedule.next(now, true) {
+            delays.push(due.duration_since(now).unwrap().as_secs());
+            now = due;
+        }
+        assert_eq!(delays, [5, 10, 20, 40, 80, 160, 320, 640, 900, 900]);
+        let next_hour = at("2026-11-23T13:00:00Z");
+        assert_eq!(schedule.next(now, true), Some(Attempt { due: next_hour, is_retry: false }));
+        // A success starts the delays again.
+        assert_eq!(schedule.next(now, false), Some(Attempt { due: next_hour, is_retry: false }));
+        assert_eq!(schedule.next(next_hour, true), Some(Attempt { due: next_hour + RETRY_DELAY, is_retry: true }));
     }
 
     #[test]

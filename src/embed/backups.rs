@@ -18,7 +18,8 @@
 //! - A node reports a backup as missed only if it should be in the node's own store: see [`Expected`].
 //!
 //! # Caveats
-//! - If the leader changes exactly when a backup is due, the backup may be made twice or skipped.
+//! - If the leader changes exactly when a backup is due, the backup may be made twice or skipped. A new leader does not retry a
+//!   backup that failed on its predecessor.
 //! - An unresponsive store blocks the thread that accessed it until it responds, even after the node has stopped.
 
 use std::sync::{Arc, Mutex};
@@ -201,6 +202,8 @@ impl NodeBackups {
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use chrono::Timelike;
+
     use super::*;
     use crate::config::Config;
     use crate::server::Server;
@@ -298,6 +301,32 @@ mod tests {
         for node in [only_server, leader, sharing, follower, client] {
             node.close().await;
         }
+        server.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn failed_backup_is_retried_before_the_next_scheduled_time() {
+        let home = tempfile::tempdir().unwrap();
+        let mut config = Config { data_dir: Some(home.path().join("data")), ..Config::default() };
+        config.listen_client_urls.clear();
+        config.listen_peer_urls.clear();
+        let server = Server::start(config).await.unwrap();
+        // A file prevents the directory from being created.
+        let obstacle = home.path().join("obstacle");
+        std::fs::write(&obstacle, "").unwrap();
+        let mut wanted = BackupConfig::new(obstacle.join("backups"));
+        // Once a day, and for the first time in a few seconds.
+        let first = chrono::DateTime::<chrono::Utc>::from(SystemTime::now() + Duration::from_secs(5));
+        wanted.schedule = Some(format!("{} {} {} * * *", first.second(), first.minute(), first.hour()));
+        wanted.jitter = Duration::ZERO;
+        let counters = Arc::new(Counters::default());
+        let backups = NodeBackups::start(server.client(), &wanted, counters.clone(), None, Some(Arc::new(|| true))).unwrap();
+        until("a failed backup", async || counters.backups.failed.get() > 0).await;
+        std::fs::remove_file(&obstacle).unwrap();
+        until("a successful retry", async || counters.backups.made.get() == 1).await;
+        let tomorrow = SystemTime::now() + Duration::from_secs(23 * 3600);
+        until("the next scheduled time", async || backups.status().await.unwrap().next > Some(tomorrow)).await;
+        backups.close().await;
         server.shutdown().await.unwrap();
     }
 
