@@ -95,11 +95,13 @@ class Api:
         """A call with the argument types and the return type of the release."""
         generics = [p for p in function["generics"]["params"] if "type" in p["kind"] and not p["kind"]["type"]["is_synthetic"]]
         generics = ", ".join(f"{p['name']}: {self.bounds(p['kind']['type']['bounds'], this)}" for p in generics)
+        clauses = [p["bound_predicate"] for p in function["generics"]["where_predicates"]]
+        where = ", ".join(f"{self.type(c['type'], this)}: {self.bounds(c['bounds'], this)}" for c in clauses)
         inputs = [("it" if name == "self" else name, self.type(type, this)) for name, type in function["sig"]["inputs"]]
         output, is_async = self.type(function["sig"]["output"], this), function["header"]["is_async"]
         call = f"{path}({', '.join(name for name, _ in inputs)}){'.await' * is_async}"
         signature = f"{identifier(path)}{f'<{generics}>' * bool(generics)}({', '.join(f'{n}: {t}' for n, t in inputs)})"
-        return f"{'async ' * is_async}fn {signature}{f' -> {output}' * (output != '()')} {{ {call} }}"
+        return f"{'async ' * is_async}fn {signature}{f' -> {output}' * (output != '()')}{f' where {where}' * bool(where)} {{ {call} }}"
 
     def pattern(self, path, kind, is_open):
         """A pattern for a struct or a variant, and statements that check the types of its fields."""

@@ -10,6 +10,9 @@ mod b69908e {
     #[rustfmt::skip]
     mod api;
 }
+#[rustfmt::skip]
+#[path = "38afa7a/api.rs"]
+mod api_38afa7a;
 mod host;
 mod member;
 mod samples;

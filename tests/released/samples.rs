@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate::embed::{Access, EmbedConfig, Node};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tonic::Code;
@@ -299,4 +300,61 @@ async fn three_nodes_of_which_two_were_promoted() {
         check_members(&user, &expected).await;
     }
     put(&anonymous(&mut nodes[2]).await, "new").await.unwrap();
+}
+
+// ---- 38afa7a
+
+#[tokio::test]
+async fn crashed_member_replays_its_log() {
+    let (dir, expected) = unpack_from("38afa7a", "crashed", "crashed");
+    let mut member = start(dir.path(), "crashed", "127.83.0.41", &[]);
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+    let written = hash(&user).await;
+    member.kill();
+    assert_eq!(hash(&anonymous(&mut start(dir.path(), "crashed", "127.83.0.41", &[])).await).await, written);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_with_a_token_keep_their_mirror_and_renew_their_certificates() {
+    let (dir, expected) = unpack_from("38afa7a", "mirrored", "mirrored");
+    let revision = expected["revision"].as_i64().unwrap();
+    let start = async |number: u8| {
+        let name = format!("node-{number}");
+        let mut variables = node_variables(&dir.path().join(&name), &format!("127.83.0.{number}")).to_vec();
+        variables.extend([
+            ("JOIN", "127.83.0.42:2380".into()),
+            ("HOSTNAME", name),
+            ("KV_TOKEN", include_str!("38afa7a/token").trim_end().into()),
+            ("KV_TLS_MODE", "required".into()),
+            ("KV_MIRROR", "volumes/".into()),
+        ]);
+        let config = EmbedConfig::from_vars(variables.into_iter().map(|(name, value)| (name.to_owned(), value))).unwrap();
+        Node::supervise(config).await.unwrap()
+    };
+
+    // The server is down, so these keys come from the client's disk.
+    let client = start(43).await;
+    let mirror = client.mirror().unwrap();
+    // The last write was outside the prefix.
+    tokio::time::timeout(PATIENCE, mirror.wait_for(revision - 1)).await.unwrap().unwrap();
+    let volumes = mirror.list("volumes/").unwrap().value;
+    let values: Vec<_> = volumes.iter().map(|kv| &kv.value).collect();
+    assert_eq!(values, ["replicas 20", "replicas 16", "replicas 17", "replicas 19"]);
+
+    let server = start(42).await;
+    for node in [&server, &client] {
+        tokio::time::timeout(PATIENCE, node.availability().wait_for(|now| now.access == Access::ReadWrite)).await.unwrap().unwrap();
+        assert_eq!(node.client().hash_kv(revision).await.unwrap().hash, expected["hash"]);
+        let members = node.client().member_list().await.unwrap();
+        let members: Vec<_> = members.iter().map(|it| format!("{:x} {} {}", it.id, it.name, it.peer_urls[0])).collect();
+        assert_eq!(json!(members), expected["members"]);
+    }
+    let written = client.client().put("volumes/new", "1").await.unwrap().header.unwrap().revision;
+    tokio::time::timeout(PATIENCE, mirror.wait_for(written)).await.unwrap().unwrap();
+    assert_eq!(mirror.list("volumes/").unwrap().value.len(), volumes.len() + 1);
+    client.shutdown().await.unwrap();
+    server.shutdown().await.unwrap();
 }

@@ -1,8 +1,8 @@
 //! What users and their tools have from the binary: flags and variables (`settings.txt`); HTTP paths, metrics and the keys of JSON
 //! (`outputs.txt`). Everything that a released version had is still there.
 //!
-//! The files in `b69908e/` list the additions of that release. These tests recorded its `outputs.txt`, with `QUORATE_BIN` set to its binary
-//! and `RECORD=1`.
+//! The files in `b69908e/` and `38afa7a/` list the additions of those releases. With `RECORD=1`, and `QUORATE_BIN` set to the newest
+//! release's binary, these tests record its `outputs.txt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -18,7 +18,7 @@ use crate::common::raw::http_get;
 use crate::member::{Member, PATIENCE, current};
 use crate::samples::{node_variables, start, unpack, unpack_from};
 
-const SETTINGS: &str = concat!(include_str!("settings.txt"), include_str!("b69908e/settings.txt"));
+const SETTINGS: &str = concat!(include_str!("settings.txt"), include_str!("b69908e/settings.txt"), include_str!("38afa7a/settings.txt"));
 
 /// Time for which a recording collects the metrics of a cluster.
 const RECORDING: Duration = Duration::from_secs(10);
@@ -74,6 +74,14 @@ fn variables_of_the_embedded_mode() {
         // Without the last variable it is another configuration, or none.
         let less = config(all[..all.len() - 1].to_vec());
         assert!(less.is_err() || less.unwrap() != whole, "{line}: the last one has no effect");
+    }
+}
+
+#[test]
+fn command_lines_are_accepted() {
+    for line in &sections(SETTINGS)["commands"] {
+        let parsed = cli::parse_invocation(line.split(' ').map(Into::into), [], |_| unreachable!("no file is named"));
+        assert_eq!(parsed.err().map(|err| err.to_string()), None, "{line}");
     }
 }
 
@@ -149,6 +157,14 @@ async fn paths_metrics_and_json() {
         get("http://127.83.0.8:2381", path, &mut found);
     }
 
+    let mut variables = node_variables(&dir.path().join("mirrored"), "127.83.0.9").to_vec();
+    variables.extend([("KV_HEALTH_PORT", "2381".into()), ("KV_MIRROR", "all".into()), ("KV_ZONE", "a".into())]);
+    let mut node = Member::spawn(&current(), &["embed".into()], &variables, "http://127.83.0.9:2379", dir.path().join("mirrored.log"));
+    node.ready().await;
+    for path in ["/metrics", "/v1/health"] {
+        get("http://127.83.0.9:2381", path, &mut found);
+    }
+
     // Metrics of peers appear only in a cluster, some of them after its first probes.
     let addresses = ["127.83.0.31", "127.83.0.32", "127.83.0.33"];
     let cluster = format!("--initial-cluster={}", addresses.map(|at| format!("{at}=http://{at}:2380")).join(","));
@@ -157,10 +173,10 @@ async fn paths_metrics_and_json() {
         member.ready().await;
     }
 
-    let first = include_str!("outputs.txt");
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/b69908e/outputs.txt");
+    let earlier = concat!(include_str!("outputs.txt"), include_str!("b69908e/outputs.txt"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/38afa7a/outputs.txt");
     let is_recording = std::env::var_os("RECORD").is_some();
-    let recorded = first.to_owned() + &std::fs::read_to_string(&path).unwrap();
+    let recorded = earlier.to_owned() + &std::fs::read_to_string(&path).unwrap();
     let began = Instant::now();
     let missing = loop {
         for at in addresses {
@@ -173,7 +189,7 @@ async fn paths_metrics_and_json() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     };
     if is_recording {
-        let added = found.iter().filter(|line| !first.lines().any(|known| known == *line));
+        let added = found.iter().filter(|line| !earlier.lines().any(|known| known == *line));
         std::fs::write(path, added.map(|line| format!("{line}\n")).collect::<String>()).unwrap();
     }
     assert!(missing.is_empty(), "no longer there:\n{}", missing.join("\n"));

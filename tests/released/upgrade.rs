@@ -1,7 +1,7 @@
 //! A cluster of each released version is upgraded one member at a time, while clients write and read.
 //!
-//! `QUORATE_RELEASED_BIN` names a binary of 8161826, and `QUORATE_RELEASED_B69908E_BIN` one of b69908e; `released/build` builds them.
-//! The tests run only with `-- --include-ignored`, and fail without their binary.
+//! `QUORATE_RELEASED_BIN` names a binary of 8161826, and `QUORATE_RELEASED_<COMMIT>_BIN` one of a later release; `released/build` builds
+//! them. The tests run only with `-- --include-ignored`, and fail without their binary.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ const CATCHUP: usize = 20;
 
 const BIN_8161826: &str = "QUORATE_RELEASED_BIN";
 const BIN_B69908E: &str = "QUORATE_RELEASED_B69908E_BIN";
+const BIN_38AFA7A: &str = "QUORATE_RELEASED_38AFA7A_BIN";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
@@ -45,6 +46,18 @@ async fn three_nodes_from_8161826() {
 #[ignore = "needs the released binary: set QUORATE_RELEASED_B69908E_BIN"]
 async fn three_nodes_from_b69908e() {
     three_nodes(BIN_B69908E, "127.83.7").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_38AFA7A_BIN"]
+async fn three_members_from_38afa7a() {
+    three_members(BIN_38AFA7A, "127.83.8").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_38AFA7A_BIN"]
+async fn three_nodes_from_38afa7a() {
+    three_nodes(BIN_38AFA7A, "127.83.9").await;
 }
 
 async fn three_members(variable: &str, subnet: &str) {
