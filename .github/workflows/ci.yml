@@ -13,31 +13,47 @@ permissions:
 
 jobs:
   checks:
+    strategy:
+      fail-fast: false
+      matrix:
+        stages: [format dependencies, lint, test, availability, supervised, simulation, host]
+    uses: ./.github/workflows/stages.yml
+    with:
+      script: run
+      stages: ${{ matrix.stages }}
+
+  long:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        stages:
+          - upgrades
+          - etcd-suites snapshots
+          - deploy monitoring etcd-client
+          - package micro
+          - simulation
+          - fuzz
+          - soak
+          - chaos
+          - conversion oldest-etcd
+          - kubernetes test-packages
+    uses: ./.github/workflows/stages.yml
+    with:
+      script: long
+      stages: ${{ matrix.stages }}
+
+  rust-version:
     runs-on: ubuntu-latest
-    timeout-minutes: 240
-    # Debian, for its packages of etcd. Privileged, because the tests create namespaces and loop devices.
-    container:
-      image: rust:1-trixie
-      options: --privileged --volume /dev:/dev
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade tests build the released commits.
-          fetch-depth: 0
           persist-credentials: false
-      - uses: actions/setup-go@v5
-        with:
-          go-version: stable
-          cache: false
-      - name: Install toolchains
+      - name: Install the Rust version of Cargo.toml
         run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -qq
-          apt-get install -y -qq python3-pip
-          rustup component add clippy rustfmt
-      - if: github.event_name == 'push' || github.event_name == 'pull_request'
-        run: .ci/run
-      - if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-        run: |
-          rustup toolchain install nightly --profile minimal
-          .ci/long
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal
+          rustup default "$version"
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo build --locked --all-features
