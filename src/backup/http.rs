@@ -184,6 +184,7 @@ fn roots() -> Result<Arc<ClientConfig>, String> {
     if roots.is_empty() {
         return Err("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle".into());
     }
+    #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(|err| err.to_string())?;
     Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))

@@ -89,6 +89,7 @@ impl NodeTls {
     /// # Errors
     /// `Failed` if the key cannot sign.
     pub fn new(node: u128, key: NodeKey, is_required: bool) -> Result<NodeTls> {
+        #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let certificate = RwLock::new(certified_key(&key, key.self_signed(node)?, &provider)?);
         Ok(NodeTls(Arc::new(Shared {

@@ -51,6 +51,7 @@ impl Settings {
         let newest = config.tls_max_version.unwrap_or(TlsVersion::V1_3);
         let known = [(TlsVersion::V1_2, &rustls::version::TLS12), (TlsVersion::V1_3, &rustls::version::TLS13)];
         let versions = known.into_iter().filter(|(version, _)| (config.tls_min_version..=newest).contains(version));
+        #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
         let mut provider = rustls::crypto::ring::default_provider();
         let chosen: Vec<&str> = config.cipher_suites.iter().filter_map(|name| cipher_suite(name)).collect();
         if !chosen.is_empty() && config.has_usable_cipher_suite() {
