@@ -3,19 +3,32 @@
 //! openraft replicates the log, counts votes and pre-votes, and accepts replies however late they arrive. The member decides *when* to act,
 //! because its timeouts follow the latency of its disks and the state of its connections, whereas openraft's are fixed at startup.
 //!
-//! | departure | reason | code |
-//! |---|---|---|
-//! | The member sends heartbeats and starts elections. | Timeouts vary, and an unfit member stands last. | `member::heartbeat`, `member::election` |
-//! | RPCs ignore `RPCOption::soft_ttl`. | A call fails when it makes no progress, so that a large append can cross a slow link. | [`rpc`](super::rpc) |
-//! | The leader lease lasts an hour. A voter ends it with a transfer notice that names no successor. | A voter that has lost its connection to the leader must vote at once, and openraft has no other way to end a lease. A short lease would make the leader refuse writes. No read relies on the lease. | `Election::end_lease` |
-//! | A transfer's vote request overrides the voter's lease, whichever leader authorized it. | The released message has only a flag. | `Election::serve` |
-//! | A leader steps down by voting for no member in the next term. | openraft can be told to step down only when it is removed. It keeps leading without a quorum, and ends a failed transfer only by its election timer. | `Election::step_down` |
-//! | `pre_vote` asks again instead of returning a refusal, and returns a grant from a later term as a refusal. | Voters notice the loss of a leader at different times, and earlier releases ignore the term. | `rpc::vote` |
-//! | Some heartbeats are sent and answered without openraft. | They confirm a read with the fewest messages, or tell a follower which entries it has lost. | `MemberClient::accepts`, `MemberClient::append`, `RaftService::heartbeat` |
-//! | A follower passes openraft empty appends in the leader's name. | A reply or a snapshot from the leader shows that an entry is committed, before the leader's own notice does. | `MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state` |
-//! | A follower's log may revert. | A data directory may be replaced with an older copy. The member then does not vote until it has caught up. | `member::lost_entries` |
-//! | `build_snapshot` returns only the position of the durable state; `get_current_snapshot` captures the applied state. | The state on disk is the snapshot, so building one only tells openraft how much of the log it may purge. | [`apply`](super::apply) |
-//! | `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never does. | Losing either in a crash is harmless. | [`log`](super::log) |
+//! # Elections
+//! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and an unfit
+//!   member stands last.
+//! - The leader lease lasts an hour, and a voter ends it with a transfer notice that names no successor (`Election::end_lease`). A voter
+//!   that has lost its connection to the leader must vote at once, and openraft has no other way to end a lease. A short lease would make
+//!   the leader refuse writes. No read relies on the lease.
+//! - A transfer's vote request overrides the voter's lease, whichever leader authorized it, because the released message has only a flag.
+//! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. It returns a
+//!   grant from a later term as a refusal, because earlier releases ignore the term (`rpc::vote`).
+//! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft can be told to step down only when it
+//!   is removed: it keeps leading without a quorum, and ends a failed transfer only by its election timer.
+//!
+//! # Replication
+//! - RPCs ignore `RPCOption::soft_ttl`. A call fails when it makes no progress, so that a large append can cross a slow link.
+//! - Some heartbeats are sent and answered without openraft, to confirm a read with the fewest messages (`member::leader_check`), or to
+//!   tell a follower which entries it has lost (`MemberClient::append`).
+//! - A follower passes openraft empty appends in the leader's name, when a reply or a snapshot from the leader shows that an entry is
+//!   committed (`MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state`). The leader's own notice may come later.
+//! - A follower's log may revert, because a data directory may be replaced with an older copy. The member then does not vote until it has
+//!   caught up (`member::lost_entries`).
+//!
+//! # Storage
+//! - `build_snapshot` returns only the position of the durable state, and `get_current_snapshot` captures the applied state. The state on
+//!   disk is the snapshot, so building one only tells openraft how much of the log it may purge.
+//! - `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never waits. Losing either in a crash is
+//!   harmless.
 
 use openraft::StepDownPolicy;
 
