@@ -6,7 +6,7 @@
 //! | `wal` | the Raft log, in segment files |
 //! | `history` | the revisions, packed into blocks on a [`Backend`] |
 //! | `sled`, `mem` | the backends: on disk, and in memory with fault injection for tests |
-//! | [`keys`] | the keys of the backend |
+//! | [`keys`], `space` | the keys of the backend; its use of the disk |
 //! | `dir`, `files` | the data directory; durable file operations |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
@@ -50,12 +50,15 @@ pub(crate) mod log_dir;
 pub mod mem;
 pub(crate) mod replace;
 pub mod sled;
+mod space;
 #[cfg(test)]
 mod tests;
 pub mod wal;
 
+pub use space::Space;
+
 /// Maximum value size in bytes; `apply` rejects larger values. A sled page holds up to 19 values, and sled would move a page larger than
-/// 512 KiB to a blob file, which it does not sync and which does not survive a full disk.
+/// 512 KiB to a blob file, which it does not sync and which does not survive a full disk. Even large values are stored in sled at times.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum key size in bytes; `apply` rejects larger keys for the same reason (256 keys share a page).
@@ -139,8 +142,8 @@ pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool> + 'a;
 
 /// An ordered map of bytes to bytes, changed by atomic batches.
 ///
-/// `get`, `scan` and `disk_bytes` may be called from any thread at any time. The other methods are called by one thread at a time, the
-/// background writer.
+/// `get`, `scan`, `disk_bytes` and `space` may be called from any thread at any time. The other methods are called by one thread at a
+/// time, the background writer.
 pub trait Backend: Send + Sync + 'static {
     /// The value of a key.
     ///
@@ -180,8 +183,30 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// The size of the files on disk, in bytes, including both generations during a rewrite. Cheap enough to be called every second.
+    /// The size of the files on disk, in bytes, including both generations during a rewrite but no reserves. Takes a few system calls.
     fn disk_bytes(&self) -> u64;
+
+    /// The waste in the files, and the room on the disk. As cheap as [`disk_bytes`](Backend::disk_bytes).
+    fn space(&self) -> Space {
+        Space { database_bytes: 0, rewritten_bytes: 0, reclaimable_bytes: 0, free_bytes: u64::MAX, is_low: false }
+    }
+
+    /// Frees some of the space of deleted values, copying at most about `max_bytes`. Returns whether there may be more to free. Unlike a
+    /// rewrite, this works on a full disk, even between a refused batch and the `reopen`.
+    ///
+    /// # Errors
+    /// As [`apply`](Backend::apply).
+    fn reclaim(&self, _max_bytes: usize) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Checks that the open files are still those that a restart would find.
+    ///
+    /// # Errors
+    /// `Failed` if they were deleted, replaced or unmounted.
+    fn check_files(&self) -> Result<()> {
+        Ok(())
+    }
 
     /// Reopens the files after a disk-full error, unless the handle is still usable. Afterwards the failed batch is applied either fully or
     /// not at all; all earlier batches are present. Aborts any rewrite in progress.
@@ -219,7 +244,7 @@ pub trait Backend: Send + Sync + 'static {
         Err(Error::Failed("this storage cannot replace another".into()))
     }
 
-    /// Starts copying all live data into new files to reclaim the space of deleted values. Does nothing if a rewrite is in progress.
+    /// Starts copying the live data into new files to reclaim the space of deleted values. Does nothing if a rewrite is in progress.
     ///
     /// # Errors
     /// `Io` when the new files cannot be created; the old files are not affected.

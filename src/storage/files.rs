@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
@@ -149,9 +149,52 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
     if_existing(fs::remove_dir_all(path)).map_err(|err| Error::io("remove", path, err))
 }
 
-/// The free space in bytes of the file system that contains `path`; `u64::MAX` if unknown.
+/// The free space in bytes of the file system that contains `path`; `u64::MAX` if unknown. Some file systems, such as ramfs and many that
+/// use FUSE, report a size of zero.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
-    rustix::fs::statvfs(path).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+    let stat = rustix::fs::statvfs(path).ok().filter(|stat| stat.f_blocks > 0);
+    stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// Makes btrfs overwrite an empty file's future content in place, so that allocated space is really reserved. This also turns off btrfs'
+/// checksums, so the file needs its own. Does nothing on other file systems.
+pub(crate) fn disable_copy_on_write(file: &File) {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
+        const BTRFS_MAGIC: u32 = 0x9123_683e;
+        if fstatfs(file).is_ok_and(|stat| stat.f_type as u32 == BTRFS_MAGIC) && file.metadata().is_ok_and(|meta| meta.len() == 0) {
+            // Without the flag, a full disk is merely noticed later.
+            let _ = ioctl_getflags(file).and_then(|flags| ioctl_setflags(file, flags | IFlags::NOCOW));
+        }
+    }
+}
+
+/// The device and inode of a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FileId(u64, u64);
+
+impl From<fs::Metadata> for FileId {
+    fn from(meta: fs::Metadata) -> FileId {
+        FileId(meta.dev(), meta.ino())
+    }
+}
+
+/// Checks that an open file is still the one at its path.
+///
+/// # Errors
+/// `Failed`.
+pub(crate) fn check_in_place(file: &File, path: &Path) -> Result<()> {
+    match (fs::metadata(path).map(FileId::from), file.metadata().map(FileId::from)) {
+        (Ok(found), Ok(open)) if found != open => Err(vanished(path)),
+        (Err(err), _) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Err(vanished(path)),
+        _ => Ok(()),
+    }
+}
+
+/// The error for a file that is open, but that a restart would not find.
+pub(crate) fn vanished(path: &Path) -> Error {
+    Error::Failed(format!("{} was deleted, replaced or unmounted while in use, so further writes would be lost", path.display()))
 }
 
 /// Treats a `NotFound` error from a removal as success.

@@ -11,7 +11,7 @@
 //! [`reopen`](Backend::reopen), and with [`Fault::reads_fail`] so do all reads.
 //!
 //! # Caveats
-//! - `disk_bytes` is a model: live bytes, and garbage that only a rewrite removes.
+//! - `disk_bytes` is a model: live bytes, and garbage that is reclaimed as it would be from value files.
 //! - A batch is cloned into the list of unsynced batches; its values are shared, not copied.
 
 use std::collections::BTreeMap;
@@ -22,8 +22,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 
-use super::{Backend, ScanVisitor, WriteBatch};
+use super::space::waste_max;
+use super::{Backend, ScanVisitor, Space, WriteBatch};
 use crate::error::{Error, Result};
+use crate::util::environment;
 use crate::util::sync::lock;
 
 /// Entries that a scan copies at a time between calls of its visitor.
@@ -91,8 +93,10 @@ struct MemState {
     next_apply: Option<Fault>,
     next_sync: Option<Fault>,
     capacity: Option<u64>,
-    /// Bytes overwritten or deleted since the last rewrite.
+    /// Bytes that were overwritten or deleted, and not yet reclaimed.
     garbage: u64,
+    /// Garbage that only a rewrite removes.
+    database_garbage: u64,
     /// Bytes that the current rewrite has yet to copy.
     rewrite: Option<u64>,
     refuse_rewrites: Option<io::ErrorKind>,
@@ -188,9 +192,9 @@ impl Mem {
         self.lock().capacity = bytes;
     }
 
-    /// Adds garbage that a rewrite would remove.
+    /// Adds garbage that only a rewrite removes.
     pub fn add_garbage(&self, bytes: u64) {
-        self.lock().garbage += bytes;
+        self.lock().database_garbage += bytes;
     }
 
     /// The call counts.
@@ -226,6 +230,16 @@ impl MemState {
         self.live_bytes = bytes(&content);
         self.live = content.clone();
         self.durable = content;
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.live_bytes + self.garbage + self.database_garbage
+    }
+
+    fn space(&self) -> Space {
+        let free_bytes = self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.disk_bytes()));
+        let reclaimable_bytes = self.garbage.saturating_sub(waste_max(self.live_bytes, free_bytes));
+        Space { database_bytes: self.database_garbage, rewritten_bytes: 0, reclaimable_bytes, free_bytes, is_low: false }
     }
 
     fn readable(&self) -> Result<()> {
@@ -334,8 +348,7 @@ impl Backend for Mem {
             return Ok(());
         }
         // A delete-only batch succeeds, as it does on a real disk thanks to the reserved space.
-        let full =
-            !batch.puts.is_empty() && inner.capacity.is_some_and(|most| inner.live_bytes + inner.garbage + batch.bytes() as u64 > most);
+        let full = !batch.puts.is_empty() && inner.capacity.is_some_and(|most| inner.disk_bytes() + batch.bytes() as u64 > most);
         let fault = inner.next_apply.take().or_else(|| full.then(Fault::disk_full));
         if let Some(fault) = fault {
             inner.failed_batch = fault.batch_stays.then(|| batch.clone());
@@ -362,8 +375,21 @@ impl Backend for Mem {
     }
 
     fn disk_bytes(&self) -> u64 {
-        let inner = self.lock();
-        inner.live_bytes + inner.garbage
+        self.lock().disk_bytes()
+    }
+
+    fn space(&self) -> Space {
+        self.lock().space()
+    }
+
+    fn reclaim(&self, max_bytes: usize) -> Result<bool> {
+        if environment::has_fault(environment::Fault::WasteIsKept) {
+            return Ok(false);
+        }
+        let mut inner = self.lock();
+        let freed = inner.space().reclaimable_bytes.min(max_bytes as u64);
+        inner.garbage -= freed;
+        Ok(freed > 0)
     }
 
     fn reopen(&self) -> Result<()> {
@@ -407,6 +433,7 @@ impl Backend for Mem {
         }
         inner.rewrite = None;
         inner.garbage = 0;
+        inner.database_garbage = 0;
         // The new files are synced before they replace the old ones.
         inner.sync();
         Ok(false)
@@ -493,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn only_rewrite_removes_garbage() {
+    fn rewrite_removes_all_garbage() {
         let mem = Mem::new();
         mem.apply(&batch(b"abcd")).unwrap();
         let mut gone = WriteBatch::default();

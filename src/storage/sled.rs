@@ -1,15 +1,17 @@
-//! The on-disk backend: a sequence of sled databases, called generations. One generation is current, and a rewrite copies it to the next.
+//! The on-disk backend: a sled database, which keeps its large values in [value files](values).
 //!
 //! ```text
 //! state/                   0700, provided by the caller, who holds the data directory's lock
-//!   CURRENT                "quorate-state v1 gen-0000002 crc32c=...": the current generation
-//!   gen-0000002/           0700; db, conf, snap.*, blobs/ are sled's own
+//!   CURRENT                names the current generation and its value files; see `sled/current.rs`
+//!   gen-0000002/           0700; a sled database: db, conf, snap.*, blobs/ are sled's own
 //!   gen-0000003/           a generation that is being filled or removed; if the process dies, the next start removes it
 //!   gen-0000002.keep/      a copy made when sled's log looks suspect, kept until the state is verified; see `sled/retained.rs`
+//!   values-0000001/        the value files
+//!   reserve                space for getting out of a full disk; see `sled/reserve.rs`
 //! ```
 //!
-//! `sled/generation.rs` holds the workarounds that make a single sled database reliable. This file and `sled/rewrite.rs` add the ability to
-//! shrink, which sled lacks.
+//! sled holds every key, and makes batches atomic. `sled/generation.rs` has the workarounds that make it reliable, and `sled/commit.rs`
+//! writes batches and frees the space of dead values. sled cannot shrink, so `sled/rewrite.rs` copies it to the next *generation*.
 //!
 //! # Replacements
 //! A member that receives a snapshot builds the new state in a separate store, a [replacement](Backend::create_replacement) in the same
@@ -26,18 +28,17 @@
 //! most. Reopening and removing old files happen outside the `RwLock`. Throttled work pauses while holding `changing` and the read lock;
 //! only the holder of `changing` takes the write lock, so reads continue.
 //!
+//! A reader holds the read lock from finding a pointer until it has read the value, so a value's space can be freed as soon as the batch
+//! that removes its pointer has been applied.
+//!
 //! # Measurements
-//! On two cores and ext4, with batches of 64 values of 8 KiB: 12,900 values/s (apply 4 ms including its flush, fdatasync 0.3 ms; a third of
-//! that rate on a busy machine). Segments of 512 KiB gave 7,600 values/s and caused blob files; segments of 8 MiB gave 5,900. sled's `mode`
-//! has no effect, as 0.34.7 never reads it. A get from an uncached page takes 27, 44 or 75 us for values of 4, 8 or 16 KiB, and 3 us from a
-//! cached page. 256 MB of values took 446 MB on disk, 500 MB after each was replaced, still 500 MB with a quarter left, and 136 MB after a
-//! rewrite of 2 s. Memory stayed at 70 to 100 MB; without cache trimming it grew to the size of the data.
+//! sled's segments of 2 MiB were faster than those of 512 KiB, which also caused blob files, and those of 8 MiB. sled's `mode` has no
+//! effect, as 0.34.7 never reads it. `sled/tests/measure.rs` prints the speed and size of this backend.
 //!
 //! # Caveats
 //! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted. A missing `CURRENT` while a
 //!   generation exists is corruption.
-//! - A rewrite pays off once the files take about 2.5 times the live bytes, because a freshly rewritten database takes 1.8 times the live
-//!   bytes, plus 12 MB of reserve. Under steady overwrites the size levels off at 3 times the live bytes.
+//! - A state of version 1 is opened as it is. New large values go to value files, and the first rewrite moves the others there.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,32 +46,45 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
 
-use self::current::{CURRENT, generations, read_current, write_current};
-use self::generation::{Chunk, Generation, sled_batch};
+use self::current::{CURRENT, Current, GENERATION, VALUES, directories, directory_name, read_current, write_current};
+use self::generation::{Chunk, Generation};
+use self::reserve::Reserve;
 use self::retained::RetainedCopy;
 use self::retired::Retired;
 use self::rewrite::Rewrite;
-use super::files::{make_dir, remove_tree};
-use super::{Backend, ScanVisitor, WriteBatch};
+use self::values::{LARGE_VALUE_BYTES, POINTER_BYTES, Pointer, ValueFiles};
+use super::files::{free_bytes, make_dir, remove_tree};
+use super::space::waste_max;
+use super::{Backend, ScanVisitor, Space, WriteBatch};
 use crate::error::{Error, Result};
 use crate::util::sync::{lock, read, write};
-use crate::util::throttle::yield_if_throttled;
 
 mod cache;
+mod commit;
 mod current;
 mod generation;
 mod guard;
 pub(crate) mod log_check;
+mod reserve;
 mod retained;
 mod retired;
 mod rewrite;
 #[cfg(test)]
 mod tests;
+mod values;
 
 /// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite copies one chunk per
 /// batch.
 const CHUNK_ENTRIES: usize = 64;
 const CHUNK_BYTES: usize = 512 * 1024;
+
+/// The estimated size of a fresh database of small entries, as a multiple of their keys and values.
+const SLED_OVERHEAD_FACTOR: u64 = 4;
+
+/// The bytes that a step may free if it may copy `max_bytes`, which takes about the same disk time. See `sled/retired.rs` for the reason.
+fn freed_bytes(max_bytes: usize) -> u64 {
+    (max_bytes as u64).saturating_mul(8).max(256 * 1024)
+}
 
 /// The on-disk [`Backend`], built on sled.
 ///
@@ -85,6 +99,11 @@ pub struct Sled {
     /// The number of this store's first generation, which distinguishes the store from the other stores in the directory.
     id: u64,
     shared: Arc<SharedDirectory>,
+    /// The value files, and the number of their directory.
+    values: ValueFiles,
+    values_number: u64,
+    /// See [`Space::rewritten_bytes`].
+    rewritten_bytes: AtomicU64,
     /// Held while the store is modified, copied or closed; serializes batches and rewrite steps.
     changing: Mutex<()>,
     /// Read-locked for get, scan, flush, fsync, and all of a rewrite except the final switch. Write-locked, as briefly as possible, to
@@ -100,6 +119,7 @@ struct SharedDirectory {
     /// The id of the store whose generation `CURRENT` names. It is `None` after a write of `CURRENT` has failed with an unknown outcome,
     /// and from then on nothing is written or removed. The lock is held while `CURRENT` is written.
     current: Mutex<Option<u64>>,
+    reserve: Reserve,
 }
 
 impl SharedDirectory {
@@ -144,30 +164,40 @@ impl Sled {
     /// As [`open`](Self::open).
     pub fn open_with(dir: &Path, fsync: bool) -> Result<Sled> {
         make_dir(dir)?;
-        let number = match read_current(dir)? {
-            Some(number) => number,
+        let current = match read_current(dir)? {
+            Some(current) => current,
             None => {
-                if let Some((_, found)) = generations(dir)?.first() {
+                if let Some((_, found)) = directories(dir, GENERATION)?.first() {
                     let what = format!("the file is missing, but {} exists", found.display());
                     return Err(Error::Corrupt { path: dir.join(CURRENT), offset: None, what });
                 }
                 // Generation 0 stands for an empty store and has no directory. From here on a missing CURRENT means damage.
-                write_current(dir, 0)?;
-                0
+                let current = Current { generation: 0, values: None };
+                write_current(dir, current)?;
+                current
             }
         };
-        for (_, leftover) in generations(dir)?.into_iter().filter(|(found, _)| *found != number) {
-            remove_tree(&leftover)?;
+        for (prefix, kept) in [(GENERATION, Some(current.generation)), (VALUES, current.values)] {
+            directories(dir, prefix)?.iter().filter(|(found, _)| Some(*found) != kept).try_for_each(|(_, path)| remove_tree(path))?;
         }
-        let (live, copy) = if number == 0 {
+        let (live, copy) = if current.generation == 0 {
             let live = Generation::create(dir, 1, fsync)?;
-            write_current(dir, 1)?;
+            write_current(dir, Current { generation: 1, values: Some(1) })?;
             (live, None)
         } else {
-            Generation::open_current(dir, number, fsync)?
+            Generation::open_current(dir, current.generation, fsync)?
         };
-        let shared = SharedDirectory { next_generation: AtomicU64::new(live.number + 1), current: Mutex::new(Some(live.number)) };
-        Ok(Sled::new(dir, fsync, live, copy, Arc::new(shared)))
+        let shared = Arc::new(SharedDirectory {
+            next_generation: AtomicU64::new(live.number + 1),
+            current: Mutex::new(Some(live.number)),
+            reserve: Reserve::open(dir),
+        });
+        let values_number = current.values.unwrap_or(live.number);
+        // If loading fails, dropping the store restores the retained copy.
+        let store = Sled::new(dir, fsync, live, values_number, copy, shared);
+        store.values.open_files()?;
+        store.load_pointers(store.read().live()?)?;
+        Ok(store)
     }
 
     /// Verifies the checksums in the file of a store that is not open. Opening the store may skip such damage and load an older state.
@@ -175,17 +205,67 @@ impl Sled {
     /// # Errors
     /// `Corrupt`, `Io`.
     pub(crate) fn verify_file(dir: &Path) -> Result<()> {
-        let path = dir.join(current::generation_name(read_current(dir)?.unwrap_or(0))).join("db");
+        let path = dir.join(directory_name(GENERATION, current_generation(dir)?)).join("db");
         let found = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)? } else { Default::default() };
         let at_end = found.damaged_end.map(|offset| (offset, "the last message does not match its checksum"));
         let Some((offset, what)) = found.suspect.or(at_end) else { return Ok(()) };
         Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can also cause this") })
     }
 
-    fn new(dir: &Path, fsync: bool, live: Generation, copy: Option<RetainedCopy>, shared: Arc<SharedDirectory>) -> Sled {
-        let (dir, id) = (dir.to_owned(), live.number);
-        let state = RwLock::new(SledState { live: Ok(live), rewrite: None, retired: None, aborted: None });
-        Sled { dir, fsync, id, shared, changing: Mutex::default(), state, copy: Mutex::new(copy) }
+    fn new(
+        dir: &Path,
+        fsync: bool,
+        live: Generation,
+        values_number: u64,
+        copy: Option<RetainedCopy>,
+        shared: Arc<SharedDirectory>,
+    ) -> Sled {
+        Sled {
+            dir: dir.to_owned(),
+            fsync,
+            id: live.number,
+            shared,
+            values: ValueFiles::new(dir.join(directory_name(VALUES, values_number)), fsync),
+            values_number,
+            rewritten_bytes: AtomicU64::new(0),
+            changing: Mutex::default(),
+            state: RwLock::new(SledState { live: Ok(live), rewrite: None, retired: None, aborted: None }),
+            copy: Mutex::new(copy),
+        }
+    }
+
+    /// The content of `CURRENT` that names a generation of this store.
+    fn current(&self, generation: u64) -> Current {
+        Current { generation, values: Some(self.values_number) }
+    }
+
+    /// Finds the live values of the value files, and estimates the size of the database without waste.
+    fn load_pointers(&self, live: &Generation) -> Result<()> {
+        self.values.ledger().clear_pointers();
+        let mut entry_bytes = 0;
+        let mut start = (!self.values.is_empty()).then(Vec::new);
+        while let Some(from) = start {
+            let Chunk { entries, next, .. } = live.chunk(&from, &[], usize::MAX, CHUNK_BYTES)?;
+            for (key, entry) in &entries {
+                Pointer::decode(key, entry).map_or(Ok(()), |pointer| self.values.load(key, pointer))?;
+                entry_bytes += key.len() + if entry.len() < LARGE_VALUE_BYTES { entry.len() } else { POINTER_BYTES };
+            }
+            start = next;
+        }
+        self.rewritten_bytes.store(SLED_OVERHEAD_FACTOR * entry_bytes as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// The value in a value file that an entry of sled points to, if any. The caller must hold the read lock since it has read the entry.
+    fn dereference(&self, key: &[u8], entry: &[u8]) -> Result<Option<Bytes>> {
+        Pointer::decode(key, entry).map(|pointer| self.values.read(pointer)).transpose()
+    }
+
+    /// The size of all generations.
+    fn database_bytes(&self) -> u64 {
+        let state = self.read();
+        let live = state.live.as_ref().map_or(0, Generation::disk_bytes);
+        live + state.rewrite.as_ref().map_or(0, Rewrite::disk_bytes) + state.retired.as_ref().map_or(0, Retired::disk_bytes)
     }
 
     fn read(&self) -> RwLockReadGuard<'_, SledState> {
@@ -203,15 +283,20 @@ impl Backend for Sled {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        self.read().live()?.get(key)
+        let state = self.read();
+        let Some(entry) = state.live()?.get(key)? else { return Ok(None) };
+        Ok(Some(self.dereference(key, &entry)?.unwrap_or(entry)))
     }
 
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut ScanVisitor<'_>) -> Result<()> {
         let mut start = start.to_vec();
         loop {
-            let Chunk { entries, next, .. } = self.read().live()?.chunk(&start, end, CHUNK_ENTRIES, CHUNK_BYTES)?;
-            for (key, value) in &entries {
-                if !visit(key, value)? {
+            let state = self.read();
+            let Chunk { entries, next, .. } = state.live()?.chunk(&start, end, CHUNK_ENTRIES, CHUNK_BYTES)?;
+            let values = entries.iter().map(|(key, entry)| self.dereference(key, entry)).collect::<Result<Vec<_>>>()?;
+            drop(state);
+            for ((key, entry), value) in entries.iter().zip(values) {
+                if !visit(key, value.as_deref().unwrap_or(entry))? {
                     return Ok(());
                 }
             }
@@ -225,23 +310,8 @@ impl Backend for Sled {
         if batch.is_empty() {
             return Ok(());
         }
-        let bytes = batch.bytes();
         let _changing = lock(&self.changing);
-        {
-            let state = self.read();
-            let live = state.live()?;
-            // Earlier writes must be on disk before sled recycles the space that they replaced.
-            live.recycling_barrier()?;
-            live.reserve(bytes)?;
-            live.insert_placeholders(batch.puts.iter().map(|(key, value)| (key.as_slice(), value.as_ref())))?;
-        }
-        let changes = sled_batch(&batch.puts, &batch.deletes);
-        self.write().live()?.change(changes, bytes)?;
-        // A barrier is needed after the batch too: a read that merges a page also writes, and may recycle space that this batch has freed.
-        self.read().live()?.recycling_barrier()?;
-        yield_if_throttled();
-        self.apply_to_copy(batch, bytes);
-        Ok(())
+        self.commit(batch)
     }
 
     fn sync(&self) -> Result<()> {
@@ -249,9 +319,37 @@ impl Backend for Sled {
     }
 
     fn disk_bytes(&self) -> u64 {
-        let state = self.read();
-        let live = state.live.as_ref().map_or(0, Generation::disk_bytes);
-        live + state.rewrite.as_ref().map_or(0, Rewrite::disk_bytes) + state.retired.as_ref().map_or(0, Retired::disk_bytes)
+        self.database_bytes() + self.values.ledger().file_bytes()
+    }
+
+    fn space(&self) -> Space {
+        let database_bytes = self.database_bytes();
+        let free_bytes = free_bytes(&self.dir);
+        let is_low = self.shared.reserve.is_incomplete();
+        let ledger = self.values.ledger();
+        Space {
+            database_bytes,
+            rewritten_bytes: self.rewritten_bytes.load(Ordering::Relaxed),
+            reclaimable_bytes: ledger.reclaimable_bytes(waste_max(ledger.live_bytes(), free_bytes)),
+            free_bytes,
+            is_low,
+        }
+    }
+
+    fn reclaim(&self, max_bytes: usize) -> Result<bool> {
+        let _changing = lock(&self.changing);
+        let reclaimed = self.reclaim_step(max_bytes);
+        // Without fsync no space is reserved anywhere.
+        if self.fsync {
+            let file_bytes = self.values.ledger().file_bytes();
+            self.shared.reserve.adjust(file_bytes);
+        }
+        reclaimed
+    }
+
+    fn check_files(&self) -> Result<()> {
+        self.read().live.as_ref().map_or(Ok(()), Generation::check_file)?;
+        self.values.check_files()
     }
 
     fn reopen(&self) -> Result<()> {
@@ -263,12 +361,13 @@ impl Backend for Sled {
         let old = std::mem::replace(&mut self.write().live, Err(cause));
         // While the generation is reopened, readers get the error instead of waiting.
         drop(old);
-        let number = read_current(&self.dir)?.unwrap_or(0);
+        let number = current_generation(&self.dir)?;
         if *lock(&self.shared.current) != Some(self.id) {
             // A replaced store is not written to any more, and a failed replacement is rebuilt from scratch.
             return Err(Error::Stopped);
         }
         let opened = Generation::open(&self.dir, number, self.fsync)?;
+        self.load_pointers(&opened)?;
         self.write().live = Ok(opened);
         Ok(())
     }
@@ -287,6 +386,7 @@ impl Backend for Sled {
             Ok(old) if !is_current => old.retire().remove(),
             old => drop(old),
         }
+        self.values.close(!is_current);
         if let Some(Err(error)) = lock(&self.copy).take().map(RetainedCopy::restore) {
             tracing::warn!(%error, "failed to restore the state from its retained copy; the next start will retry");
         }
@@ -294,7 +394,8 @@ impl Backend for Sled {
 
     fn create_replacement(&self) -> Result<Arc<dyn Backend>> {
         let live = Generation::create(&self.dir, self.shared.new_generation(), self.fsync)?;
-        Ok(Arc::new(Sled::new(&self.dir, self.fsync, live, None, self.shared.clone())))
+        let values_number = live.number;
+        Ok(Arc::new(Sled::new(&self.dir, self.fsync, live, values_number, None, self.shared.clone())))
     }
 
     fn activate(&self) -> Result<()> {
@@ -302,6 +403,7 @@ impl Backend for Sled {
             let state = self.read();
             let live = state.live()?;
             live.sync()?;
+            self.rewritten_bytes.store(live.disk_bytes(), Ordering::Relaxed);
             live.number
         };
         let mut current = lock(&self.shared.current);
@@ -309,7 +411,7 @@ impl Backend for Sled {
             return Ok(());
         }
         let before = read_current(&self.dir)?;
-        if let Err(error) = write_current(&self.dir, number) {
+        if let Err(error) = write_current(&self.dir, self.current(number)) {
             if !read_current(&self.dir).is_ok_and(|now| now == before) {
                 *current = None;
             }
@@ -326,6 +428,11 @@ impl Backend for Sled {
     fn rewrite_step(&self, max_bytes: usize) -> Result<bool> {
         self.step_rewrite(max_bytes)
     }
+}
+
+/// The generation that `CURRENT` names; 0 if there is none.
+fn current_generation(dir: &Path) -> Result<u64> {
+    Ok(read_current(dir)?.map_or(0, |current| current.generation))
 }
 
 impl Drop for Sled {

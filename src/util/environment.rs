@@ -41,6 +41,19 @@ pub enum Fault {
     NoHandoverOnFullDisk,
     /// Replies to heartbeats are dropped after a heartbeat interval, and replies to votes after a fraction of an election timeout.
     LateRepliesDropped,
+    /// The space of deleted values is never reclaimed.
+    WasteIsKept,
+    /// The log is kept for a lagging follower, however large it grows.
+    UnboundedLog,
+}
+
+/// A limit in bytes. A simulation divides it by the same factor as the log's segments, so that its small loads reach the limit.
+pub(crate) fn scaled(bytes: u64) -> u64 {
+    #[cfg(feature = "simulation")]
+    if is_simulated() {
+        return bytes / 512;
+    }
+    bytes
 }
 
 thread_local! {

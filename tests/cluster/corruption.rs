@@ -80,7 +80,7 @@ async fn wait_for_log_purge() {
 /// The file with sled's data.
 fn state_file(dir: &Path, at: usize) -> PathBuf {
     let state = member_dir(dir, at).join("state");
-    let generation = std::fs::read_dir(state).unwrap().map(|entry| entry.unwrap().path()).find(|path| path.is_dir());
+    let generation = std::fs::read_dir(state).unwrap().map(|entry| entry.unwrap().path()).find(|path| path.join("db").exists());
     generation.unwrap().join("db")
 }
 
@@ -215,7 +215,10 @@ async fn single_member_with_damaged_state_fails_to_start() {
     let server = Server::start(config.clone()).await.unwrap();
     server.client().put("a", "1").await.unwrap();
     server.shutdown().await.unwrap();
-    let state = std::fs::read_dir(dir.path().join("member/state")).unwrap().map(|entry| entry.unwrap().path()).find(|path| path.is_dir());
+    let state = std::fs::read_dir(dir.path().join("member/state"))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .find(|path| path.join("db").exists());
     std::fs::remove_file(state.unwrap().join("db")).unwrap();
     let refusal = Server::start(config).await.unwrap_err();
     assert!(matches!(refusal, Error::Corrupt { .. }), "{refusal}");

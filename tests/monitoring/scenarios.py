@@ -151,9 +151,10 @@ def fragmentation(cluster):
     obstacles = [node.directory / f"member/state/gen-{number:07}" for number in range(2, 10)]
     for obstacle in obstacles:
         obstacle.touch(exist_ok=False)
-    with repeating(lambda: node.put(size=MIB), 0.1):
-        until("large files", lambda: int(node.status()["dbSize"]) > 120 * MIB)
-    node.clear()
+    # Only a rewrite frees the space in sled's directory.
+    node.kill()
+    (node.directory / "member/state/gen-0000001/waste").write_bytes(bytes(120 * MIB))
+    node.start()
     cluster.fires("etcdDatabaseHighFragmentationRatio", node)
     for obstacle in obstacles:
         obstacle.unlink(missing_ok=True)

@@ -152,7 +152,7 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
                 cluster.resume(leader);
             }
             // The liveness phase injects the faults for these bugs.
-            Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped => {}
+            Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped | Fault::WasteIsKept | Fault::UnboundedLog => {}
         }
     }
 }

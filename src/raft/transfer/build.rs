@@ -287,7 +287,7 @@ pub(in crate::raft) mod tests {
         assert!(reader.get(b"old", 0).unwrap().is_some() && receiver.take_unused().is_empty());
         drop(reader);
         assert_eq!(receiver.take_unused().len(), 1);
-        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 3, "CURRENT, one generation and its values");
         // The new state applies later entries, and survives a restart.
         apply(&receiver, [commands([put("later".into(), 0)])]);
         assert_eq!(seen(&receiver), seen(&sender));
@@ -327,14 +327,14 @@ pub(in crate::raft) mod tests {
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER + 1, last).err().unwrap().to_string().contains("cluster"));
         assert!(StateBuilder::begin(&file, &receiver, CLUSTER, log_id(2, 999)).err().unwrap().to_string().contains("999"));
         assert_eq!(seen(&receiver), before);
-        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 3, "CURRENT, one generation and its values");
         // An unfinished build leaves nothing behind either.
         let mut builder = StateBuilder::begin(&file, &receiver, CLUSTER, last).unwrap();
         assert!(builder.step().is_ok());
         drop(builder);
         drop(built(&receiver, &file, last).unwrap());
         receiver.close();
-        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(to.path()).unwrap().count(), 3, "CURRENT, one generation and its values");
         assert_eq!(seen(&open(to.path())), before);
     }
 }

@@ -1,4 +1,11 @@
-//! The file `CURRENT`, which names the current generation, and the generations' directories.
+//! The file `CURRENT`, which names the directories of the current store.
+//!
+//! ```text
+//! quorate-state v2 gen-0000005 values-0000001 crc32c=...
+//! quorate-state v1 gen-0000005 crc32c=...                      sled holds all values
+//! ```
+//!
+//! Version 1 is replaced before the first value file is created, so that a release that does not know value files refuses the state.
 
 use std::path::{Path, PathBuf};
 
@@ -7,27 +14,42 @@ use crate::storage::files::{list_with_prefix, read_existing, write_whole};
 
 pub(super) const CURRENT: &str = "CURRENT";
 
-/// The name of a generation's directory.
-pub(super) fn generation_name(number: u64) -> String {
-    format!("gen-{number:07}")
+/// The prefixes of the directories of a generation and of value files. A number follows.
+pub(super) const GENERATION: &str = "gen-";
+pub(super) const VALUES: &str = "values-";
+
+/// The content of `CURRENT`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Current {
+    pub generation: u64,
+    /// The number of the directory of value files, which need not exist; `None` in version 1.
+    pub values: Option<u64>,
 }
 
-/// Every generation's directory, by number. Anything else in the directory is left alone.
-pub(super) fn generations(dir: &Path) -> Result<Vec<(u64, PathBuf)>> {
-    let found = list_with_prefix(dir, "gen-")?.into_iter();
+pub(super) fn directory_name(prefix: &str, number: u64) -> String {
+    format!("{prefix}{number:07}")
+}
+
+/// Every directory with this prefix, by number. Anything else in `dir` is left alone.
+pub(super) fn directories(dir: &Path, prefix: &str) -> Result<Vec<(u64, PathBuf)>> {
+    let found = list_with_prefix(dir, prefix)?.into_iter();
     let mut found: Vec<(u64, PathBuf)> = found.filter_map(|(number, path)| Some((number.parse().ok()?, path))).collect();
-    found.retain(|(number, path)| path.ends_with(generation_name(*number)));
+    found.retain(|(number, path)| path.ends_with(directory_name(prefix, *number)));
     found.sort();
     Ok(found)
 }
 
-fn encode(number: u64) -> String {
-    let head = format!("quorate-state v1 {}", generation_name(number));
+fn encode(current: Current) -> String {
+    let generation = directory_name(GENERATION, current.generation);
+    let head = match current.values {
+        Some(values) => format!("quorate-state v2 {generation} {}", directory_name(VALUES, values)),
+        None => format!("quorate-state v1 {generation}"),
+    };
     format!("{head} crc32c={:08x}\n", crc32c::crc32c(head.as_bytes()))
 }
 
-/// The number of the current generation, or `None` if there is no `CURRENT`.
-pub(super) fn read_current(dir: &Path) -> Result<Option<u64>> {
+/// Reads `CURRENT`. Returns `None` if there is no such file.
+pub(super) fn read_current(dir: &Path) -> Result<Option<Current>> {
     let path = dir.join(CURRENT);
     let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
     let corrupt = |what: &str| Error::Corrupt { path: path.clone(), offset: None, what: what.to_owned() };
@@ -36,14 +58,14 @@ pub(super) fn read_current(dir: &Path) -> Result<Option<u64>> {
     if crc != format!("{:08x}", crc32c::crc32c(head.as_bytes())) {
         return Err(corrupt("the checksum does not match"));
     }
-    let number = head.strip_prefix("quorate-state v1 gen-").and_then(|number| number.parse().ok());
-    match number {
-        Some(number) if encode(number) == text => Ok(Some(number)),
+    let number = |prefix: &str| head.split(' ').find_map(|word| word.strip_prefix(prefix)?.parse().ok());
+    match number(GENERATION).map(|generation| Current { generation, values: number(VALUES) }) {
+        Some(current) if encode(current) == text => Ok(Some(current)),
         _ => Err(Error::Format { path, what: format!("{head:?} was not written by this release") }),
     }
 }
 
 /// Replaces `CURRENT` atomically: after a power cut the file has either its old or its new content.
-pub(super) fn write_current(dir: &Path, number: u64) -> Result<()> {
-    write_whole(dir, CURRENT, encode(number).as_bytes())
+pub(super) fn write_current(dir: &Path, current: Current) -> Result<()> {
+    write_whole(dir, CURRENT, encode(current).as_bytes())
 }

@@ -23,14 +23,9 @@
 //!   panics, `flush` waits forever, hence [`FLUSH_TIMEOUT`].
 //! - **sled commits a batch that fails halfway as if it were complete, unless the cause is a failed write.** The generation is then marked
 //!   with a file `DAMAGED`, and never opened again.
-//! - **sled rewrites a page on every tenth change, and writes both halves on a split**. With inserts in key order, each value of 16 KiB was
-//!   written 3.5 to 4 times, and the first deletion on a page rewrote the other eight values. So for large values that sort after all
-//!   existing keys, [placeholders](Generation::insert_placeholders) are inserted first: one placeholder under each key, followed by
-//!   [`FILLERS`] extra placeholders (fillers), at a cost of about 60 bytes. The pages then split while they are still empty, and each page
-//!   can take three values and their deletions before its tenth change. In a batch of 256 values, each value is then written only once,
-//!   except for the few that share a page with earlier values. The fillers also prevent merges and keep pages small, so that a read fetches
-//!   48 KiB instead of 150. A rewrite reclaims the space of deleted values. A placeholder is an empty value and is invisible to readers; a
-//!   crash may leave placeholders behind, and a rewrite does not copy them.
+//! - **sled rewrites a page on every tenth change, and writes both halves on a split**, so that a value of 16 KiB is written 3.5 to 4
+//!   times. Large values are therefore kept in [value files](super::values). Releases without those wrote *placeholders*, which are empty
+//!   values, to split pages early. Placeholders are invisible to readers, and a rewrite does not copy them.
 //! - **sled's blob files are unsafe.** sled stores pages larger than a quarter of a segment in blob files, but does not sync them and does
 //!   not survive a full disk while writing them. Segments are therefore large enough for the largest page: 19 values of
 //!   [`VALUE_BYTES_MAX`](crate::storage::VALUE_BYTES_MAX) stay below a quarter of a segment.
@@ -60,13 +55,12 @@ use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::cache::CacheTrimmer;
-use super::current::generation_name;
+use super::current::{GENERATION, directory_name};
 use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
 use super::retired::Retired;
 use crate::error::{Error, Result};
-use crate::storage::KEY_BYTES_MAX;
-use crate::storage::files::{free_bytes, make_dir, remove_tree, sync_dir};
+use crate::storage::files::{check_in_place, disable_copy_on_write, free_bytes, make_dir, remove_tree, sync_dir};
 use crate::util::throttle::yield_if_throttled;
 
 /// Size of sled's log segments. A page larger than a quarter of a segment goes to a blob file; see the module docs.
@@ -76,9 +70,8 @@ pub(super) const SEGMENT_BYTES: usize = 2 * 1024 * 1024;
 /// effective bound comes from the [trimmer](CacheTrimmer).
 const CACHE_CAPACITY: u64 = 1024 * 1024;
 
-/// The average number of values per page, used to estimate a page's size from a value's size. A page holds three values where placeholders
-/// were inserted, and 12 elsewhere.
-const PAGE_VALUES: usize = 6;
+/// The average number of values per page, used to estimate a page's size from a value's size.
+const PAGE_VALUES: usize = 12;
 
 /// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. A larger batch that would
 /// need this reserve fails with a disk-full error.
@@ -86,25 +79,11 @@ const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A batch up to this size may use the reserve. Such batches hold the deletes and counters, which a member on a full disk must write to
 /// recover.
-const SMALL_BATCH_BYTES: usize = 64 * 1024;
+pub(super) const SMALL_BATCH_BYTES: usize = 64 * 1024;
 
 /// The estimated bytes that sled writes for each byte of a batch. sled writes each value once, and writes the value's whole page when the
 /// page is next merged or split. Factors of 2.5 to 5 were measured.
 const WRITE_FACTOR: u64 = 5;
-
-/// The minimum size of a value that gets a placeholder, and the minimum number of such values in a batch. With fewer values, most of them
-/// share pages with earlier values, and the placeholders cost a sync.
-pub(super) const PLACEHOLDER_VALUE_BYTES: usize = 1024;
-pub(super) const PLACEHOLDERS_MIN: usize = 6;
-
-/// Maximum number of values that get placeholders before the next sync. These placeholders, together with the splits and merges of one old
-/// page, fill half a segment. That is safe because sled does not reuse replaced space within two segments. Further values get no
-/// placeholders.
-pub(super) const PLACEHOLDERS_MAX: usize = 512;
-
-/// The number of extra placeholders after each value's placeholder. Their keys are the value's key plus one byte. Of the nine keys that a
-/// split leaves on a page, three then hold values.
-pub(super) const FILLERS: u8 = 2;
 
 /// The bytes that a placeholder counts for in a [chunk](Generation::chunk): skipping a few hundred takes as long as reading one page.
 const PLACEHOLDER_COST: usize = 128;
@@ -142,8 +121,8 @@ pub(super) struct Generation {
     other_bytes: u64,
 }
 
-pub(super) struct Handle {
-    pub(super) tree: Tree,
+struct Handle {
+    tree: Tree,
     trimmer: CacheTrimmer,
     db: Db,
     /// Set when sled has stopped responding; dropping it would then block forever too.
@@ -171,7 +150,7 @@ impl Chunk {
 impl Generation {
     /// Creates an empty generation and syncs it, replacing any leftover with the same number.
     pub(super) fn create(dir: &Path, number: u64, fsync: bool) -> Result<Generation> {
-        let path = dir.join(generation_name(number));
+        let path = dir.join(directory_name(GENERATION, number));
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync)?;
@@ -192,7 +171,7 @@ impl Generation {
 
     /// Opens the current generation at startup. If its log is suspect, a copy of it is retained.
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
-        let path = dir.join(generation_name(number));
+        let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;
         let copy = RetainedCopy::make_if_suspect(&path, SEGMENT_BYTES)?;
         match Generation::open(dir, number, fsync) {
@@ -210,7 +189,7 @@ impl Generation {
 
     /// Opens a generation without checking its log or retaining a copy.
     pub(super) fn open(dir: &Path, number: u64, fsync: bool) -> Result<Generation> {
-        let path = dir.join(generation_name(number));
+        let path = dir.join(directory_name(GENERATION, number));
         let mark = path.join(DAMAGED);
         if let Ok(what) = fs::read_to_string(&mark) {
             return Err(Error::Corrupt {
@@ -240,6 +219,7 @@ impl Generation {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&db_path).map_err(|e| Error::io("open", &db_path, e))?;
+        disable_copy_on_write(&file);
         let (mut tries, mut reserve_released) = (0, false);
         let db = loop {
             remove_unfinished(path);
@@ -288,7 +268,7 @@ impl Generation {
         })
     }
 
-    pub(super) fn handle(&self) -> Result<&Handle> {
+    fn handle(&self) -> Result<&Handle> {
         self.handle.as_ref().ok_or(Error::Stopped)
     }
 
@@ -338,36 +318,6 @@ impl Generation {
         })?;
         self.trim(start, chunk.bytes);
         Ok(chunk)
-    }
-
-    /// Allocates pages for large values that are about to be inserted after all existing keys; see the module docs. Readers see no change.
-    /// Ends with a barrier, because sled may recycle the pages that the splits replaced while it applies the batch.
-    pub(super) fn insert_placeholders<'a>(&self, puts: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Result<()> {
-        let is_large = |(key, value): &(&[u8], &[u8])| value.len() >= PLACEHOLDER_VALUE_BYTES && key.len() < KEY_BYTES_MAX;
-        let mut large: Vec<&[u8]> = puts.filter(is_large).map(|(key, _)| key).collect();
-        large.sort_unstable();
-        let Some(last) = large.last().filter(|_| large.len() >= PLACEHOLDERS_MIN) else { return Ok(()) };
-        self.check()?;
-        let handle = self.handle()?;
-        self.applied.fetch_add(1, Ordering::SeqCst);
-        let made = guarded(&self.path, "allocate pages in", || {
-            // Keys after all existing keys touch a single old page and no existing key. Between old keys, each new key would split a
-            // different page and cause it to be rewritten.
-            let before = handle.tree.range(..=filler(last, FILLERS)).keys().next_back().transpose()?;
-            let from = before.map_or(0, |before| large.partition_point(|key| *key <= before.as_ref()));
-            let new = large.get(from..).filter(|new| new.len() >= PLACEHOLDERS_MIN).unwrap_or_default();
-            for key in new.iter().take(PLACEHOLDERS_MAX) {
-                handle.tree.insert(key, IVec::default())?;
-                (0..FILLERS).try_for_each(|n| handle.tree.insert(filler(key, n), IVec::default()).map(drop))?;
-                yield_if_throttled();
-            }
-            Ok(!new.is_empty())
-        });
-        match made {
-            Ok(true) => self.recycling_barrier(),
-            Ok(false) => Ok(()),
-            Err(error) => Err(self.fail(error)),
-        }
     }
 
     /// Passes a batch to sled. The caller must exclude readers, which would see a partial batch if it fails.
@@ -482,6 +432,11 @@ impl Generation {
         self.file.metadata().map_or(0, |meta| meta.len().min(meta.blocks() * 512)) + self.other_bytes
     }
 
+    /// Checks that the open file is still the one at its path.
+    pub(super) fn check_file(&self) -> Result<()> {
+        check_in_place(&self.file, &self.path.join("db"))
+    }
+
     /// Closes the database so that its files can be removed.
     pub(super) fn retire(self) -> Retired {
         let path = self.path.clone();
@@ -533,11 +488,6 @@ pub(super) fn sled_batch<'a>(
     puts.into_iter().for_each(|(key, value)| out.insert(key.as_slice(), value.as_ref()));
     deletes.into_iter().for_each(|key| out.remove(key.as_slice()));
     out
-}
-
-/// The key of the `n`th filler, which follows the placeholder under `key`.
-fn filler(key: &[u8], n: u8) -> Vec<u8> {
-    [key, &[n]].concat()
 }
 
 /// The first key after `key`.

@@ -1,4 +1,5 @@
-//! The rewrite: copies all live data to the next generation to reclaim the space of deleted values.
+//! The rewrite: reclaims all space that deleted values still take. It first empties the wasteful value files, and then copies sled's
+//! entries to the next generation. Large values that sled still holds are moved to the value files on the way.
 //!
 //! The copy proceeds in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the copy, but only
 //! for keys below the cursor. The remaining keys are copied later, with whatever values they have by then. So at any time the copy holds
@@ -13,29 +14,25 @@
 //! the copy, and the old directory is [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the
 //! copy; a rewrite never touches the live generation, even if the rewrite fails. A damaged page also aborts the rewrite.
 
-use super::current::{read_current, write_current};
+use std::sync::atomic::Ordering;
+
+use super::current::write_current;
 use super::generation::{Generation, sled_batch};
-use super::{CHUNK_BYTES, CHUNK_ENTRIES, Sled, SledState};
+use super::values::{LARGE_VALUE_BYTES, Pointer};
+use super::{CHUNK_BYTES, Sled, SledState, current_generation, freed_bytes};
 use crate::error::{Error, Result};
 use crate::storage::WriteBatch;
 use crate::util::sync::lock;
 
-/// How far ahead of the cursor a rewrite [inserts placeholders](Generation::insert_placeholders), in entries and bytes. This covers four
-/// full chunks.
-const AHEAD_ENTRIES: usize = 4 * CHUNK_ENTRIES;
-const AHEAD_BYTES: usize = 2 * 1024 * 1024;
-
-/// A step frees `FREE_FACTOR` bytes of the old generation for each byte that it is allowed to copy, which takes about the same disk time.
-/// Each step frees at least `FREE_BYTES_MIN`.
-const FREE_FACTOR: u64 = 8;
-const FREE_BYTES_MIN: u64 = 256 * 1024;
+/// The maximum number of entries in a chunk of the copy.
+const CHUNK_ENTRIES: usize = 1024;
 
 /// A rewrite in progress: `to` holds every live key below `cursor` and no other key.
 pub(super) struct Rewrite {
     to: Generation,
     cursor: Vec<u8>,
-    /// The copy has placeholders for the keys below this key.
-    placeholders_end: Vec<u8>,
+    /// The values that were moved out of sled. Only the copy points to them, so they are waste if the rewrite is aborted.
+    moved: Vec<(Box<[u8]>, Pointer)>,
 }
 
 impl Rewrite {
@@ -68,9 +65,10 @@ impl Sled {
         }
         self.remove_retired();
         let to = Generation::create(&self.dir, self.shared.new_generation(), self.fsync)?;
+        self.values.ledger().condemn_wasteful_files();
         let mut state = self.write();
         state.aborted = None;
-        state.rewrite = Some(Rewrite { to, cursor: Vec::new(), placeholders_end: Vec::new() });
+        state.rewrite = Some(Rewrite { to, cursor: Vec::new(), moved: Vec::new() });
         Ok(())
     }
 
@@ -86,7 +84,9 @@ impl Sled {
                 return Ok(self.shrink_retired(max_bytes));
             }
         }
-        let result = self.copy_chunks(max_bytes);
+        let empties_files = self.values.ledger().has_condemned_files();
+        let reclaimed = if empties_files { self.reclaim_step(max_bytes) } else { Ok(false) };
+        let result = reclaimed.and_then(|is_reclaimed| Ok(is_reclaimed || self.copy_chunks(max_bytes)?));
         if result.is_err() {
             self.abort_rewrite(None);
         }
@@ -95,7 +95,7 @@ impl Sled {
 
     /// Frees a part of the replaced generation, if there is one. Returns whether any of that generation is left.
     fn shrink_retired(&self, max_bytes: usize) -> bool {
-        let bytes = (max_bytes as u64).saturating_mul(FREE_FACTOR).max(FREE_BYTES_MIN);
+        let bytes = freed_bytes(max_bytes);
         let Some(more) = self.read().retired.as_ref().map(|retired| !retired.is_needed() && retired.shrink(bytes)) else { return false };
         if !more {
             self.remove_retired();
@@ -132,47 +132,29 @@ impl Sled {
 
     /// Copies one chunk. Returns its bytes, or `None` when there was nothing left to copy.
     fn copy_chunk(&self, max_bytes: usize) -> Result<Option<usize>> {
-        self.insert_placeholders_ahead()?;
-        let (copied, cursor) = {
+        let chunk = {
             let state = self.read();
-            let SledState { live: Ok(live), rewrite: Some(rewrite), .. } = &*state else { return Ok(None) };
-            // After a failed change the live generation may hold half a batch.
-            live.check()?;
-            let chunk = live.chunk(&rewrite.cursor, &[], CHUNK_ENTRIES, max_bytes.min(CHUNK_BYTES))?;
-            let Some(cursor) = chunk.end() else { return Ok(None) };
-            if !chunk.entries.is_empty() {
-                let mut batch = ::sled::Batch::default();
-                chunk.entries.iter().for_each(|(key, value)| batch.insert(key, value));
-                rewrite.to.reserve(chunk.bytes)?;
-                rewrite.to.change(batch, chunk.bytes)?;
-            }
-            (chunk.bytes, cursor)
+            let Some(rewrite) = &state.rewrite else { return Ok(None) };
+            // After a failed change the live generation may hold half a batch, and `live` fails.
+            state.live()?.chunk(&rewrite.cursor, &[], CHUNK_ENTRIES, max_bytes.min(CHUNK_BYTES))?
         };
+        let Some(cursor) = chunk.end() else { return Ok(None) };
+        let (large, small): (Vec<_>, Vec<_>) = chunk.entries.iter().partition(|(_, entry)| entry.len() >= LARGE_VALUE_BYTES);
+        let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
+        let moved: Vec<(Box<[u8]>, Pointer)> = large.iter().map(|(key, _)| key.as_ref().into()).zip(pointers).collect();
+        if let Some(rewrite) = self.read().rewrite.as_ref().filter(|_| !chunk.entries.is_empty()) {
+            let mut batch = ::sled::Batch::default();
+            small.into_iter().for_each(|(key, entry)| batch.insert(key, entry));
+            moved.iter().for_each(|(key, pointer)| batch.insert(key.as_ref(), pointer.encode(key).as_ref()));
+            rewrite.to.reserve(chunk.bytes)?;
+            rewrite.to.change(batch, chunk.bytes)?;
+        }
+        moved.iter().for_each(|(key, pointer)| self.values.ledger().set(key, Some(*pointer)));
         if let Some(rewrite) = &mut self.write().rewrite {
             rewrite.cursor = cursor;
+            rewrite.moved.extend(moved);
         }
-        Ok(Some(copied))
-    }
-
-    /// Allocates pages in the copy for the next entries, without blocking readers.
-    fn insert_placeholders_ahead(&self) -> Result<()> {
-        let end = {
-            let state = self.read();
-            let SledState { live: Ok(live), rewrite: Some(rewrite), .. } = &*state else { return Ok(()) };
-            if rewrite.cursor < rewrite.placeholders_end {
-                return Ok(());
-            }
-            live.check()?;
-            let chunk = live.chunk(&rewrite.cursor, &[], AHEAD_ENTRIES, AHEAD_BYTES)?;
-            let Some(end) = chunk.end() else { return Ok(()) };
-            rewrite.to.reserve(0)?;
-            rewrite.to.insert_placeholders(chunk.entries.iter().map(|(key, value)| (key.as_ref(), value.as_ref())))?;
-            end
-        };
-        if let Some(rewrite) = &mut self.write().rewrite {
-            rewrite.placeholders_end = end;
-        }
-        Ok(())
+        Ok(Some(chunk.bytes))
     }
 
     /// Makes the finished copy the live generation.
@@ -186,8 +168,8 @@ impl Sled {
             if *current != Some(self.id) {
                 return Err(Error::Stopped);
             }
-            let written = write_current(&self.dir, rewrite.to.number);
-            if written.is_err() && read_current(&self.dir).is_ok_and(|number| number == Some(live.number)) {
+            let written = write_current(&self.dir, self.current(rewrite.to.number));
+            if written.is_err() && current_generation(&self.dir).is_ok_and(|number| number == live.number) {
                 return written;
             }
             // CURRENT may or may not have been replaced on disk, and later batches could go to the wrong generation. Keep both generations.
@@ -204,6 +186,7 @@ impl Sled {
             drop(state);
             return Err(error);
         }
+        self.rewritten_bytes.store(rewrite.to.disk_bytes(), Ordering::Relaxed);
         let old = std::mem::replace(&mut state.live, Ok(rewrite.to));
         drop(state);
         let retired = old.ok().map(Generation::retire);
@@ -228,6 +211,14 @@ impl Sled {
         }
         drop(state);
         if let Some(rewrite) = rewrite {
+            let mut ledger = self.values.ledger();
+            ledger.clear_condemned_files();
+            for (key, pointer) in rewrite.moved {
+                if ledger.pointer(&key) == Some(pointer) {
+                    ledger.set(&key, None);
+                }
+            }
+            drop(ledger);
             rewrite.to.retire().remove();
         }
         self.remove_retired();

@@ -1,6 +1,6 @@
-//! Tests of the sled backend: files, generations, rewrites, placeholders, and a model.
+//! Tests of the sled backend: files, generations, rewrites, and a model.
 
-use super::generation::{FILLERS, PLACEHOLDER_VALUE_BYTES, PLACEHOLDERS_MAX, PLACEHOLDERS_MIN};
+use super::values::LARGE_VALUE_BYTES;
 use super::*;
 use crate::storage::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use proptest::prelude::*;
@@ -13,6 +13,7 @@ use std::time::Duration;
 
 mod failures;
 mod measure;
+mod values;
 
 type Map = BTreeMap<Vec<u8>, Bytes>;
 
@@ -88,7 +89,7 @@ fn layout_and_permissions_match_docs() {
     let state = dir.path().join("a/state");
     let backend = Sled::open(&state).unwrap();
     assert_eq!(names(&state), ["CURRENT", "gen-0000001"]);
-    assert_eq!(fs::read_to_string(state.join("CURRENT")).unwrap(), "quorate-state v1 gen-0000001 crc32c=4f83ad48\n");
+    assert_eq!(fs::read_to_string(state.join("CURRENT")).unwrap(), "quorate-state v2 gen-0000001 values-0000001 crc32c=ae630d26\n");
     let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
     assert_eq!((mode(&state), mode(&state.join("gen-0000001"))), (0o700, 0o700));
     assert_eq!((mode(&state.join("CURRENT")), mode(&state.join("gen-0000001/db"))), (0o600, 0o600));
@@ -100,6 +101,10 @@ fn layout_and_permissions_match_docs() {
     while backend.rewrite_step(1000).unwrap() {}
     assert_eq!(names(&state), ["CURRENT", "gen-0000002"]);
     assert_eq!(dump(&backend).unwrap(), replay([&puts(0..100, 1, 1000)]));
+
+    backend.apply(&puts(0..1, 1, LARGE_VALUE_BYTES)).unwrap();
+    assert_eq!(names(&state), ["CURRENT", "gen-0000002", "values-0000001"]);
+    assert_eq!([mode(&state.join("values-0000001")), mode(&state.join("values-0000001/0000000001"))], [0o700, 0o600]);
 }
 
 #[test]
@@ -110,14 +115,14 @@ fn replaced_files_are_removed_in_steps_between_batches() {
     let switched = || {
         let backend = Sled::open(dir.path()).unwrap();
         let before = backend.path();
-        backend.apply(&puts(0..400, 1, 8000)).unwrap();
+        backend.apply(&puts(0..3200, 1, 1000)).unwrap();
         backend.start_rewrite().unwrap();
         while backend.path() == before {
             assert!(backend.rewrite_step(64 * 1024).unwrap());
         }
         backend
     };
-    let (backend, mut batches) = (switched(), vec![puts(0..400, 1, 8000)]);
+    let (backend, mut batches) = (switched(), vec![puts(0..3200, 1, 1000)]);
     let mut lens = Vec::new();
     while let Ok(meta) = fs::metadata(old.join("db")) {
         lens.push(meta.len());
@@ -140,10 +145,10 @@ fn replaced_files_are_removed_in_steps_between_batches() {
 }
 
 #[test]
-fn open_removes_only_leftover_generations() {
+fn open_removes_only_leftover_directories() {
     let dir = tempdir();
     drop(Sled::open(dir.path()).unwrap());
-    for name in ["gen-0000002", "gen-0000007", "gen-8", "lost+found"] {
+    for name in ["gen-0000002", "gen-0000007", "values-0000007", "gen-8", "lost+found"] {
         fs::create_dir(dir.path().join(name)).unwrap();
     }
     drop(Sled::open(dir.path()).unwrap());
@@ -174,22 +179,22 @@ fn crashed(dir: &Path) -> tempfile::TempDir {
 fn replacement_is_current_after_activation() {
     let dir = tempdir();
     let old = Sled::open(dir.path()).unwrap();
-    old.apply(&puts(0..100, 1, 1000)).unwrap();
-    let (before, after) = (replay([&puts(0..100, 1, 1000)]), replay([&puts(50..300, 2, 1000)]));
+    old.apply(&puts(0..100, 1, 2000)).unwrap();
+    let (before, after) = (replay([&puts(0..100, 1, 2000)]), replay([&puts(50..300, 2, 2000)]));
     let holds = |expected: &Map| {
         let left = crashed(dir.path());
         let opened = Sled::open(left.path()).unwrap();
         assert_eq!(dump(&opened).unwrap(), *expected);
-        assert_eq!(names(left.path()).len(), 2, "{:?}", names(left.path()));
+        assert_eq!(names(left.path()).len(), 3, "{:?}", names(left.path()));
     };
     let new = old.create_replacement().unwrap();
     holds(&before);
-    new.apply(&puts(50..200, 2, 1000)).unwrap();
+    new.apply(&puts(50..200, 2, 2000)).unwrap();
     holds(&before);
     // The old store keeps working, and may even be rewritten.
     rewrite(&old);
     holds(&before);
-    new.apply(&puts(200..300, 2, 1000)).unwrap();
+    new.apply(&puts(200..300, 2, 2000)).unwrap();
     new.sync().unwrap();
     holds(&before);
     new.activate().unwrap();
@@ -202,7 +207,7 @@ fn replacement_is_current_after_activation() {
     holds(&after);
     drop(old);
     holds(&after);
-    assert_eq!(names(dir.path()), ["CURRENT", "gen-0000002"]);
+    assert_eq!(names(dir.path()), ["CURRENT", "gen-0000002", "values-0000002"]);
     new.close();
     assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), after);
 }
@@ -214,7 +219,7 @@ fn dropped_replacement_leaves_no_files() {
     old.apply(&puts(0..10, 1, 100)).unwrap();
     for _ in 0..2 {
         let new = old.create_replacement().unwrap();
-        new.apply(&puts(0..10, 2, 100)).unwrap();
+        new.apply(&puts(0..10, 2, 2000)).unwrap();
         drop(new);
         assert_eq!(names(dir.path()), ["CURRENT", "gen-0000001"]);
     }
@@ -227,7 +232,7 @@ fn dropped_replacement_leaves_no_files() {
 #[test]
 fn interrupted_creation_is_retried() {
     let dir = tempdir();
-    write_current(dir.path(), 0).unwrap();
+    write_current(dir.path(), Current { generation: 0, values: None }).unwrap();
     fs::create_dir(dir.path().join("gen-0000001")).unwrap();
     fs::write(dir.path().join("gen-0000001/db"), b"half").unwrap();
     let backend = Sled::open(dir.path()).unwrap();
@@ -251,7 +256,7 @@ fn damaged_current_file_is_named_in_error() {
         fs::write(&current, &good[..cut]).unwrap();
         assert_corrupt(&open_error(dir.path()), CURRENT);
     }
-    let head = "quorate-state v2 gen-0000001";
+    let head = "quorate-state v3 gen-0000001";
     fs::write(&current, format!("{head} crc32c={:08x}\n", crc32c::crc32c(head.as_bytes()))).unwrap();
     assert!(matches!(open_error(dir.path()), Error::Format { .. }));
     fs::remove_file(&current).unwrap();
@@ -288,7 +293,9 @@ fn largest_pages_create_no_blob_files() {
     let backend = Sled::open(dir.path()).unwrap();
     for round in 0..3 {
         for start in (0..200).step_by(40) {
-            backend.apply(&puts((start..start + 40).map(|n| n * 7919 % 200), round, VALUE_BYTES_MAX)).unwrap();
+            // As when no value file can be created.
+            let batch = puts((start..start + 40).map(|n| n * 7919 % 200), round, VALUE_BYTES_MAX);
+            backend.write().live().unwrap().change(generation::sled_batch(&batch.puts, []), 0).unwrap();
         }
         backend.apply(&deletes((0..200).filter(|n| n % 3 != round % 3))).unwrap();
     }
@@ -301,116 +308,35 @@ fn largest_pages_create_no_blob_files() {
     backend.apply(&puts(0..1, 1, 1)).unwrap();
 }
 
-/// Placeholders stay invisible even after a crash before their values were written, and a rewrite does not copy them.
+/// In a state of version 1, deleted values have left their placeholders behind. A chunk or a rewrite step may end within a run of them, and
+/// the next one continues from there.
 #[test]
-fn placeholders_are_invisible() {
-    let dir = tempdir();
-    let backend = Sled::open(dir.path()).unwrap();
-    let (first, second) = (puts((0..20).map(|n| 2 * n), 1, 4096), puts((0..60).map(|n| 20 + n), 2, 4096));
-    let empty = |backend: &Sled| {
-        let state = backend.read();
-        let tree = &state.live().unwrap().handle().unwrap().tree;
-        tree.iter().values().filter(|value| value.as_ref().unwrap().is_empty()).count()
-    };
-    let hold = |backend: &Sled, batch: &WriteBatch| {
-        backend.read().live().unwrap().insert_placeholders(batch.puts.iter().map(|(key, value)| (key.as_slice(), value.as_ref()))).unwrap();
-        empty(backend)
-    };
-    backend.apply(&first).unwrap();
-    let fillers = usize::from(FILLERS);
-    assert_eq!(empty(&backend), 20 * fillers);
-    // Placeholders are inserted only after the last key: existing values stay, and nothing is put between them.
-    let held = 20 * fillers + 41 * (1 + fillers);
-    assert_eq!(hold(&backend, &second), held);
-    assert_eq!(dump(&backend).unwrap(), replay([&first]));
-    assert!(backend.get(&key(39)).unwrap().is_none() && backend.get(&key(38)).unwrap().is_some());
-    let mut seen = Vec::new();
-    let mut see = |key: &[u8], _: &[u8]| {
-        seen.push(key.to_vec());
-        Ok(true)
-    };
-    backend.scan(&key(37), &key(60), &mut see).unwrap();
-    assert_eq!(seen, [key(38)]);
-
-    let copy = crashed(dir.path());
-    drop(backend);
-    for (dir, rewritten) in [(dir.path(), false), (copy.path(), true)] {
-        let backend = Sled::open(dir).unwrap();
-        assert_eq!((empty(&backend), dump(&backend).unwrap()), (held, replay([&first])));
-        if rewritten {
-            rewrite(&backend);
-            assert_eq!((empty(&backend), dump(&backend).unwrap()), (20 * fillers, replay([&first])));
-        }
-        backend.apply(&second).unwrap();
-        assert_eq!(dump(&backend).unwrap(), replay([&first, &second]));
-        // A batch with few or small values gets no placeholders.
-        let before = empty(&backend);
-        assert_eq!(hold(&backend, &puts(100..100 + PLACEHOLDERS_MIN as u64 - 1, 1, 4096)), before);
-        assert_eq!(hold(&backend, &puts(100..200, 1, PLACEHOLDER_VALUE_BYTES - 1)), before);
-        assert_eq!(hold(&backend, &puts(100..2000, 1, PLACEHOLDER_VALUE_BYTES)), before + PLACEHOLDERS_MAX * (1 + fillers));
-    }
-    // An empty value is rejected, because it would be a placeholder.
-    let backend = Sled::open(dir.path()).unwrap();
-    assert!(matches!(backend.apply(&puts(0..1, 1, 0)), Err(Error::Failed(_))));
-}
-
-/// Values stored in key order are written little more than once, and so are the values that a rewrite copies.
-#[test]
-fn values_in_order_are_written_about_once() {
-    let dir = tempdir();
-    let backend = Sled::open(dir.path()).unwrap();
-    let size = |number| fs::metadata(dir.path().join(format!("gen-000000{number}/db"))).unwrap().len();
-    let before = size(1);
-    for n in 0..16 {
-        backend.apply(&puts(n * 128..(n + 1) * 128, 1, VALUE_BYTES_MAX)).unwrap();
-    }
-    let bytes = 16 * 128 * VALUE_BYTES_MAX as u64;
-    let written = size(1) - before;
-    backend.start_rewrite().unwrap();
-    while backend.rewrite_step(256 * 1024).unwrap() {}
-    let copied = size(2) - before;
-    assert!(written < bytes * 12 / 10 && copied < bytes * 12 / 10, "{written} and {copied} bytes for {bytes}");
-    // Deleting values does not rewrite the remaining values either.
-    for n in 0..16 {
-        backend.apply(&deletes((n * 128..(n + 1) * 128).filter(|n| n % 4 > 0))).unwrap();
-    }
-    let deleted = size(2) - before - copied;
-    assert!(deleted < bytes / 10, "{deleted} bytes to delete of {bytes}");
-}
-
-/// Deleted values leave their fillers behind. A chunk or a rewrite step may end within a run of fillers, and the next one continues from
-/// there.
-#[test]
-fn long_run_of_deletions_is_crossed_in_steps() {
+fn long_run_of_placeholders_is_crossed_in_steps() {
     const STEP: usize = 32 * 1024;
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
-    let mut batches: Vec<WriteBatch> = (0..4).map(|n| puts(n * 200..(n + 1) * 200, 1, PLACEHOLDER_VALUE_BYTES)).collect();
-    batches.push(deletes(1..799));
-    batches.iter().for_each(|batch| backend.apply(batch).unwrap());
+    let placeholders: Vec<_> = (1..1599).map(|n| (key(n), Bytes::new())).collect();
+    backend.write().live().unwrap().change(generation::sled_batch(&placeholders, []), 0).unwrap();
+    let mut batches = vec![puts([0, 1599], 1, 1000)];
+    backend.apply(&batches[0]).unwrap();
 
-    let (mut start, mut found, mut chunks) = (Vec::new(), Vec::new(), 0);
-    loop {
-        let chunk = backend.read().live().unwrap().chunk(&start, &[], CHUNK_ENTRIES, STEP).unwrap();
-        assert!(chunk.bytes < STEP + PLACEHOLDER_VALUE_BYTES + 8, "{} bytes", chunk.bytes);
-        found.extend(chunk.entries.into_iter().map(|(key, _)| key.to_vec()));
-        chunks += 1;
-        let Some(next) = chunk.next else { break };
-        assert!(next > start);
-        start = next;
+    let mut start = Some(Vec::new());
+    let mut chunks = Vec::new();
+    while let Some(from) = start {
+        let chunk = backend.read().live().unwrap().chunk(&from, &[], CHUNK_ENTRIES, STEP).unwrap();
+        assert!(chunk.bytes < STEP + 1008, "{} bytes", chunk.bytes);
+        chunks.push(chunk.entries.into_iter().map(|(key, _)| key.to_vec()).collect::<Vec<_>>());
+        start = chunk.next;
     }
-    assert!(found == [key(0), key(799)] && chunks > 5, "{found:?} in {chunks}");
+    assert!(chunks.len() > 5, "{} chunks", chunks.len());
+    assert_eq!(chunks.concat(), [key(0), key(1599)]);
 
     backend.start_rewrite().unwrap();
-    assert!(backend.rewrite_step(STEP).unwrap() && backend.rewrite_step(STEP).unwrap());
-    // Change keys on both sides of the cursor, and in a range where both stores have only fillers.
-    batches.push(puts([1, 2, 3, 500, 797, 1000], 2, PLACEHOLDER_VALUE_BYTES));
-    batches.push(deletes([0, 2]));
-    batches.iter().skip(5).for_each(|batch| backend.apply(batch).unwrap());
-    let mut steps = 0;
-    while backend.rewrite_step(STEP).unwrap() {
-        steps += 1;
-    }
+    (0..2).for_each(|_| assert!(backend.rewrite_step(STEP).unwrap()));
+    // Change keys on both sides of the cursor, and in a range where there are only placeholders.
+    batches.extend([puts([1, 2, 3, 1000, 1597, 2000], 2, 1000), deletes([0, 2])]);
+    batches.iter().skip(1).for_each(|batch| backend.apply(batch).unwrap());
+    let steps = std::iter::repeat_with(|| backend.rewrite_step(STEP).unwrap()).take_while(|more| *more).count();
     assert!(steps > 2, "{steps}");
     assert_eq!(names(dir.path()), ["CURRENT", "gen-0000002"]);
     assert_eq!(dump(&backend).unwrap(), replay(&batches));
@@ -421,16 +347,16 @@ fn scan_sees_stable_keys_during_concurrent_writes() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
     let steady: Vec<u64> = (0..300).map(|n| n * 2).collect();
-    backend.apply(&puts(steady.iter().copied(), 0, 500)).unwrap();
+    backend.apply(&puts(steady.iter().copied(), 0, 1500)).unwrap();
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         let reader = || {
             while !done.load(Ordering::Relaxed) {
                 let found = dump(&backend).unwrap();
-                let there: Vec<u64> = steady.iter().copied().filter(|n| found.get(&key(*n)) == Some(&value(*n, 500))).collect();
+                let there: Vec<u64> = steady.iter().copied().filter(|n| found.get(&key(*n)) == Some(&value(*n, 1500))).collect();
                 assert_eq!(there, steady);
                 for n in steady.iter().step_by(17) {
-                    assert_eq!(backend.get(&key(*n)).unwrap(), Some(value(*n, 500)));
+                    assert_eq!(backend.get(&key(*n)).unwrap(), Some(value(*n, 1500)));
                 }
             }
         };
@@ -438,7 +364,7 @@ fn scan_sees_stable_keys_during_concurrent_writes() {
         for round in 0..3 {
             backend.start_rewrite().unwrap();
             for n in 0..20 {
-                backend.apply(&puts((0..30).map(|i| (i * 20 + n) * 2 + 1), round, 300)).unwrap();
+                backend.apply(&puts((0..30).map(|i| (i * 20 + n) * 2 + 1), round, 300 + 50 * n as usize)).unwrap();
                 backend.apply(&deletes((0..30).map(|i| (i * 20 + n) * 2 + 1))).unwrap();
                 backend.rewrite_step(20_000).unwrap();
             }
@@ -447,7 +373,7 @@ fn scan_sees_stable_keys_during_concurrent_writes() {
         done.store(true, Ordering::Relaxed);
         readers.into_iter().for_each(|reader| reader.join().unwrap());
     });
-    assert_eq!(names(dir.path()), ["CURRENT", "gen-0000004"]);
+    assert_eq!(names(dir.path()), ["CURRENT", "gen-0000004", "values-0000001"]);
 }
 
 #[derive(Clone, Debug)]
@@ -457,6 +383,7 @@ enum Step {
     Restart,
     Begin,
     Copy(usize),
+    Reclaim(usize),
     Scan(u8, u8),
 }
 
@@ -468,6 +395,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Restart),
         2 => Just(Step::Begin),
         5 => (0usize..60_000).prop_map(Step::Copy),
+        2 => (0usize..60_000).prop_map(Step::Reclaim),
         2 => (0u8..128, 0u8..128).prop_map(|(from, to)| Step::Scan(from, to)),
     ]
 }
@@ -498,9 +426,11 @@ proptest! {
                 Step::Restart => {
                     drop(backend);
                     backend = Sled::open(dir.path()).unwrap();
+                    backend.accept().unwrap();
                 }
                 Step::Begin => backend.start_rewrite().unwrap(),
                 Step::Copy(bytes) => drop(backend.rewrite_step(bytes).unwrap()),
+                Step::Reclaim(bytes) => drop(backend.reclaim(bytes).unwrap()),
                 Step::Scan(from, to) => {
                     let mut found = Vec::new();
                     backend.scan(&[from], &[to], &mut |key, _| { found.push(key.to_vec()); Ok(true) }).unwrap();

@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use super::super::generation::sled_batch;
+use super::values::{fill, reclaim};
 use super::*;
 
 /// A private tmpfs.
@@ -55,7 +57,7 @@ fn full_disk_is_detected_before_any_change() {
         Ok(())
     });
     assert!(aborted.unwrap_err().is_disk_full());
-    assert_eq!(names(&dir), ["CURRENT", "gen-0000001"]);
+    assert_eq!(names(&dir), ["CURRENT", "gen-0000001", "values-0000001"]);
 
     // Many deletes still succeed, and make room for puts again.
     for n in (0..applied.len() as u64 * 20).step_by(10) {
@@ -74,6 +76,50 @@ fn full_disk_is_detected_before_any_change() {
     assert_eq!(dump(&backend).unwrap(), replay(&applied));
     drop(backend);
     assert_eq!(dump(&Sled::open(&dir).unwrap()).unwrap(), replay(&applied));
+}
+
+/// No file is entirely dead, so live values have to be moved before anything can be freed.
+#[test]
+#[ignore = "needs root to mount a tmpfs"]
+fn scattered_waste_is_freed_on_a_disk_without_any_free_space() {
+    for restarts in [false, true] {
+        let mount = Tmpfs::mount(128);
+        let dir = mount.0.path().join("state");
+        let mut backend = Sled::open(&dir).unwrap();
+        let mut batches = fill(&backend, 40);
+        reclaim(&backend);
+        batches.push(deletes((0..40 * 64).filter(|n| n % 4 != 0)));
+        backend.apply(batches.last().unwrap()).unwrap();
+        std::io::copy(&mut std::io::repeat(0), &mut fs::File::create(mount.0.path().join("ballast")).unwrap()).unwrap_err();
+        if restarts {
+            drop(backend);
+            backend = Sled::open(&dir).unwrap();
+            backend.accept().unwrap();
+        }
+        reclaim(&backend);
+        let space = backend.space();
+        assert!(space.free_bytes > 16 << 20, "{space:?}");
+        assert!(!space.is_low);
+        assert_eq!(dump(&backend).unwrap(), replay(&batches));
+    }
+}
+
+#[test]
+#[ignore = "needs root to mount a tmpfs"]
+fn space_is_low_while_batches_are_written_into_the_reserve() {
+    let mount = Tmpfs::mount(128);
+    let backend = Sled::open(&mount.0.path().join("state")).unwrap();
+    fill(&backend, 40);
+    reclaim(&backend);
+    let ballast = mount.0.path().join("ballast");
+    std::io::copy(&mut std::io::repeat(0), &mut fs::File::create(&ballast).unwrap()).unwrap_err();
+    assert!(!backend.space().is_low);
+    backend.apply(&puts(10_000..10_064, 1, VALUE_BYTES_MAX)).unwrap();
+    reclaim(&backend);
+    assert!(backend.space().is_low);
+    fs::remove_file(ballast).unwrap();
+    reclaim(&backend);
+    assert!(!backend.space().is_low);
 }
 
 /// The store also recovers when the reserve is not enough and sled itself runs out of space in the middle of a batch.
@@ -126,11 +172,11 @@ fn reopen_recovers_after_sled_runs_out_of_space() {
     }
 }
 
-/// A closed database of about 1 MB.
+/// A closed database of about 0.5 MB, without value files.
 fn closed_database(dir: &Path) -> Map {
     let backend = Sled::open(dir).unwrap();
     for round in 0..6 {
-        backend.apply(&puts((0..60).map(|n| n * 31 % 90), round, 2000)).unwrap();
+        backend.apply(&puts((0..60).map(|n| n * 31 % 90), round, 1000)).unwrap();
         backend.apply(&deletes((0..90).filter(|n| n % 5 == round % 5))).unwrap();
     }
     let map = dump(&backend).unwrap();
@@ -149,7 +195,7 @@ fn flipped_byte_never_yields_wrong_value() {
             drop(Sled::open(dir.path()).unwrap());
         }
         let generation = dir.path().join("gen-0000001");
-        let written: Vec<Bytes> = (0..6).flat_map(|round| (0..90).map(move |n| value(n ^ round << 32, 2000))).collect();
+        let written: Vec<Bytes> = (0..6).flat_map(|round| (0..90).map(move |n| value(n ^ round << 32, 1000))).collect();
         for name in names(&generation).iter().filter(|name| *name != "blobs") {
             let good = fs::read(generation.join(name)).unwrap();
             let end = good.iter().rposition(|byte| *byte != 0).unwrap() + 1;
@@ -186,7 +232,7 @@ fn flipped_byte_never_yields_wrong_value() {
 fn rejected_state_is_left_unchanged() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
-    (0..20).for_each(|n| backend.apply(&puts(n * 30..(n + 1) * 30, 0, 8000)).unwrap());
+    (0..20).for_each(|n| backend.apply(&puts(n * 240..(n + 1) * 240, 0, 1000)).unwrap());
     let expected = dump(&backend).unwrap();
     drop(backend);
     let db = dir.path().join("gen-0000001/db");
@@ -214,7 +260,7 @@ fn rejected_state_is_left_unchanged() {
 fn partially_applied_batch_is_never_accepted() {
     let dir = tempdir();
     let backend = Sled::open(dir.path()).unwrap();
-    (0..20).for_each(|n| backend.apply(&puts(n * 30..(n + 1) * 30, 0, 8000)).unwrap());
+    (0..20).for_each(|n| backend.apply(&puts(n * 240..(n + 1) * 240, 0, 1000)).unwrap());
     let expected = dump(&backend).unwrap();
     drop(backend);
     drop(Sled::open(dir.path()).unwrap());
@@ -270,11 +316,11 @@ fn victim() {
     }
 }
 
-/// Batch n writes the number n and some values, and deletes two values of batch n - 50. Every third batch has enough values to get
-/// placeholders.
+/// Batch n writes the number n and some values, and deletes two values of batch n - 50. Every third batch is small enough for sled to
+/// hold its values.
 fn victim_batch(n: u64) -> WriteBatch {
-    let values = if n.is_multiple_of(3) { 20 } else { 5 };
-    let mut batch = puts((0..values).map(|i| n * 20 + i), 0, 3000);
+    let (values, len) = if n.is_multiple_of(3) { (20, 1000) } else { (5, 3000) };
+    let mut batch = puts((0..values).map(|i| n * 20 + i), 0, len);
     batch.put(b"n".to_vec(), Bytes::copy_from_slice(&n.to_be_bytes()));
     if n > 50 {
         batch.deletes = (0..2).map(|i| key((n - 50) * 20 + i)).collect();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Prints the measurements for the module docs: `cargo test --release -- --ignored --nocapture measure`.
+/// Prints the measurements: `cargo test --release -- --ignored --nocapture measure`.
 #[test]
 #[ignore = "takes a minute and prints figures"]
 fn measure() {
@@ -70,6 +70,7 @@ fn measure() {
         batch.puts.iter_mut().enumerate().for_each(|(i, put)| put.0 = key(total + n * 64 + i as u64));
         batch.deletes = (n * 64..(n + 1) * 64).map(key).collect();
         backend.apply(&batch).unwrap();
+        values::reclaim(&backend);
     }
     println!("all replaced: {:?}, {} MB on disk, rss {} MB", start.elapsed(), disk(&backend), rss());
     for n in (total..total * 2).step_by(256) {

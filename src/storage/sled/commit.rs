@@ -1,0 +1,120 @@
+//! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the space of
+//! dead values, by storing live ones again.
+//!
+//! All functions require the lock `changing`.
+
+use rustix::io::Errno;
+
+use super::current::write_current;
+use super::generation::{SMALL_BATCH_BYTES, sled_batch};
+use super::values::{POINTER_BYTES, Pointer, Step, StepLimits, belongs_in_file};
+use super::{Sled, freed_bytes};
+use crate::error::{Error, Result};
+use crate::storage::WriteBatch;
+use crate::storage::files::free_bytes;
+use crate::storage::space::waste_max;
+use crate::util::sync::lock;
+use crate::util::throttle::yield_if_throttled;
+
+/// With less free space than this, a step frees as much as it can, and moves so little that it counts as a small batch.
+const FREE_BYTES_LOW: u64 = 64 << 20;
+
+impl Sled {
+    /// Applies a batch, drawing on the reserve if the disk is full.
+    pub(super) fn commit(&self, batch: &WriteBatch) -> Result<()> {
+        let bytes = batch.bytes();
+        let mut entries = self.prepare(batch, false);
+        while entries.as_ref().is_err_and(Error::is_disk_full)
+            && self.fsync
+            && self.read().live().is_ok()
+            && self.shared.reserve.release(bytes, bytes <= SMALL_BATCH_BYTES)
+        {
+            entries = self.prepare(batch, false);
+        }
+        // sled needs no new file, and has its own reserve for small batches. The next rewrite moves these values out.
+        if entries.as_ref().is_err_and(|err| is_out_of_descriptors(err) || (err.is_disk_full() && bytes <= SMALL_BATCH_BYTES)) {
+            entries = self.prepare(batch, true);
+        }
+        let entries = entries?;
+        let bytes = entries.bytes();
+        let changes = sled_batch(&entries.puts, &entries.deletes);
+        self.write().live()?.change(changes, bytes)?;
+        // A barrier is needed after the batch too: a read that merges a page also writes, and may recycle space that this batch has freed.
+        self.read().live()?.recycling_barrier()?;
+        {
+            let mut ledger = self.values.ledger();
+            entries.puts.iter().for_each(|(key, entry)| ledger.set(key, Pointer::decode(key, entry)));
+            entries.deletes.iter().for_each(|key| ledger.set(key, None));
+        }
+        yield_if_throttled();
+        self.apply_to_copy(&entries, bytes);
+        Ok(())
+    }
+
+    /// Does everything that can fail without a change to sled, and returns the entries for sled. With `prefers_sled`, large values are not
+    /// stored in value files.
+    fn prepare(&self, batch: &WriteBatch, prefers_sled: bool) -> Result<WriteBatch> {
+        let goes_to_file =
+            |key: &[u8], value: &[u8]| if prefers_sled { Pointer::decode(key, value).is_some() } else { belongs_in_file(key, value) };
+        let mut entries = batch.clone();
+        let (large, small): (Vec<_>, Vec<_>) = entries.puts.iter_mut().partition(|(key, value)| goes_to_file(key, value));
+        let entry_bytes = large.iter().map(|(key, _)| key.len() + POINTER_BYTES).sum::<usize>()
+            + small.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
+            + batch.deletes.iter().map(Vec::len).sum::<usize>();
+        // Reserve first, so that a refused batch leaves no waste.
+        self.read().live()?.reserve(entry_bytes)?;
+        let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
+        for ((key, value), pointer) in large.into_iter().zip(pointers) {
+            *value = pointer.encode(key);
+        }
+        // Earlier writes must be on disk before sled recycles the space that they replaced.
+        self.read().live()?.recycling_barrier()?;
+        Ok(entries)
+    }
+
+    pub(super) fn append_values(&self, values: &[&[u8]]) -> Result<Vec<Pointer>> {
+        if values.is_empty() {
+            return Ok(Vec::new());
+        }
+        if self.values.is_empty() {
+            let current = self.current(self.read().live()?.number);
+            let owner = lock(&self.shared.current);
+            if *owner == Some(self.id) {
+                write_current(&self.dir, current)?;
+            }
+        }
+        self.values.append(values)
+    }
+
+    /// Takes one step of freeing value files. Returns whether there was anything to do.
+    pub(super) fn reclaim_step(&self, max_bytes: usize) -> Result<bool> {
+        // The retained copy may still be restored, and its pointers must then be valid.
+        if lock(&self.copy).is_some() {
+            return Ok(false);
+        }
+        self.read().live()?;
+        let free = free_bytes(&self.dir);
+        let waste = waste_max(self.values.ledger().live_bytes(), free);
+        let limits = if free < FREE_BYTES_LOW {
+            StepLimits { waste, moved: max_bytes.min(SMALL_BATCH_BYTES / 2), freed: u64::MAX }
+        } else {
+            StepLimits { waste, moved: max_bytes, freed: freed_bytes(max_bytes) }
+        };
+        let Some(Step { file, moves, len }) = self.values.ledger().plan(limits) else { return Ok(false) };
+        let mut batch = WriteBatch::default();
+        for (key, pointer) in moves {
+            batch.put(key.into(), self.values.read(pointer)?);
+            yield_if_throttled();
+        }
+        if !batch.is_empty() {
+            self.commit(&batch)?;
+        }
+        self.read().live()?.sync()?;
+        self.values.truncate(file, len)?;
+        Ok(true)
+    }
+}
+
+fn is_out_of_descriptors(error: &Error) -> bool {
+    matches!(error, Error::Io { source, .. } if matches!(Errno::from_io_error(source), Some(Errno::MFILE | Errno::NFILE)))
+}

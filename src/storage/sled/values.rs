@@ -1,0 +1,240 @@
+//! Value files: append-only files that hold the large values of a store, while sled holds a [`Pointer`] to each.
+//!
+//! sled rewrites a page as its entries change, and returns space only when the whole database is copied. The history, however, mostly dies
+//! in the order in which it was written. In a file of their own, such values are written once, and freed by removing the file.
+//!
+//! ```text
+//! values-0000001/          0700; created with the first large value
+//!   0000000007             values, one after the other, without headers
+//!   0000000009             the active file, to which values are appended
+//! ```
+//!
+//! # Invariants
+//! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.
+//! - Only sled's pointers determine which values are live. The [`Ledger`] is rebuilt from them when the store is opened, so bytes that a
+//!   crash has left in a file are simply waste.
+//! - One thread at a time appends or frees. Any thread may read.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
+
+use bytes::Bytes;
+
+use self::ledger::Ledger;
+pub(super) use self::ledger::{Step, StepLimits};
+pub(super) use self::pointer::{POINTER_BYTES, Pointer};
+use crate::error::{Error, Result};
+use crate::storage::VALUE_BYTES_MAX;
+use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::util::sync::{lock, read, write};
+use crate::util::throttle::yield_if_throttled;
+
+mod ledger;
+mod pointer;
+
+/// Values of at least this size are stored in value files.
+pub(super) const LARGE_VALUE_BYTES: usize = 1024;
+
+/// Values are joined into writes of about this size, because the kernel's cost per write is high.
+const WRITE_BYTES: usize = 512 << 10;
+
+/// Whether a value belongs in a value file.
+pub(super) fn belongs_in_file(key: &[u8], value: &[u8]) -> bool {
+    value.len() >= LARGE_VALUE_BYTES || Pointer::decode(key, value).is_some()
+}
+
+/// The value files of one store.
+pub(super) struct ValueFiles {
+    dir: PathBuf,
+    fsync: bool,
+    /// All files stay open, so that reads do not fail when the process runs out of file descriptors.
+    files: RwLock<BTreeMap<u32, Arc<File>>>,
+    ledger: Mutex<Ledger>,
+}
+
+impl ValueFiles {
+    pub fn new(dir: PathBuf, fsync: bool) -> ValueFiles {
+        ValueFiles { dir, fsync, files: RwLock::default(), ledger: Mutex::default() }
+    }
+
+    /// Opens the existing files. No value is live until it is [loaded](Self::load).
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn open_files(&self) -> Result<()> {
+        let found = if self.dir.exists() { list_with_prefix(&self.dir, "")? } else { Vec::new() };
+        let mut numbers: Vec<u32> = found.iter().filter_map(|(name, path)| name.parse().ok().filter(|n| self.path(*n) == *path)).collect();
+        numbers.sort_unstable();
+        // The previous process may have died before it synced the name of its last file.
+        if self.fsync && !numbers.is_empty() {
+            sync_dir(&self.dir)?;
+        }
+        for number in numbers {
+            let path = self.path(number);
+            let file = File::options().read(true).write(true).open(&path).map_err(|err| Error::io("open", &path, err))?;
+            let meta = file.metadata().map_err(|err| Error::io("read the size of", &path, err))?;
+            self.add_file(number, file, meta.len());
+        }
+        Ok(())
+    }
+
+    /// Checks that all open files are still in place.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub fn check_files(&self) -> Result<()> {
+        let files = read(&self.files).clone();
+        files.iter().try_for_each(|(number, file)| check_in_place(file, &self.path(*number)))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        read(&self.files).is_empty()
+    }
+
+    pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        lock(&self.ledger)
+    }
+
+    /// Records a pointer that was found in sled.
+    ///
+    /// # Errors
+    /// `Corrupt` if the file is missing or too short.
+    pub fn load(&self, key: &[u8], pointer: Pointer) -> Result<()> {
+        let mut ledger = self.ledger();
+        match ledger.file_len(pointer.file) {
+            None => return Err(self.damaged(pointer, "the file is missing")),
+            Some(len) if len < pointer.end() => return Err(self.damaged(pointer, "the file is too short")),
+            Some(_) => ledger.set(key, Some(pointer)),
+        }
+        Ok(())
+    }
+
+    /// Reads and verifies a value.
+    ///
+    /// # Errors
+    /// `Corrupt`, `Io`.
+    pub fn read(&self, pointer: Pointer) -> Result<Bytes> {
+        if pointer.len as usize > VALUE_BYTES_MAX {
+            return Err(self.damaged(pointer, "the value's length is invalid"));
+        }
+        let file = self.file(pointer.file).ok_or_else(|| self.damaged(pointer, "the file is missing"))?;
+        let mut value = vec![0; pointer.len as usize];
+        match file.read_exact_at(&mut value, pointer.offset) {
+            Ok(()) if crc32c::crc32c(&value) == pointer.crc => Ok(value.into()),
+            Ok(()) => Err(self.damaged(pointer, "a value does not match its checksum")),
+            Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged(pointer, "the file is too short")),
+            Err(err) => Err(Error::io("read", self.path(pointer.file), err)),
+        }
+    }
+
+    /// Appends values durably, and returns their pointers. The values are waste until the pointers are recorded in the ledger.
+    ///
+    /// # Errors
+    /// `Io`. The call may be repeated even after a failed sync, because it writes all values again.
+    pub fn append(&self, values: &[&[u8]]) -> Result<Vec<Pointer>> {
+        let position = self.ledger().append_position();
+        let (number, start) = position.map_or_else(|| self.create_file().map(|number| (number, 0)), Ok)?;
+        let file = self.file(number).ok_or(Error::Stopped)?;
+        let mut end = start;
+        let mut locate = |value: &&[u8]| {
+            let pointer = Pointer { file: number, offset: end, len: value.len() as u32, crc: crc32c::crc32c(value) };
+            end = pointer.end();
+            yield_if_throttled();
+            pointer
+        };
+        let pointers = values.iter().map(&mut locate).collect();
+        if let Err(err) = self.write(&file, start, values) {
+            // A partial write would keep a full disk full.
+            let _ = file.set_len(start);
+            return Err(Error::io("write to", self.path(number), err));
+        }
+        self.ledger().set_file_len(number, end);
+        Ok(pointers)
+    }
+
+    fn write(&self, file: &File, mut offset: u64, values: &[&[u8]]) -> io::Result<()> {
+        let mut buffer = Vec::with_capacity(WRITE_BYTES + VALUE_BYTES_MAX);
+        for (index, value) in values.iter().enumerate() {
+            buffer.extend_from_slice(value);
+            if buffer.len() >= WRITE_BYTES || index + 1 == values.len() {
+                file.write_all_at(&buffer, offset)?;
+                if self.fsync && index + 1 < values.len() {
+                    start_writeback(file, offset, buffer.len());
+                }
+                offset += buffer.len() as u64;
+                buffer.clear();
+                yield_if_throttled();
+            }
+        }
+        if self.fsync { file.sync_data() } else { Ok(()) }
+    }
+
+    /// Truncates a file, or removes it if `len` is 0. Neither needs to be durable.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn truncate(&self, number: u32, len: u64) -> Result<()> {
+        let path = self.path(number);
+        if len > 0 {
+            self.file(number).ok_or(Error::Stopped)?.set_len(len).map_err(|err| Error::io("truncate", &path, err))?;
+            self.ledger().set_file_len(number, len);
+            return Ok(());
+        }
+        if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err))?;
+        // Closing the file frees its blocks, which must not happen under the lock.
+        let file = write(&self.files).remove(&number);
+        drop(file);
+        self.ledger().remove_file(number);
+        Ok(())
+    }
+
+    /// Closes all files, and removes them if `is_obsolete` is set.
+    pub fn close(&self, is_obsolete: bool) {
+        let files = std::mem::take(&mut *write(&self.files));
+        drop(files);
+        if is_obsolete && let Err(error) = remove_tree(&self.dir) {
+            tracing::warn!(%error, "failed to remove the values of an old state; the next start will retry");
+        }
+    }
+
+    fn create_file(&self) -> Result<u32> {
+        make_dir(&self.dir)?;
+        let number = self.ledger().next_file();
+        let path = self.path(number);
+        let created = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
+        let file = created.map_err(|err| Error::io("create", &path, err))?;
+        if self.fsync {
+            sync_dir(&self.dir)?;
+        }
+        self.add_file(number, file, 0);
+        Ok(number)
+    }
+
+    fn add_file(&self, number: u32, file: File, len: u64) {
+        write(&self.files).insert(number, Arc::new(file));
+        self.ledger().add_file(number, len);
+    }
+
+    fn file(&self, number: u32) -> Option<Arc<File>> {
+        read(&self.files).get(&number).cloned()
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.dir.join(format!("{number:010}"))
+    }
+
+    fn damaged(&self, pointer: Pointer, what: &str) -> Error {
+        Error::Corrupt { path: self.path(pointer.file), offset: Some(pointer.offset), what: what.to_owned() }
+    }
+}
+
+/// Makes the kernel start writing a range, so that the disk works while the next one is copied. Linux does that for this advice, and keeps
+/// the pages that are not yet on disk.
+fn start_writeback(file: &File, offset: u64, len: usize) {
+    let _ = rustix::fs::fadvise(file, offset, NonZeroU64::new(len as u64), rustix::fs::Advice::DontNeed);
+}

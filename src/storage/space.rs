@@ -1,0 +1,41 @@
+//! A backend's use of its disk, and the amount of waste that it tolerates.
+
+use crate::util::environment::scaled;
+
+/// The waste that a store of any size tolerates. Recent values tend to die together, so waiting saves most of the copying.
+const WASTE_BYTES: u64 = 32 << 20;
+
+/// The same on a nearly full disk.
+const WASTE_BYTES_MIN: u64 = 1 << 20;
+
+/// The result of [`Backend::space`](super::Backend::space). Sizes are in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Space {
+    /// The size of the files that only a [rewrite](super::Backend::start_rewrite) shrinks.
+    pub database_bytes: u64,
+    /// The size of those files after the last rewrite, or an estimate of it; 0 if unknown.
+    pub rewritten_bytes: u64,
+    /// The waste that [`reclaim`](super::Backend::reclaim) has yet to free.
+    pub reclaimable_bytes: u64,
+    /// The free space of the disk; `u64::MAX` if unknown.
+    pub free_bytes: u64,
+    /// Whether the disk is too full to keep the backend's reserve. Requests that need space should then be refused.
+    pub is_low: bool,
+}
+
+/// The waste above which live values are moved to free space: half of the live bytes, and less as the disk fills up.
+pub(super) fn waste_max(live_bytes: u64, free_bytes: u64) -> u64 {
+    (free_bytes / 2).clamp(live_bytes / 16 + scaled(WASTE_BYTES_MIN), live_bytes / 2 + scaled(WASTE_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn less_waste_is_tolerated_as_the_disk_fills() {
+        let tolerated = [u64::MAX, 400 << 20, 0].map(|free| waste_max(1600 << 20, free) >> 20);
+        assert_eq!(tolerated, [832, 200, 101]);
+    }
+}
