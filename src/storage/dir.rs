@@ -108,7 +108,9 @@ impl DataDir {
     /// `identity` is damaged; `Removed` when the member was removed from its cluster; `Config` when the member's log is not in `wal_dir`;
     /// `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
-        let member = dir.join("member");
+        // The host may change its working directory later.
+        let absolute = |path: &Path| std::path::absolute(path).map_err(|err| Error::io("resolve", path, err));
+        let member = absolute(&dir.join("member"))?;
         make_dir(&member)?;
         let lock = lock_file_in(&member, dir)?;
         if member.join(REMOVED).exists() {
@@ -122,7 +124,7 @@ impl DataDir {
             let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a quorate data directory{hint}");
             return Err(Error::Format { path: dir.to_owned(), what });
         }
-        let wal = log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?;
+        let wal = absolute(&log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?)?;
         // Interrupted snapshot transfers restart from the beginning.
         for (_, path) in list_with_prefix(&member, INCOMING)? {
             fs::remove_file(&path).map_err(|err| Error::io("remove the partially received snapshot", &path, err))?;

@@ -31,12 +31,14 @@
 //! - The *salt* of a segment is a random number, new for each use of the file, and included in each frame's header and in each record's
 //!   checksum. So neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be
 //!   mistaken for a frame.
-//! - After a failed write or sync, all further writes are refused; a failed sync is never retried. The next open rewrites the last frame,
-//!   because after a failed sync the kernel may treat data as clean that never reached the disk.
 //! - A full disk is not fatal. It is first detected while the *next* segment is prepared ([`Wal::space_low`]), at least three quarters of a
 //!   segment in advance. If the current segment fills up too, calls fail with the reservation's error before anything is accepted; the last
 //!   few KiB of each segment are reserved for votes, truncations and purges. The log recovers automatically when space becomes available or
-//!   a purge frees a segment.
+//!   a purge frees a segment. On a copy-on-write file system, where zeros reserve nothing, a frame that finds the disk full is written
+//!   again until it fits.
+//! - After any other failed write or sync, all further writes are refused; a failed sync is never retried. The next open rewrites the last
+//!   frame, because after a failed sync the kernel may treat data as clean that never reached the disk.
+//! - A frame is acknowledged only if its segment still exists, so that a deleted or unmounted directory is noticed at once.
 //!
 //! # Example
 //! ```
@@ -579,10 +581,34 @@ impl Wal {
         self.shared.lock().failed.clone()
     }
 
-    /// Whether preparing the next segment failed for lack of space. The current segment may still have room, but callers should refuse
-    /// requests that need space.
+    /// Whether preparing the next segment, or writing a frame, failed for lack of space. The current segment may still have room, but
+    /// callers should refuse requests that need space.
     pub fn space_low(&self) -> bool {
-        self.shared.lock().low.is_some()
+        let state = self.shared.lock();
+        state.low.is_some() || state.is_blocked
+    }
+
+    /// Removes the files that are kept for reuse, because their space is needed.
+    pub(crate) fn drop_spares(&self) {
+        self.shared.lock().drops_spares = true;
+        self.shared.wake_space();
+    }
+
+    /// The size of the segments that hold entries, in bytes.
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.shared.lock().segments.values().map(|segment| segment.capacity).sum()
+    }
+
+    /// The index of the oldest entry in the newest segments that fit into `bytes` together. The current segment always fits.
+    pub(crate) fn first_within(&self, bytes: u64) -> u64 {
+        let state = self.shared.lock();
+        let mut total = 0;
+        let mut newest_first = state.segments.values().rev().enumerate();
+        let too_old = newest_first.find(|(age, segment)| {
+            total += segment.capacity;
+            *age > 0 && total > bytes
+        });
+        too_old.map_or(0, |(_, segment)| state.locations.first_from(segment.sequence + 1))
     }
 
     /// Whether there is room for `bytes` of entries, in addition to the `pending` bytes that the caller has accepted but not appended yet.
@@ -591,6 +617,9 @@ impl Wal {
     /// That way it never accepts more entries than a nearly full disk can hold.
     pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
         let (mut state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
+        if state.is_blocked {
+            return Room::Exhausted;
+        }
         // The factor allows for the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
         // A segment that is smaller than wanted is about to be replaced, and the replacement may fail.

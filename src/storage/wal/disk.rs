@@ -6,7 +6,7 @@
 //!
 //! Callers rely on the following. `sync` of a file covers all bytes written before the call, and the file's length. `sync` of the directory
 //! covers every earlier create, rename and remove. After a failed `sync` it is unknown which data is durable, and the sync must never be
-//! retried.
+//! retried without writing the data again.
 //!
 //! # Direct I/O
 //! If the file system supports it, a frame is written with one direct write of whole blocks, which returns when the blocks are durable
@@ -19,17 +19,22 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use rustix::io::Errno;
 
+use crate::storage::files::{self, FileId};
 use crate::util::sync::lock;
 
 /// The unit of direct writes: the largest block size of common disks, and the size of a page.
 const BLOCK: usize = 4096;
 
-/// The largest direct write. It is limited because the data is copied into aligned blocks, and larger writes gain nothing from direct I/O.
-const DIRECT_BYTES_MAX: usize = 1 << 20;
+/// The largest direct write: any frame but that of a huge entry. It is limited because the data is copied into aligned blocks.
+const DIRECT_BYTES_MAX: usize = super::MAX_FRAME_BYTES + BLOCK;
+
+/// Memory for the blocks of a direct write, plus one extra block for alignment to [`BLOCK`]. The files of a directory share it, because
+/// only one is written at a time. Its size is at most [`DIRECT_BYTES_MAX`] plus three blocks.
+type SharedBuffer = Arc<Mutex<Vec<u8>>>;
 
 /// A directory of files.
 pub(super) trait Disk: Send + Sync {
@@ -46,6 +51,10 @@ pub(super) trait Disk: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// The free space in bytes, as far as it is known.
     fn free(&self) -> u64;
+    /// Checks that an open file has not been deleted, replaced or unmounted.
+    fn check_exists(&self, _name: &str) -> crate::error::Result<()> {
+        Ok(())
+    }
 }
 
 /// An open file.
@@ -82,15 +91,18 @@ pub(super) struct Directory {
     path: PathBuf,
     /// Whether to sync. If not, the content after a power cut is undefined.
     fsync: bool,
+    buffer: SharedBuffer,
+    /// The directory's identity when its first frame was written.
+    identity: OnceLock<FileId>,
 }
 
 impl Directory {
     pub(super) fn new(path: &Path, fsync: bool) -> Self {
-        Self { path: path.to_owned(), fsync }
+        Self { path: path.to_owned(), fsync, buffer: Arc::default(), identity: OnceLock::new() }
     }
 
     fn file(&self, name: &str, file: File, writable: bool) -> Arc<dyn DiskFile> {
-        let direct = if writable && self.fsync { DirectFile::open(&self.path.join(name)) } else { None };
+        let direct = if writable && self.fsync { DirectFile::open(&self.path.join(name), &self.buffer) } else { None };
         Arc::new(RealFile { file, fsync: self.fsync, direct: Mutex::new(direct) })
     }
 }
@@ -116,6 +128,7 @@ impl Disk for Directory {
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(self.path.join(name))?;
+        files::disable_copy_on_write(&file);
         Ok(self.file(name, file, true))
     }
 
@@ -137,7 +150,17 @@ impl Disk for Directory {
     }
 
     fn free(&self) -> u64 {
-        crate::storage::files::free_bytes(&self.path)
+        files::free_bytes(&self.path)
+    }
+
+    fn check_exists(&self, name: &str) -> crate::error::Result<()> {
+        let path = self.path.join(name);
+        // Unlike `stat`, this does not make the kernel keep finer timestamps for the file.
+        if rustix::fs::access(&path, rustix::fs::Access::EXISTS) == Err(Errno::NOENT) {
+            return Err(files::vanished(&path));
+        }
+        let Ok(found) = fs::metadata(&self.path).map(FileId::from) else { return Ok(()) };
+        if found == *self.identity.get_or_init(|| found) { Ok(()) } else { Err(files::vanished(&path)) }
     }
 }
 
@@ -153,9 +176,7 @@ struct DirectFile {
     file: File,
     /// The known length of the file.
     len: u64,
-    /// Memory for the blocks to write, plus one extra block for alignment to [`BLOCK`]. Its size is at most [`DIRECT_BYTES_MAX`] plus three
-    /// blocks.
-    buffer: Vec<u8>,
+    buffer: SharedBuffer,
     /// The end offset of the last write, and a copy of the last block's bytes up to that offset.
     end: u64,
     tail: Vec<u8>,
@@ -163,14 +184,14 @@ struct DirectFile {
 
 impl DirectFile {
     #[cfg(target_os = "linux")]
-    fn open(path: &Path) -> Option<DirectFile> {
+    fn open(path: &Path, buffer: &SharedBuffer) -> Option<DirectFile> {
         let flags = rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC;
         let file = OpenOptions::new().write(true).custom_flags(flags.bits() as i32).open(path).ok()?;
-        Some(DirectFile { file, len: 0, buffer: Vec::new(), end: 0, tail: Vec::with_capacity(BLOCK) })
+        Some(DirectFile { file, len: 0, buffer: buffer.clone(), end: 0, tail: Vec::with_capacity(BLOCK) })
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn open(_: &Path) -> Option<DirectFile> {
+    fn open(_: &Path, _: &SharedBuffer) -> Option<DirectFile> {
         None
     }
 
@@ -193,9 +214,12 @@ impl DirectFile {
             cached.read_exact_at(&mut self.tail, from)?;
         }
         let len = (to - from) as usize;
-        self.buffer.resize(self.buffer.len().max(len + BLOCK), 0);
-        let at = self.buffer.as_ptr().align_offset(BLOCK);
-        let Some(blocks) = self.buffer.get_mut(at..at.saturating_add(len)) else { return Ok(false) };
+        let mut buffer = lock(&self.buffer);
+        if buffer.len() < len + BLOCK {
+            buffer.resize(len + BLOCK, 0);
+        }
+        let at = buffer.as_ptr().align_offset(BLOCK);
+        let Some(blocks) = buffer.get_mut(at..at.saturating_add(len)) else { return Ok(false) };
         let (head, rest) = blocks.split_at_mut(before);
         let (body, padding) = rest.split_at_mut(buf.len());
         head.copy_from_slice(&self.tail);
@@ -319,7 +343,7 @@ mod tests {
     /// Appends of all sizes read back correctly, including after marks and other writes through the page cache.
     #[test]
     fn direct_and_cached_writes_are_consistent() {
-        let len = 3 << 20;
+        let len = 3 * DIRECT_BYTES_MAX as u64;
         let here = tempfile::tempdir_in(".").unwrap();
         for (fsync, dir) in [(true, here.path().to_owned()), (false, here.path().join("again"))] {
             fs::create_dir_all(&dir).unwrap();

@@ -84,6 +84,11 @@ impl LocationIndex {
         Some((self.runs.get(run)?.1, location))
     }
 
+    /// The index of the first entry in `segment` or a later one.
+    pub(super) fn first_from(&self, segment: u64) -> u64 {
+        self.runs.iter().find(|run| run.1 >= segment).map_or(self.next(), |run| run.0.max(self.first))
+    }
+
     /// The oldest segment that holds an entry.
     pub(super) fn oldest_segment(&self) -> Option<u64> {
         if self.locations.is_empty() { None } else { self.runs.front().map(|run| run.1) }

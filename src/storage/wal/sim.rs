@@ -80,6 +80,7 @@ struct SimDiskState {
     fail_write_in: Option<u64>,
     free: u64,
     hold_syncs: bool,
+    refuses_overwrites: bool,
     hold_creates: bool,
     waiting: u64,
     file_syncs: u64,
@@ -190,6 +191,12 @@ impl SimDisk {
 
     pub fn set_free(&self, bytes: u64) {
         self.inner().free = bytes;
+    }
+
+    /// Makes syncs of files fail for lack of space, as on a full copy-on-write file system.
+    #[cfg(test)]
+    pub fn refuse_overwrites(&self, refuses: bool) {
+        self.inner().refuses_overwrites = refuses;
     }
 
     pub fn is_off(&self) -> bool {
@@ -412,13 +419,14 @@ impl DiskFile for SimFile {
             return Err(error(EIO));
         }
         inner.file_syncs += 1;
+        let is_full = inner.refuses_overwrites;
         let fails = inner.fail_sync_in == Some(0);
         inner.fail_sync_in = inner.fail_sync_in.and_then(|left| left.checked_sub(1));
         let file = inner.inodes.get_mut(&self.inode).expect("open");
         let dirty = std::mem::take(&mut file.dirty);
-        if fails {
+        if fails || is_full {
             // Like Linux: the pages are marked clean, although their content is only in memory.
-            return Err(error(EIO));
+            return Err(error(if fails { EIO } else { ENOSPC }));
         }
         file.durable.resize(file.live.len(), 0);
         for sector in dirty.into_keys() {

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The name of a file that is being prepared; opening the log removes it.
 pub(super) const NEW_NAME: &str = "new.tmp";
@@ -56,6 +56,8 @@ pub(super) fn new_salt(sequence: u64) -> u64 {
 enum SpaceTask {
     /// Recycle or remove the oldest purged segment.
     Discard { segment: Segment, keep: bool },
+    /// Remove the spares, whose names and lengths are given.
+    RemoveSpares(Vec<(String, u64)>),
     /// Prepare the next segment, from a spare if there is one. If there is too little space, the segment may be smaller, down to `least`.
     Prepare { sequence: u64, capacity: u64, least: u64, spare: Option<String> },
 }
@@ -64,6 +66,7 @@ enum SpaceTask {
 pub(super) fn run(shared: Arc<WalShared>) {
     let _guard = FailOnPanic(&shared);
     let mut paused = Paused::default();
+    let mut retry_at: Option<Instant> = None;
     loop {
         let task = {
             let mut state = shared.lock();
@@ -75,11 +78,12 @@ pub(super) fn run(shared: Arc<WalShared>) {
                     break task;
                 }
                 if paused.discard || paused.prepare {
-                    let woken = shared.space.wait_timeout(state, RESERVE_RETRY).unwrap_or_else(PoisonError::into_inner);
-                    if woken.1.timed_out() {
+                    // Wake-ups must not postpone the retry.
+                    let wait = retry_at.get_or_insert_with(|| Instant::now() + RESERVE_RETRY).saturating_duration_since(Instant::now());
+                    state = shared.space.wait_timeout(state, wait).unwrap_or_else(PoisonError::into_inner).0;
+                    if retry_at.take_if(|at| *at <= Instant::now()).is_some() {
                         paused = Paused::default();
                     }
-                    state = woken.0;
                 } else {
                     state = shared.space.wait(state).unwrap_or_else(PoisonError::into_inner);
                 }
@@ -117,6 +121,9 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     {
         let keep = segment.capacity == usual && state.spares.len() < MAX_SPARES;
         return Some(SpaceTask::Discard { segment: segment.clone(), keep });
+    }
+    if std::mem::take(&mut state.drops_spares) && !state.spares.is_empty() {
+        return Some(SpaceTask::RemoveSpares(std::mem::take(&mut state.spares)));
     }
     if paused.prepare || state.next.as_ref().is_some_and(|next| next.capacity >= state.wanted) || expects_spare(state, usual) {
         return None;
@@ -162,6 +169,10 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
             Err(SpaceFailure::Final(error)) => shared.fail(error),
             Err(SpaceFailure::Stopped) => {}
         },
+        SpaceTask::RemoveSpares(spares) => {
+            let kept: Vec<_> = spares.into_iter().filter(|(name, _)| shared.disk.remove(name).is_err()).collect();
+            shared.lock().spares.extend(kept);
+        }
         SpaceTask::Prepare { sequence, mut capacity, least, spare } => {
             let smaller = |capacity: u64| (capacity / 2 >= least).then(|| (capacity / 2).next_multiple_of(OVERSIZE_STEP));
             while spare.is_none()
@@ -194,12 +205,14 @@ enum SpaceFailure {
 
 type SpaceResult<T> = std::result::Result<T, SpaceFailure>;
 
-/// Classifies the error of an operation on a file of the log. A failed sync is always final.
+/// Classifies the error of an operation on a file of the log. A failed sync of the directory is always final. A file whose sync has failed
+/// is removed, so that sync is not retried either.
 fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
     let path = disk.path(name);
+    let is_directory = name.is_empty();
     move |error| {
         let temporary = [Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
-        let is_temporary = operation != SYNC && Errno::from_io_error(&error).is_some_and(|errno| temporary.contains(&errno));
+        let is_temporary = !is_directory && Errno::from_io_error(&error).is_some_and(|errno| temporary.contains(&errno));
         let error = Error::io(operation, path, error);
         if is_temporary { SpaceFailure::Temporary(error) } else { SpaceFailure::Final(error) }
     }

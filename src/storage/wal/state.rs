@@ -129,6 +129,10 @@ pub(super) struct WalState {
     pub(super) wanted: u64,
     /// The error of the last attempt to prepare the next segment, if it failed.
     pub(super) low: Option<Error>,
+    /// Whether the frame that is being written has found the disk full, although its space was reserved.
+    pub(super) is_blocked: bool,
+    /// Whether the spares are to be removed, because their space is needed.
+    pub(super) drops_spares: bool,
     /// Purged segments to recycle or remove, oldest first.
     pub(super) purged: VecDeque<Segment>,
     /// Files to be reused, with their lengths.

@@ -70,6 +70,15 @@ fn wait_for_next_segment(wal: &Wal) {
     }
 }
 
+#[track_caller]
+fn wait_until(condition: impl Fn() -> bool) {
+    let began = std::time::Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < Duration::from_secs(60), "timed out");
+        std::thread::yield_now();
+    }
+}
+
 fn append(wal: &Wal, answers: &Answers, indexes: std::ops::Range<u64>, size: usize) {
     for index in indexes {
         wal.append(vec![entry(1, index, vec![index as u8; size])], answers.done(index)).expect("accepted");
@@ -208,6 +217,67 @@ fn full_disk_refuses_appends_and_recovers() {
     drop(wal);
     let (_wal, recovered) = open(&disk, options(8192)).unwrap();
     assert_eq!(recovered.state, state);
+}
+
+/// On a copy-on-write file system even an overwrite needs space, and the lack of it shows when the data is written back.
+#[test]
+fn frame_that_finds_the_disk_full_is_written_again() {
+    let disk = SimDisk::new(3);
+    let (wal, _) = open(&disk, options(1 << 16)).unwrap();
+    let answers = Answers::new();
+    append(&wal, &answers, 0..3, 100);
+    wait_for_next_segment(&wal);
+    disk.refuse_overwrites(true);
+    wal.append(vec![entry(1, 3, vec![3; 2000])], answers.done(3)).unwrap();
+    wait_until(|| wal.space_low());
+    assert_eq!(wal.room_for(1, 0), Room::Exhausted);
+    assert!(answers.receiver.try_recv().is_err(), "the entry is not durable");
+    disk.refuse_overwrites(false);
+    answers.wait(3);
+    assert!(!wal.space_low());
+    disk.cut_losing_all();
+    drop(wal);
+    disk.power_on();
+    let (wal, _) = open(&disk, options(1 << 16)).unwrap();
+    assert_eq!(wal.entries(3..4, usize::MAX).unwrap(), [entry(1, 3, vec![3; 2000])]);
+}
+
+#[test]
+fn newest_segments_within_a_size_are_found_and_spares_can_be_dropped() {
+    let disk = SimDisk::new(3);
+    let (wal, _) = open(&disk, options(8192)).unwrap();
+    let answers = Answers::new();
+    // Each segment holds one entry.
+    append(&wal, &answers, 0..6, 5000);
+    assert_eq!(wal.used_bytes(), 6 * 8192);
+    assert_eq!([0, 8192, 3 * 8192 - 1, 3 * 8192, u64::MAX].map(|bytes| wal.first_within(bytes)), [5, 5, 4, 3, 0]);
+    wait_for_next_segment(&wal);
+    durable(|done| wal.purge(id(1, 4), done)).unwrap();
+    wal.drop_spares();
+    wait_until(|| wal.metrics().disk_bytes == 2 * 8192);
+}
+
+#[test]
+fn wake_ups_do_not_postpone_the_retry_on_a_full_disk() {
+    let disk = SimDisk::new(3);
+    disk.set_free(8192);
+    let (wal, _) = open(&disk, options(8192)).unwrap();
+    wait_until(|| wal.space_low());
+    disk.set_free(1 << 20);
+    wait_until(|| {
+        wal.drop_spares();
+        !wal.space_low()
+    });
+}
+
+#[test]
+fn entry_in_a_deleted_directory_is_not_acknowledged() {
+    let dir = tempfile::tempdir().unwrap();
+    let (wal, _) = Wal::open(dir.path(), options(1 << 16)).unwrap();
+    wait_for_next_segment(&wal);
+    std::fs::remove_dir_all(dir.path()).unwrap();
+    let error = durable(|done| wal.append(vec![entry(1, 0, "lost")], done)).unwrap_err();
+    assert!(error.to_string().contains("was deleted"), "{error}");
 }
 
 #[test]

@@ -18,6 +18,9 @@ use std::time::Duration;
 /// have to flush the mark from the page cache.
 pub(super) const MARK_DELAY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 100 });
 
+/// The delay before a frame is written again, after its write has found the disk full.
+const FULL_RETRY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 200 });
+
 /// A queue whose capacity has grown beyond this many items is freed once it is empty.
 const KEPT_CAPACITY: usize = 64 << 10;
 
@@ -256,7 +259,13 @@ impl LogWriter {
         let segment = &self.position.segment;
         let bytes = self.buf.finish(self.position.frame + 1);
         let offset = self.position.offset;
-        measured(&self.shared, &mut self.metrics, segment, "write and sync", || segment.file.append_at(bytes, offset))?;
+        while let Err(error) =
+            measured(&self.shared, &mut self.metrics, segment, "write and sync", || segment.file.append_at(bytes, offset))
+        {
+            wait_for_space(&self.shared, error)?;
+        }
+        // A frame in a deleted file must not be acknowledged.
+        self.shared.disk.check_exists(&segment.name())?;
         self.metrics.written_bytes += bytes.len() as u64;
         self.metrics.entries += self.locations.len() as u64;
         self.position.offset += bytes.len() as u64;
@@ -292,6 +301,7 @@ impl LogWriter {
         drop(locations);
         state.queued_bytes = state.queued_bytes.saturating_sub(cost);
         state.published += 1;
+        state.is_blocked = false;
         let expected_spare = space::expects_spare(&state, self.shared.options.segment_bytes);
         state.room = self.limit(0).saturating_sub(self.position.offset);
         let has_waited_enough = expected_spare && !space::expects_spare(&state, self.shared.options.segment_bytes);
@@ -375,7 +385,11 @@ impl LogWriter {
             self.buf.push(&LogRecord::Committed(&committed));
         }
         let written = segment.file.write_at(self.buf.finish_mark(self.position.frame), self.position.offset);
-        written.map_err(|e| Error::io("write to", self.shared.disk.path(&segment.name()), e))?;
+        match written.map_err(|e| Error::io("write to", self.shared.disk.path(&segment.name()), e)) {
+            // The log is valid without a mark.
+            Err(error) if error.is_disk_full() => {}
+            written => written?,
+        }
         (self.marked, self.mark_synced, self.marked_committed) = (true, false, version);
         Ok(())
     }
@@ -414,6 +428,25 @@ impl LogWriter {
             done(Err(error.clone()));
         }
     }
+}
+
+/// Handles a failed write of a frame. On a copy-on-write file system even reserved space can be full; the writer then pauses, and writes
+/// the whole frame again. Any other error is returned.
+fn wait_for_space(shared: &WalShared, error: Error) -> Result<(), WriterStop> {
+    if !error.is_disk_full() || shared.is_stepped() {
+        return Err(error.into());
+    }
+    let mut state = shared.lock();
+    if state.closing || state.failed.is_some() {
+        return Err(WriterStop { error, poison: false });
+    }
+    if !std::mem::replace(&mut state.is_blocked, true) {
+        tracing::warn!(%error, "failed to write to the log's reserved space; retrying");
+        state.drops_spares = true;
+        shared.space.notify_one();
+    }
+    drop(shared.work.wait_timeout(state, FULL_RETRY));
+    Ok(())
 }
 
 /// Runs a durable write or sync of a segment, and records its count and duration in the metrics.
