@@ -15,17 +15,21 @@
 //! # Cached hashes
 //! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
 //! revision. Members compare these hashes, which are equal no matter when each member compacts. HashKV at revision *C* then returns the
-//! cached hash.
+//! cached hash. To keep compactions cheap, large records contribute their stored checksums instead of being read; the result is the same.
 //!
 //! # Source
 //! etcd's `server/storage/mvcc/hash.go`; `tests/api/differential.rs` compares the results with those of a running etcd.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::error::{ApplyError, Result};
-use crate::proto::EncodedKv;
-use crate::storage::{Record, Revision};
+use crate::proto::{EncodedKv, leading_key};
+use crate::storage::Revision;
+use crate::storage::history::LazyRecord;
 use crate::util::sync::lock;
+use crate::util::throttle::yield_if_throttled;
 
 use super::tree::Bound;
 use super::{Pin, STEP_KEYS, Store};
@@ -79,29 +83,37 @@ impl HashScan {
         HashScan::new(upto, compacted, Keep::LiveAndLast)
     }
 
-    /// Hashes up to `max` records, or fewer once they reach `max_bytes`. Returns whether more records remain. After an error the caller can
-    /// repeat the step.
+    /// Hashes up to `max` records, or fewer once those that were read reach `max_bytes`. Returns whether more records remain. After an
+    /// error the caller can repeat the step.
     pub fn step(&mut self, store: &Store, max: usize, max_bytes: usize) -> Result<bool> {
         let (mut visited, mut bytes) = (0, 0);
         let mut more = None;
         let mut crc = self.crc;
         let from = self.next;
         let end = Revision { main: self.upto.saturating_add(1).max(0), sub: 0 };
-        store.history.scan(from, end, &mut |revision, record| {
+        store.history.scan_lazy(from, end, &mut |revision, lazy| {
             if visited == max || bytes >= max_bytes {
                 more = Some(revision);
                 return Ok(false);
             }
+            yield_if_throttled();
             visited += 1;
-            bytes += record.bytes.len();
-            if revision.main > self.compacted || self.keeps(store, revision, record)? {
-                let mut key = [0u8; 18];
-                key[..8].copy_from_slice(&revision.main.to_be_bytes());
-                key[8] = b'_';
-                key[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
-                key[17] = b't';
-                crc = crc32c::crc32c_append(crc, &key[..if record.tombstone { 18 } else { 17 }]);
-                crc = crc32c::crc32c_append(crc, &record.bytes);
+            if revision.main <= self.compacted && !self.keeps(store, revision, lazy)? {
+                return Ok(true);
+            }
+            let mut key = [0u8; 18];
+            key[..8].copy_from_slice(&revision.main.to_be_bytes());
+            key[8] = b'_';
+            key[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
+            key[17] = b't';
+            let with_key = crc32c::crc32c_append(crc, &key[..if lazy.tombstone { 18 } else { 17 }]);
+            if self.keep == Keep::LiveAndLast
+                && let Some(extended) = lazy.append_to_crc(with_key)
+            {
+                crc = extended;
+            } else if let Some(record) = lazy.read()? {
+                bytes += record.bytes.len();
+                crc = crc32c::crc32c_append(with_key, &record.bytes);
             }
             Ok(true)
         })?;
@@ -110,11 +122,10 @@ impl HashScan {
         Ok(more.is_some())
     }
 
-    fn keeps(&self, store: &Store, revision: Revision, record: &Record) -> Result<bool> {
-        let kv = EncodedKv::from_encoded(record.bytes.clone());
-        let key = kv.view().map_err(|_| store.history.missing(revision))?.key;
+    fn keeps(&self, store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -> Result<bool> {
+        let Some(key) = key_of(store, revision, lazy)? else { return Ok(false) };
         let state = store.state();
-        let Some(entry) = state.index.get(key) else { return Ok(false) };
+        let Some(entry) = state.index.get(&key) else { return Ok(false) };
         Ok(match self.keep {
             Keep::Live => entry.at(self.upto).is_some_and(|found| found.revision == revision),
             Keep::LiveAndLast => entry.kept_at(self.upto) == Some(revision),
@@ -125,6 +136,15 @@ impl HashScan {
     fn finish(self, revision: i64) -> KvHash {
         KvHash { hash: self.crc, revision, compacted: self.compacted, hashed: self.upto }
     }
+}
+
+/// The key of a record, or `None` if the record is dead by now. Reads the whole of a large record only if its key is very long.
+fn key_of(store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -> Result<Option<Bytes>> {
+    if let Some(key) = lazy.head()?.as_ref().and_then(leading_key) {
+        return Ok(Some(key));
+    }
+    let decode = |bytes| EncodedKv::from_encoded(bytes).decode().map(|kv| kv.key).map_err(|_| store.history.missing(revision));
+    lazy.read()?.map(|record| decode(record.bytes)).transpose()
 }
 
 /// An unfinished hash, with the store and the pin that it needs.

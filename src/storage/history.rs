@@ -113,9 +113,8 @@ struct HistoryLimits {
     /// Size at which a change set of the tail is sealed, so that the next entry begins a new change set. A larger entry forms a change set
     /// of its own.
     change_set_bytes: usize,
-    /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. The limit is
-    /// small because the backend reserves several times the batch size before it applies a batch, and that much space must be free even on
-    /// a nearly full disk.
+    /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. Each batch
+    /// costs several syncs, but a refused batch must fit on a nearly full disk before any later one can free space.
     batch_bytes: usize,
     /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Above this size, the next batch waits for a sync.
     unsynced_bytes: usize,
@@ -130,7 +129,7 @@ struct HistoryLimits {
 
 const LIMITS: HistoryLimits = HistoryLimits {
     change_set_bytes: 256 * 1024,
-    batch_bytes: 4 * 1024 * 1024,
+    batch_bytes: 8 * 1024 * 1024,
     unsynced_bytes: 4 * 1024 * 1024,
     behind_bytes: TAIL_BYTES_HIGH,
     initial_cache_bytes: 96 * 1024 * 1024,
@@ -225,6 +224,7 @@ pub struct History {
     live_records: AtomicU64,
     live_bytes: AtomicU64,
     written_bytes: AtomicU64,
+    appended_bytes: AtomicU64,
 }
 
 /// The state of `write_out`, `sync` and `collect`.
@@ -320,6 +320,7 @@ impl History {
             live_records: AtomicU64::new(totals.records),
             live_bytes: AtomicU64::new(totals.live_bytes),
             written_bytes: AtomicU64::new(0),
+            appended_bytes: AtomicU64::new(0),
         };
         Ok((history, saved))
     }
@@ -335,6 +336,7 @@ impl History {
         lock(&self.tail).append(rev, record);
         self.live_records.fetch_add(1, Ordering::Relaxed);
         self.live_bytes.fetch_add(bytes as u64 + RECORD_OVERHEAD, Ordering::Relaxed);
+        self.appended_bytes.fetch_add(bytes as u64 + RECORD_OVERHEAD, Ordering::Relaxed);
     }
 
     /// Sets or removes a small named value. If a name changes several times before it is written, only the last change is stored.
@@ -381,6 +383,21 @@ impl History {
     /// See [`HistoryStats::live_bytes`]. This call is cheap, because it runs for each request that needs space.
     pub fn live_bytes(&self) -> u64 {
         self.live_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The total of all records appended since opening, counted as in [`live_bytes`](Self::live_bytes).
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes.load(Ordering::Relaxed)
+    }
+
+    /// The size of the tail, excluding dead-record marks.
+    pub(crate) fn unwritten_bytes(&self) -> u64 {
+        lock(&self.tail).bytes_without_dead_records() as u64
+    }
+
+    /// An estimate of the waste that [`collect`](Self::collect) has yet to free. Blocks while the history is being written.
+    pub(crate) fn collectable_bytes(&self) -> u64 {
+        (lock(&self.writer).sparse.len() * block::BLOCK_BYTES / 2) as u64
     }
 
     /// The error for damaged content.

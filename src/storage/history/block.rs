@@ -32,7 +32,7 @@
 //! - A record is a slice of its block, and keeps the whole block (16 KiB) in memory while it is in use.
 //! - The checksum is verified when a block comes from the backend, not at each access to a cached block.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision, VALUE_BYTES_MAX};
@@ -74,9 +74,13 @@ const TOMBSTONE: u32 = 1 << 31;
 const LARGE: u32 = 1 << 30;
 const END: u32 = LARGE - 1;
 
+fn checksum(key: &[u8], body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(key), body)
+}
+
 /// Appends the checksum to a value. Returns the extended value and the checksum.
 pub(super) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> (Bytes, u32) {
-    let crc = crc32c::crc32c_append(crc32c::crc32c(key), &body);
+    let crc = checksum(key, &body);
     body.extend_from_slice(&crc.to_be_bytes());
     (Bytes::from(body), crc)
 }
@@ -85,7 +89,7 @@ pub(super) fn add_checksum(key: &[u8], mut body: Vec<u8>) -> (Bytes, u32) {
 pub(super) fn verify_checksum<'a>(key: &[u8], value: &'a [u8]) -> Option<(&'a [u8], u32)> {
     let (body, crc) = value.split_last_chunk::<CHECKSUM_BYTES>()?;
     let crc = u32::from_be_bytes(*crc);
-    (crc32c::crc32c_append(crc32c::crc32c(key), body) == crc).then_some((body, crc))
+    (checksum(key, body) == crc).then_some((body, crc))
 }
 
 /// The contribution of one stored value to the digest of all values. This function must never change, because every start recomputes the
@@ -117,6 +121,12 @@ pub(super) fn record_crc(rev: Revision, tombstone: bool, bytes: &[u8]) -> u32 {
     head[8..12].copy_from_slice(&rev.sub.to_be_bytes());
     head[12] = u8::from(tombstone);
     crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
+}
+
+/// Extends a CRC-32C by the `len` bytes of a record without reading them, given the record's [own checksum](record_crc).
+pub(super) fn append_record(crc: u32, entry: &BlockEntry, len: usize) -> u32 {
+    // CRCs are linear, so this replaces the contribution of the revision and the tombstone flag by that of `crc`.
+    crc32c::crc32c_combine(crc ^ record_crc(entry.rev, entry.tombstone, &[]), entry.crc, len)
 }
 
 /// Stored in a block in place of a record that is too large for it: `length u32 | digest u64`.
@@ -169,13 +179,14 @@ impl BlockItem {
         }
         let length = u32::try_from(record.bytes.len()).expect("append() rejects records larger than RECORD_BYTES_MAX");
         let mut large = LargeRecord { length, digest: 0 };
+        let mut buffer = BytesMut::with_capacity(record.bytes.len() + large.chunks() as usize * CHECKSUM_BYTES);
         let chunks = (0u32..).zip(record.bytes.chunks(CHUNK_BYTES)).map(|(number, part)| {
             let key = Key::Chunk(rev, number).encode();
-            let mut body = Vec::with_capacity(part.len() + CHECKSUM_BYTES);
-            body.extend_from_slice(part);
-            let (value, crc) = add_checksum(&key, body);
+            let crc = checksum(&key, part);
+            buffer.extend_from_slice(part);
+            buffer.extend_from_slice(&crc.to_be_bytes());
             large.digest = large.digest.wrapping_add(digest_of(&key, crc));
-            (key, value)
+            (key, buffer.split().freeze())
         });
         let chunks = chunks.collect();
         (BlockItem { rev, tombstone, stored: large.encode(), large: Some(large), crc }, chunks)
@@ -569,6 +580,13 @@ mod tests {
         assert_eq!(item.large.unwrap().chunks(), 3);
         assert!(chunks.iter().all(|(_, value)| value.len() <= VALUE_BYTES_MAX));
         assert_eq!(item.length(), record.bytes.len() as u64);
+    }
+
+    #[test]
+    fn crc_is_extended_by_a_record_without_its_bytes() {
+        let (block, _) = Block::build(&[item(2, b"first", false), item(3, b"second", true)]);
+        let crc = append_record(append_record(7, &block.entry(0), 5), &block.entry(1), 6);
+        assert_eq!(crc, crc32c::crc32c_append(7, b"firstsecond"));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::block::{self, Block, LargeRecord, StoredRecord};
+use super::block::{self, Block, BlockEntry, LargeRecord, StoredRecord};
 use super::map::{BlockMeta, BlockSlot};
 use super::{History, successor};
 use crate::error::Result;
@@ -119,7 +119,13 @@ impl History {
                     if entry.rev >= to {
                         return Ok(());
                     }
-                    let lazy = LazyRecord { history: self, rev: entry.rev, tombstone: entry.tombstone, stored: block.record(index) };
+                    let lazy = LazyRecord {
+                        history: self,
+                        rev: entry.rev,
+                        tombstone: entry.tombstone,
+                        stored: block.record(index),
+                        entry: Some(entry),
+                    };
                     if !visit(entry.rev, &lazy)? {
                         return Ok(());
                     }
@@ -136,7 +142,7 @@ impl History {
             let Some((last, _)) = records.last() else { return Ok(()) };
             cursor = successor(*last);
             for (rev, record) in records {
-                let lazy = LazyRecord { history: self, rev, tombstone: record.tombstone, stored: StoredRecord::Whole(record) };
+                let lazy = LazyRecord { history: self, rev, tombstone: record.tombstone, stored: StoredRecord::Whole(record), entry: None };
                 if !visit(rev, &lazy)? {
                     return Ok(());
                 }
@@ -407,6 +413,8 @@ pub struct LazyRecord<'a> {
     rev: Revision,
     pub tombstone: bool,
     stored: StoredRecord,
+    /// The record's entry in its block, unless it is in the tail.
+    entry: Option<BlockEntry>,
 }
 
 impl LazyRecord<'_> {
@@ -424,6 +432,13 @@ impl LazyRecord<'_> {
             // The record is dead, or was just synced: reading the whole record distinguishes the two cases.
             None => Ok(self.read()?.map(|record| record.bytes)),
         }
+    }
+
+    /// Extends a CRC-32C by the bytes of a large record without reading them, from its stored checksum. Returns `None` for a record that
+    /// is in memory anyway.
+    pub(crate) fn append_to_crc(&self, crc: u32) -> Option<u32> {
+        let StoredRecord::Large { large, .. } = &self.stored else { return None };
+        Some(block::append_record(crc, self.entry.as_ref()?, large.length as usize))
     }
 
     /// The whole record; `None` if it is dead by now.
