@@ -26,7 +26,8 @@
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead; handing over and stepping down; a log that was rolled back |
-//! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction, log purging |
+//! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
+//! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
 
 use std::sync::Arc;
@@ -36,7 +37,7 @@ use std::time::{Duration, SystemTime};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Semaphore, watch};
 
-use crate::background::{BackgroundWriter, WriterEvents};
+use crate::background::{BackgroundWriter, Debt, WriterEvents};
 use crate::error::{Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::Store;
@@ -68,6 +69,7 @@ use snapshot_receiver::SnapshotReceiver;
 use snapshot_server::SnapshotServer;
 use transfer::LeadershipTransfer;
 use users::Users;
+use write_pacer::WritePacer;
 
 pub(crate) use context::{Health, MemberOptions, UserOptions};
 pub(crate) use leadership::{Contact, is_learner};
@@ -87,6 +89,7 @@ mod leader_check;
 mod leader_client;
 mod leadership;
 mod leases;
+mod log_retention;
 mod login_pacer;
 mod lost_entries;
 mod maintenance;
@@ -104,6 +107,7 @@ mod snapshot_receiver;
 mod snapshot_server;
 mod transfer;
 mod users;
+mod write_pacer;
 
 /// How often a starting member polls for readiness.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -114,7 +118,7 @@ pub(crate) struct Member {
     pub options: MemberOptions,
     pub machine: Arc<StateMachine>,
     ctx: Arc<MemberContext>,
-    background: Arc<BackgroundWriter>,
+    pacer: WritePacer,
     queue: Arc<ProposalQueue>,
     maintenance: Arc<Maintenance>,
     pub leadership: Arc<LeaderTracker>,
@@ -150,7 +154,8 @@ impl Member {
         let fitness = Fitness::new(ctx.clone(), background.clone());
         let election = Election::new(ctx.clone(), fitness.clone());
         let leader = LeaderClient::new(ctx.clone());
-        let queue = ProposalQueue::new(ctx.clone(), background.clone());
+        let pacer = WritePacer { ctx: ctx.clone(), background: background.clone() };
+        let queue = ProposalQueue::new(ctx.clone(), pacer.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
         let maintenance =
@@ -173,13 +178,13 @@ impl Member {
             }),
             users: Users::new(ctx.clone(), proposer.clone(), reads.clone()),
             corruption: CorruptionChecker::new(ctx.clone(), proposer.clone()),
-            raft_service: RaftService::new(ctx.clone(), fitness.clone()),
+            raft_service: RaftService::new(ctx.clone(), fitness.clone(), pacer.clone()),
             snapshot_receiver: SnapshotReceiver::new(ctx.clone(), fitness.clone()),
             snapshot_server: SnapshotServer::new(ctx.clone()),
             catch_ups,
             held_answers: Arc::new(Semaphore::new(requests::HELD_ANSWERS_MAX)),
             ctx,
-            background,
+            pacer,
             fitness,
             election,
             queue,
@@ -211,7 +216,7 @@ impl Member {
         ctx.spawn(self.election.clone().run());
         ctx.spawn(self.fitness.clone().monitor());
         ctx.spawn(self.maintenance.clone().poll_writer());
-        ctx.spawn(self.maintenance.clone().purge_log(durable));
+        ctx.spawn(log_retention::purge_log(ctx.clone(), self.pacer.background.clone(), durable));
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());
         }
@@ -304,7 +309,13 @@ impl Member {
     }
 
     pub fn background(&self) -> &BackgroundWriter {
-        &self.background
+        &self.pacer.background
+    }
+
+    /// Each debt of the background writer with its size and its limit, in bytes.
+    pub fn debts(&self) -> [(Debt, u64, u64); 4] {
+        self.pacer.update_log_debt();
+        self.background().debts()
     }
 
     pub fn wal(&self) -> &Wal {
@@ -413,6 +424,11 @@ impl WriterEvents for StorageEvents {
     fn compacted(&self) {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.compacted_at.store(now.as_secs(), Ordering::Relaxed);
+    }
+
+    fn full(&self) {
+        // Wakes the task that purges the log.
+        self.durable.send_modify(|_| {});
     }
 
     fn failed(&self, err: Error) {

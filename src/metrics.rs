@@ -48,7 +48,7 @@ mod text;
 pub use grpc::{InFlight, MethodKind, MethodMetrics};
 use health::HealthChecks;
 pub use instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
-pub(crate) use server::AlarmGauges;
+pub(crate) use server::WriteGauges;
 pub use server::{Counters, Gauges};
 use text::Page;
 
@@ -58,8 +58,8 @@ pub const TEXT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8; escaping=
 /// Reads the gauges on a scrape.
 type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 
-/// Reads the alarms on a scrape.
-type AlarmSource = Arc<dyn Fn() -> AlarmGauges + Send + Sync>;
+/// Reads the [`WriteGauges`] on a scrape.
+type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 
 /// The metrics of one server.
 pub struct Metrics {
@@ -76,7 +76,7 @@ struct Catalogue {
     health_checks: HealthChecks,
     methods: Mutex<Vec<Arc<MethodMetrics>>>,
     source: Mutex<Option<GaugeSource>>,
-    alarms: Mutex<Option<AlarmSource>>,
+    writes: Mutex<Option<WriteGaugeSource>>,
 }
 
 impl Metrics {
@@ -94,7 +94,7 @@ impl Metrics {
     fn with_versions(versions: Option<(&'static str, &'static str)>) -> Arc<Self> {
         let counters = Arc::new(Counters::default());
         let (health_checks, methods, source) = (HealthChecks::default(), Mutex::default(), Mutex::default());
-        let catalogue = Catalogue { versions, counters: counters.clone(), health_checks, methods, source, alarms: Mutex::default() };
+        let catalogue = Catalogue { versions, counters: counters.clone(), health_checks, methods, source, writes: Mutex::default() };
         Arc::new(Metrics { counters, catalogue: Arc::new(catalogue) })
     }
 
@@ -127,9 +127,9 @@ impl Metrics {
         drop(old);
     }
 
-    /// Sets the source of the alarms. It lives as long as these metrics.
-    pub(crate) fn set_alarm_source(&self, source: AlarmSource) {
-        *lock(&self.catalogue.alarms) = Some(source);
+    /// Sets the source of the [`WriteGauges`]. It lives as long as these metrics.
+    pub(crate) fn set_write_source(&self, source: WriteGaugeSource) {
+        *lock(&self.catalogue.writes) = Some(source);
     }
 
     /// Adds these metrics to a host's own registry.
@@ -159,7 +159,7 @@ impl fmt::Debug for Shared {
 
 impl Collector for Shared {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
-        let Catalogue { versions, counters, health_checks, methods, source, alarms } = &*self.0;
+        let Catalogue { versions, counters, health_checks, methods, source, writes } = &*self.0;
         let mut page = Page(encoder);
         page.info("quorate_build_info", "The running version of quorate", "version", env!("CARGO_PKG_VERSION"))?;
         server::encode_backups(&mut page, &counters.backups)?;
@@ -173,8 +173,8 @@ impl Collector for Shared {
             let help = "Which version is running. 1 for 'cluster_version' label with current cluster version";
             page.info("etcd_cluster_version", help, "cluster_version", cluster)?;
             server::encode(&mut page, counters, &gauges)?;
-            let alarms = lock(alarms).clone();
-            server::encode_alarms(&mut page, alarms.map(|source| source()).unwrap_or_default())?;
+            let writes = lock(writes).clone();
+            server::encode_write_gauges(&mut page, &writes.map(|source| source()).unwrap_or_default())?;
             grpc::encode(&mut page, lock(methods).clone())?;
             peers::encode(&mut page, &counters.peers, gauges.member_id)?;
             health::encode(&mut page, health_checks)?;

@@ -30,7 +30,7 @@
 //! - `compacted <= revision`, and neither ever decreases;
 //! - a request that writes creates exactly one main revision; any other request creates no revision.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -54,6 +54,7 @@ pub(crate) mod intervals;
 #[cfg(any(test, fuzzing))]
 pub mod model;
 mod own_reads;
+mod pin;
 pub(crate) mod range;
 pub(crate) mod read_txn;
 pub(crate) mod replica;
@@ -64,6 +65,8 @@ pub(crate) mod watch;
 use claims::Claims;
 use hash::{HashScan, KvHash};
 use index::{KeyIndex, KeyState, Meta};
+pub(crate) use pin::Pin;
+use pin::Pins;
 use tree::{Bound, Edit, Tree};
 use txn::Tally;
 
@@ -187,8 +190,7 @@ pub(crate) struct Store {
     history: History,
     /// The compaction mark found in storage at startup; -1 if there was no mark.
     restored: i64,
-    /// Revisions that long reads have pinned, each with the number of pins.
-    pins: Mutex<BTreeMap<i64, usize>>,
+    pins: Pins,
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
     hashes: Mutex<VecDeque<KvHash>>,
@@ -220,29 +222,6 @@ impl Current {
     /// Whether `store` is the current one.
     pub fn is(&self, store: &Arc<Store>) -> bool {
         Arc::ptr_eq(&read(&self.0), store)
-    }
-}
-
-/// Protects a revision from compaction while a multi-step read uses it.
-pub(crate) struct Pin {
-    store: Arc<Store>,
-    at: i64,
-}
-
-impl Drop for Pin {
-    fn drop(&mut self) {
-        self.store.unpin(self.at);
-    }
-}
-
-impl Pin {
-    /// The pinned revision.
-    pub fn at(&self) -> i64 {
-        self.at
-    }
-
-    pub fn store(&self) -> &Arc<Store> {
-        &self.store
     }
 }
 
@@ -288,7 +267,7 @@ impl Store {
             state: RwLock::new(StoreState { index, revision: revision.max(compacted), compacted }),
             history,
             restored: compacted,
-            pins: Mutex::new(BTreeMap::new()),
+            pins: Pins::default(),
             // A crash may have interrupted a compaction, so run one more pass to remove any remaining records.
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),
@@ -345,41 +324,6 @@ impl Store {
         let kv = EncodedKv::from_encoded(record.bytes.clone());
         let key = kv.view().map_err(|_| self.history.missing(revision))?.key;
         Ok(self.state().index.get(key).is_some_and(|entry| entry.kept_at(at) == Some(revision)))
-    }
-
-    /// Pins revision `at` (0: the newest) for a multi-step read.
-    pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
-        // Check and pin under one lock, so that either this check sees a compaction's new mark, or the compaction sees this pin.
-        let state = read(&self.state);
-        let at = if at <= 0 { state.revision } else { at };
-        state.check(at)?;
-        Ok(self.pin_locked(&state, at))
-    }
-
-    /// Pins a revision that the caller has checked against `_state`. The caller must still hold the state lock.
-    fn pin_locked(self: &Arc<Self>, _state: &StoreState, at: i64) -> Pin {
-        *lock(&self.pins).entry(at).or_default() += 1;
-        Pin { store: self.clone(), at }
-    }
-
-    fn unpin(&self, at: i64) {
-        let mut pins = lock(&self.pins);
-        if let Some(count) = pins.get_mut(&at) {
-            *count -= 1;
-            if *count == 0 {
-                pins.remove(&at);
-            }
-        }
-    }
-
-    /// Whether a pinned read needs records that a compaction at `upto` would remove.
-    pub fn is_held(&self, upto: i64) -> bool {
-        lock(&self.pins).keys().next().is_some_and(|pinned| *pinned < upto)
-    }
-
-    /// The number of reads that have pinned a revision.
-    pub fn open_reads(&self) -> usize {
-        lock(&self.pins).values().sum()
     }
 
     fn state(&self) -> RwLockReadGuard<'_, StoreState> {
@@ -481,7 +425,7 @@ impl Store {
             None => {
                 let newest = self.state().compacted;
                 let wanted = lock(&self.requested).iter().copied().find(|at| *at > compaction.done).map_or(newest, |at| at.min(newest));
-                let pinned = lock(&self.pins).keys().next().copied();
+                let pinned = self.pins.oldest();
                 let upto = pinned.map_or(wanted, |pinned| pinned.min(wanted));
                 if upto <= compaction.done {
                     return Ok(None);

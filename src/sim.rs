@@ -62,7 +62,7 @@ use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::mem::Mem;
 use crate::storage::wal::sim::SimDisk;
 use crate::storage::wal::stepper::{self, Stepper};
-use crate::storage::wal::{Wal, WalOptions};
+use crate::storage::wal::{SEGMENT_BYTES, Wal, WalOptions};
 use crate::tls::Tls;
 use crate::util::environment::{self, Process};
 use crate::util::sync::lock;
@@ -74,9 +74,6 @@ mod net;
 
 pub use disks::DiskFault;
 pub use net::{HostNetwork, Net, NetworkConditions};
-
-/// The size of the log's segments, small enough that a run goes through several.
-const SEGMENT_BYTES: u64 = 128 << 10;
 
 /// The maximum number of starts per member. A process number is `member * STARTS_MAX + starts`.
 const STARTS_MAX: u64 = 1 << 20;
@@ -479,6 +476,12 @@ impl Cluster {
         leaders.into_iter().max_by_key(|(_, running)| running.leadership.term()).map(|(member, _)| member)
     }
 
+    /// The size of a member's log and state, in bytes. `None` if the member is not ready.
+    pub fn disk_bytes(&self, member: usize) -> Option<u64> {
+        let running = self.ready_member(member)?.0.member;
+        Some(running.wal().metrics().disk_bytes + running.store().history().stats().disk_bytes)
+    }
+
     /// Calls a member through an in-process client. `None` if the member is not ready, or terminates before it responds.
     pub async fn at<T, F>(&self, member: usize, call: impl FnOnce(Client) -> F) -> Option<T>
     where
@@ -574,7 +577,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
             Identity { incarnation: environment::random().max(1), ..identity }
         }
     };
-    let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
+    let options = WalOptions { segment_bytes: environment::scaled(SEGMENT_BYTES), ..WalOptions::default() };
     let (wal, recovered, stepper) = stepper::open(disk, options)?;
     let wal: Arc<Wal> = Arc::new(wal);
     if recovered.torn.is_some() {

@@ -33,7 +33,7 @@ pub(crate) const BACKUP: &str = "quorate-backup";
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
 /// While clients are writing, a backup pauses after each step for this multiple of the step's duration, so that it does not delay their
-/// writes. A backup of an idle member runs at full speed.
+/// writes. A backup runs at full speed if the member is idle, or if the backup has blocked a compaction for long.
 const PAUSE_FACTOR: u32 = 2;
 
 impl Api {
@@ -205,7 +205,7 @@ impl Backup {
             let has_recent_writes = self.activity.is_recent(began, self.member.store().revision());
             let step = self.member.blocking(move || writer.step().map(|chunks| (writer, chunks))).await?;
             let (writer, chunks) = step?;
-            if !writer.is_finished() && has_recent_writes {
+            if !writer.is_finished() && has_recent_writes && !self.member.background().must_hurry_reads() {
                 self.member.pause(PAUSE_FACTOR * self.member.machine.now().saturating_sub(began)).await?;
             }
             if writer.is_finished() {

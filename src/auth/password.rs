@@ -6,11 +6,11 @@
 //! ```text
 //! verify(password, hash) -> verified in the last minute?  yes: true, at once
 //!                           no: wait for a thread (up to WAITING_MAX callers) -> verified by another caller meanwhile?  yes: true
-//!                               no: bcrypt, on a low-priority thread -> cache the result if the password is correct
+//!                               no: bcrypt, on a blocking thread -> cache the result if the password is correct
 //! ```
 //!
 //! # Invariants
-//! - While callers are waiting, hashing is [throttled](crate::util::throttle).
+//! - The pool's hashing is [throttled](crate::util::throttle), and more so while callers are waiting.
 //! - The number of concurrent hashes is limited to the number of processors minus one (but at least 1), which leaves a processor for other
 //!   work.
 //! - Each hash has its own salt. Changing a password therefore always produces a new hash, so cached results for the old hash no longer
@@ -32,7 +32,7 @@ use tonic::Code;
 use crate::config::BCRYPT_COSTS;
 use crate::error::{ApplyError, Error, Result};
 use crate::util::environment;
-use crate::util::throttle::{is_throttled, throttled};
+use crate::util::throttle::{SHARE_MAX, SHARE_MIN, throttled};
 
 mod bcrypt;
 mod recent;
@@ -50,13 +50,6 @@ const WAITING_MAX: usize = 512;
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const CACHE_MAX: usize = 4096;
 
-/// Niceness of hashing threads. At this value, hashing gets a quarter of the CPU time when it shares a processor with a busy thread. With a
-/// smaller share, a login on a busy machine exceeds etcdctl's 2 s timeout.
-const NICENESS: i32 = 5;
-
-/// Niceness of hashing threads while other logins are queued. Logins are slow in that case anyway.
-const THROTTLED_NICENESS: i32 = 15;
-
 /// Hashes a password. This is slow: see [`PasswordPool::hash`].
 ///
 /// # Errors
@@ -69,32 +62,13 @@ pub(crate) fn hash(password: &[u8], cost: u32) -> Result<Vec<u8>> {
         return Err(Error::Config(format!("bcrypt-cost is {cost}; it must be from 4 to 31")));
     }
     let salt = (u128::from(environment::random()) << 64) | u128::from(environment::random());
-    let hash = at_low_priority(|| bcrypt::hash(password, cost, salt.to_be_bytes()));
-    hash.map(String::into_bytes).ok_or_else(|| Error::Failed("failed to hash a password: the thread panicked".into()))
+    Ok(bcrypt::hash(password, cost, salt.to_be_bytes()).into_bytes())
 }
 
 /// Whether a password matches a hash. This is slow, and takes the same time whether or not the password matches: see
 /// [`PasswordPool::verify`].
 pub(crate) fn verify(password: &[u8], hash: &[u8]) -> bool {
-    at_low_priority(|| bcrypt::verify(first(password, PASSWORD_BYTES_MAX), hash)) == Some(true)
-}
-
-/// Runs `work` on a new low-priority thread; returns `None` if it panics. A new thread is needed because the current thread belongs to a
-/// pool, and could not raise its priority again for later work.
-fn at_low_priority<T: Send>(work: impl Fn() -> T + Sync) -> Option<T> {
-    let throttle = is_throttled();
-    std::thread::scope(|scope| {
-        let lowered = || {
-            // If the priority cannot be lowered, do the work anyway.
-            let _ = rustix::process::nice(if throttle { THROTTLED_NICENESS } else { NICENESS });
-            throttled(throttle, &work)
-        };
-        match std::thread::Builder::new().name("quorate-password".into()).spawn_scoped(scope, lowered) {
-            Ok(thread) => thread.join().ok(),
-            // The thread could not be spawned.
-            Err(_) => Some(work()),
-        }
-    })
+    bcrypt::verify(first(password, PASSWORD_BYTES_MAX), hash)
 }
 
 /// The number of blocking threads that password hashing may use at once.
@@ -180,14 +154,14 @@ impl PasswordPool {
 
     async fn run<T: Send + 'static>(&self, thread: OwnedSemaphorePermit, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
-        // A single login may use a whole processor. Throttle when logins queue up, because other requests would otherwise constantly wait
-        // for a processor.
-        let is_crowded = self.slots.available_permits() < WAITING_MAX;
+        // A single login may use nearly a whole processor. Yield more when logins queue up, because other requests would otherwise
+        // constantly wait for a processor.
+        let share = if self.slots.available_permits() < WAITING_MAX { SHARE_MIN } else { SHARE_MAX };
         let work = Box::new(move || {
             // Hold the permit until the work finishes, even if the caller is cancelled.
             let _thread = thread;
             if !sender.is_closed() {
-                let _ = sender.send(throttled(is_crowded, work));
+                let _ = sender.send(throttled(share, work));
             }
         });
         match (self.spawn)(work).await {

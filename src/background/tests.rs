@@ -4,7 +4,10 @@ use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
+use super::worker::{POLL_INTERVAL, REWRITE_BYTES_MIN, REWRITE_PAUSE, SYNC_BYTES};
 use super::*;
+use crate::mvcc::Store;
+use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 
@@ -18,6 +21,7 @@ struct ReportedFailure(Arc<Mutex<Option<Error>>>);
 impl WriterEvents for ReportedFailure {
     fn durable(&self, _: Bytes) {}
     fn compacted(&self) {}
+    fn full(&self) {}
     fn failed(&self, err: Error) {
         *lock(&self.0) = Some(err);
     }
@@ -28,7 +32,7 @@ fn open(disk: &Arc<Mem>) -> Arc<Store> {
 }
 
 fn start(store: &Arc<Store>, failure: &ReportedFailure, clock: Clock) -> BackgroundWriter {
-    BackgroundWriter::start(Arc::new(Current::new(store.clone())), failure.clone(), "test", clock, Arc::default()).unwrap()
+    BackgroundWriter::start(Arc::new(Current::new(store.clone())), failure.clone(), "test", None, clock, Arc::default()).unwrap()
 }
 
 fn real_clock() -> Clock {
@@ -211,11 +215,12 @@ fn large_write_triggers_early_sync() {
             let _ = self.0.send(applied);
         }
         fn compacted(&self) {}
+        fn full(&self) {}
         fn failed(&self, _: Error) {}
     }
     let (store, (sender, durable)) = (open(&Arc::new(Mem::new())), std::sync::mpsc::channel());
     let (current, clock) = (Arc::new(Current::new(store.clone())), Arc::new(|| Duration::ZERO));
-    let background = BackgroundWriter::start(current, Durable(sender), "test", clock, Arc::default()).unwrap();
+    let background = BackgroundWriter::start(current, Durable(sender), "test", None, clock, Arc::default()).unwrap();
     let mut writer = store.begin();
     writer.put(&Bytes::from_static(b"key"), &vec![b'v'; SYNC_BYTES as usize].into(), 0);
     writer.finish().unwrap();
@@ -223,4 +228,53 @@ fn large_write_triggers_early_sync() {
     background.poll();
     // The first sync may have come before the commit.
     assert!(std::iter::from_fn(|| durable.recv_timeout(TIMEOUT).ok()).any(|applied| applied == "large"));
+}
+
+/// The files' waste is freed although no write succeeds, and that makes room for the write.
+#[test]
+fn full_disk_does_not_stop_reclaiming() {
+    let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
+    let store = open(&disk);
+    let mut writer = store.begin();
+    writer.put(&Bytes::from_static(b"key"), &vec![b'v'; 8 << 20].into(), 0);
+    writer.finish().unwrap();
+    store.history().commit(Bytes::from_static(b"large"));
+    store.history().sync().unwrap();
+    write(&store, 1);
+    compact(&store);
+    while store.compact_step().unwrap().is_some() {}
+    store.history().sync().unwrap();
+    disk.set_capacity(Some(disk.disk_bytes()));
+    write(&store, 10);
+    assert!(store.history().write_out().unwrap_err().is_disk_full());
+    let background = start(&store, &failure, real_clock());
+    wait_for("the write", || stored_records(&disk) == 11);
+    wait_for("room", || !background.is_full());
+    background.stop();
+    assert!(lock(&failure.0).is_none());
+}
+
+/// A read that blocks a compaction neither causes the quota to be exceeded, nor fills the disk.
+#[test]
+fn blocking_read_is_revoked_when_space_runs_out() {
+    let store = open(&Arc::new(Mem::new()));
+    let current = Arc::new(Current::new(store.clone()));
+    let background =
+        BackgroundWriter::start(current, ReportedFailure::default(), "test", Some(1 << 20), real_clock(), Arc::default()).unwrap();
+    write(&store, 1);
+    let pin = store.pin(0).unwrap().revocable();
+    let value = Bytes::from(vec![b'v'; 1 << 20]);
+    let mut written = 0;
+    while pin.validate(Ok(())).is_ok() {
+        let mut writer = store.begin();
+        writer.put(&Bytes::from_static(b"key"), &value.slice(1000..), 0);
+        writer.finish().unwrap();
+        compact(&store);
+        background.wake();
+        wait_for("the write", || store.history().unwritten_bytes() == 0 && background.works_at().is_none());
+        assert_eq!(background.check_quota(0), Quota::Available, "after {written} MiB");
+        written += 1;
+    }
+    assert!(written > 32, "revoked after {written} MiB");
+    wait_for("the compaction", || store.history().live_bytes() < 1 << 20);
 }

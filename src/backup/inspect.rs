@@ -236,7 +236,7 @@ fn save(machine: &Arc<StateMachine>, of: &Inspection, path: &Path) -> Result<()>
     let mut writer = SnapshotWriter::new(of.cluster_id.unwrap_or(0), of.member_id.unwrap_or(0), now, machine.begin_snapshot()?)?;
     let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).map_err(failed)?;
     while !writer.is_finished() {
-        file.write_all(&writer.piece()?).map_err(failed)?;
+        file.write_all(&writer.piece(1 << 20)?).map_err(failed)?;
     }
     fs::File::sync_all(file.as_file()).map_err(failed)?;
     file.persist_noclobber(path).map_err(|err| failed(err.error))?;

@@ -70,6 +70,11 @@ pub(super) struct ReplySender<R> {
 }
 
 impl<R> ReplySender<R> {
+    /// The size with which the request was queued.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
     pub fn is_gone(&self) -> bool {
         self.reply.is_closed()
     }

@@ -126,8 +126,7 @@ impl LeaseKeeper {
     /// Whether this member was still the leader half an election timeout before `asked`. That suffices because a later leader extends every
     /// lease by a full election timeout.
     fn is_confirmed(&self, asked: Instant) -> bool {
-        let age_max = asked.elapsed() + self.ctx.options.election_timeout / 2;
-        let is_recent = |confirmed: InstantOf<TypeConfig>| confirmed.elapsed() < age_max;
+        let is_recent = |confirmed: InstantOf<TypeConfig>| asked.elapsed() + self.ctx.options.election_timeout / 2 > confirmed.elapsed();
         self.ctx.leadership.is_sole_voter()
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
     }

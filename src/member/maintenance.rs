@@ -1,13 +1,13 @@
-//! Bounds storage use: the space quota, compaction of old revisions, and log purging.
+//! Bounds storage use: the space quota, and compaction of old revisions.
 //!
 //! ```text
 //! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
 //! compaction, deletions    ->  usage has fallen, to at most 90 % of the quota   the leader disarms alarms raised by quotas
-//! state durable up to 900  ->  log purged up to 900 - `snapshot-catchup-entries`, except during a snapshot transfer
 //! ```
 //!
 //! # Invariants
 //! - Requests that free space are never rejected for lack of space.
+//! - Data that is compacted but not yet removed does not raise the alarm.
 //! - An alarm raised by a client is disarmed only by a client.
 
 use std::collections::VecDeque;
@@ -16,13 +16,12 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 use super::fitness::Fitness;
 use super::proposer::{Proposer, costlier_branch};
-use crate::background::BackgroundWriter;
+use crate::background::{BackgroundWriter, Quota};
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
@@ -33,7 +32,7 @@ use crate::proto::internal::command::Op;
 use crate::raft::Reply;
 use crate::raft::apply::BY_QUOTA;
 
-/// How often space usage, the log and openraft are polled.
+/// How often space usage and openraft are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A quota alarm is disarmed when usage is at most this percentage of the quota, and lower than when the alarm was raised: a large request
@@ -43,15 +42,7 @@ const DISARM_PERCENT: u64 = 90;
 /// The quota cost of a put in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
 
-/// Maximum bytes of log retained for members that are receiving a snapshot. Beyond it, or when the disk is full, the log is purged anyway,
-/// and those members may need another snapshot.
-const LOG_KEPT_BYTES: u64 = 4 << 30;
-
-/// Log size above which fewer than `snapshot-catchup-entries` entries are kept for lagging members. An entry holds a whole batch of
-/// requests, so it can be large.
-const LOG_LAG_BYTES: u64 = 512 << 20;
-
-/// Enforces the space quota, compacts the history and purges the log.
+/// Enforces the space quota and compacts the history.
 pub(super) struct Maintenance {
     pub ctx: Arc<MemberContext>,
     pub proposer: Arc<Proposer>,
@@ -73,6 +64,11 @@ impl Maintenance {
         let in_use = self.ctx.store().history().live_bytes();
         if in_use + cost <= quota {
             return Ok(None);
+        }
+        match self.background.check_quota(cost) {
+            Quota::Available => return Ok(None),
+            Quota::Pending => return Err(ApplyError::TooManyRequests.into()),
+            Quota::Exceeded => {}
         }
         tracing::warn!(quota, "the space quota is exceeded: raising the NOSPACE alarm");
         Ok(Some(Box::pin(async move {
@@ -161,7 +157,7 @@ impl Maintenance {
         }
     }
 
-    // ---- The log
+    // ---- The background writer
 
     /// Makes the background writer poll within [`POLL_INTERVAL`] of each applied entry or installed snapshot, so that it can sleep while
     /// the member is idle.
@@ -174,46 +170,6 @@ impl Maintenance {
                 self.background.poll();
             } else if metrics.changed().await.is_err() {
                 return;
-            }
-        }
-    }
-
-    /// Purges log entries once the durable state includes them. Nothing is purged during a snapshot transfer and for a while after it,
-    /// because the receiver will need the entries written meanwhile. Otherwise, if there are other members, the configured number of
-    /// entries is kept for lagging members, within [`LOG_LAG_BYTES`]; a member that lags further is sent a snapshot.
-    pub async fn purge_log(self: Arc<Self>, mut durable: watch::Receiver<u64>) {
-        let (ctx, raft, wal) = (&self.ctx, &self.ctx.raft, &self.ctx.wal);
-        if *durable.borrow() > 0 {
-            // The index was reported before this task started.
-            durable.mark_changed();
-        }
-        let mut keep = ctx.options.catchup_entries;
-        while durable.changed().await.is_ok() {
-            while ctx.machine.transfers.need_log() && !wal.space_low() && wal.metrics().disk_bytes < LOG_KEPT_BYTES {
-                sleep(POLL_INTERVAL).await;
-            }
-            let index = *durable.borrow_and_update();
-            tracing::debug!(index, "the state is durable, the log below it may be purged");
-            if let Err(err) = raft.trigger().snapshot().await {
-                tracing::warn!(error = %err, "failed to report the durable state to openraft");
-                continue;
-            }
-            // If openraft does not register the durable state in time, these entries are purged in the next round.
-            let wait = raft.wait(Some(POLL_INTERVAL));
-            let _ = wait.metrics(|now| now.snapshot.is_some_and(|id| id.index >= index), "openraft knows the durable state").await;
-            let most = if ctx.leadership.has_peers() { ctx.options.catchup_entries } else { 0 };
-            keep = if wal.space_low() {
-                0
-            } else if wal.metrics().disk_bytes > LOG_LAG_BYTES {
-                // Entry sizes vary widely, so halve the count while the log is too large, and double it otherwise.
-                keep.min(most) / 2
-            } else {
-                keep.saturating_mul(2).saturating_add(1).min(most)
-            };
-            if index > keep
-                && let Err(err) = raft.trigger().purge_log(index - keep).await
-            {
-                tracing::warn!(error = %err, "failed to purge the Raft log");
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The leader's proposal queue: batches commands into log entries, and returns each command's outcome to its caller.
 //!
-//! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. Proposals wait while
-//! the state or the log has too many unwritten bytes.
+//! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. Entries are
+//! [paced](super::write_pacer), and proposals wait while the state or the log has too many unwritten bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
-use crate::background::BackgroundWriter;
+use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
@@ -31,14 +31,14 @@ const LOG_QUEUED_BYTES: u64 = MAX_QUEUED_BYTES / 2;
 
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
-    background: Arc<BackgroundWriter>,
+    pacer: WritePacer,
     commands: Batcher<Command, Outcome>,
     is_handover_expected: AtomicBool,
 }
 
 impl ProposalQueue {
-    pub fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<ProposalQueue> {
-        Arc::new(ProposalQueue { ctx, background, commands: Batcher::new(COMMANDS), is_handover_expected: AtomicBool::new(false) })
+    pub fn new(ctx: Arc<MemberContext>, pacer: WritePacer) -> Arc<ProposalQueue> {
+        Arc::new(ProposalQueue { ctx, pacer, commands: Batcher::new(COMMANDS), is_handover_expected: AtomicBool::new(false) })
     }
 
     /// The number of commands waiting to be proposed.
@@ -113,7 +113,7 @@ impl ProposalQueue {
                         return Err(ApplyError::NotLeader.into());
                     }
                     // The background writer otherwise polls only occasionally.
-                    self.background.wake();
+                    self.pacer.background.wake();
                     self.ctx.pause(BACKLOG_POLL_INTERVAL).await?;
                 }
                 let reserved = self.commands.reserve(bytes).await.map_err(|_| Error::Stopped)?;
@@ -145,6 +145,10 @@ impl ProposalQueue {
     /// Proposes each batch of commands as one log entry.
     pub async fn run(self: Arc<Self>) {
         while let Some((batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
+            let bytes = batch.iter().map(|(_, caller)| caller.size()).sum();
+            if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed)).await.is_err() {
+                return;
+            }
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let answer = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
                 drop(in_flight);

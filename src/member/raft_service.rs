@@ -10,6 +10,7 @@ use tonic::Code;
 
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
 use super::fitness::Fitness;
+use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, TransferLeaderResponse};
@@ -19,6 +20,7 @@ use crate::storage::wal::Room;
 pub(crate) struct RaftService {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
+    pacer: WritePacer,
     /// The total size of the appends that have been admitted but not yet answered. Their entries may not have reached the log yet.
     appending_bytes: AtomicUsize,
     /// Keeps appends in order while one of them waits for room in the log.
@@ -35,8 +37,8 @@ impl Drop for Appending<'_> {
 }
 
 impl RaftService {
-    pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> RaftService {
-        RaftService { ctx, fitness, appending_bytes: AtomicUsize::new(0), admission: Mutex::default() }
+    pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>, pacer: WritePacer) -> RaftService {
+        RaftService { ctx, fitness, pacer, appending_bytes: AtomicUsize::new(0), admission: Mutex::default() }
     }
 
     /// Appends entries, and responds once they are on disk.
@@ -49,12 +51,15 @@ impl RaftService {
         self.pass_to_raft(request).await
     }
 
-    /// Waits until the log has room for the request's entries.
+    /// Waits until the request's entries are due, and the log has room for them.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
         // Without streams a heartbeat is an empty append. It may overtake waiting entries, unless it refers to one of them.
         let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
         let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
+        if len > 0 && self.fitness.backlog().is_none() {
+            self.pacer.pace(len, true).await?;
+        }
         while !request.entries.is_empty() {
             if let Some(problem) = self.fitness.backlog() {
                 return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });

@@ -264,7 +264,7 @@ impl Member {
         let newest = (request.revision > 0).then(|| store.revision());
         let answer = move |result: RangeResult, pin: Pin, held: Option<OwnedSemaphorePermit>| {
             let header = self.header(newest.unwrap_or(result.at));
-            RangeAnswer { result, pin: Some(pin), keys_only, header, held }
+            RangeAnswer { result, pin: Some(pin.revocable()), keys_only, header, held }
         };
         let scan = match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
             Ok(result) => return Ok(Ok(answer(result?, pin, None))),

@@ -6,9 +6,9 @@
 //!
 //! ```text
 //! GetSnapshot {id 7, offset 0}        ->  512 KiB, of entry 900
-//! GetSnapshot {id 7, offset 524288}   ->  the connection breaks
+//! GetSnapshot {id 7, offset 524288}   ->  1 MiB, but the connection breaks
 //! GetSnapshot {id 7, offset 524288}   ->  the same chunk again
-//! GetSnapshot {id 7, offset 1048576}  ->  the rest, marked as the end
+//! GetSnapshot {id 7, offset 1572864}  ->  the rest, marked as the end
 //! ```
 //!
 //! # Invariants
@@ -79,7 +79,7 @@ impl SnapshotServer {
         let Some(ServedSnapshot { snapshot, last_request, .. }) = slot.as_mut().filter(|served| served.id == request.id) else {
             return refused("there is no such snapshot any more");
         };
-        *last_request = Instant::now();
+        let round_trip = std::mem::replace(last_request, Instant::now()).elapsed();
         // The latest chunk may have been lost in transit, in which case it is sent again.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
@@ -88,7 +88,7 @@ impl SnapshotServer {
             if snapshot.is_given_up() {
                 return refused("the snapshot was abandoned");
             }
-            snapshot.advance().await?;
+            snapshot.advance_after(round_trip).await?;
             self.ctx.counters().snapshot_sent_bytes.add(snapshot.piece.len() as u64);
             if snapshot.end {
                 self.ctx.counters().snapshots_sent.inc();

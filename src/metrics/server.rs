@@ -1,7 +1,10 @@
 //! The metrics of a server. Each metric is declared in one line, with the field that holds it, its name and its help text.
 
 use std::fmt;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
+
+use prometheus_client::encoding::NoLabelSet;
+use prometheus_client::metrics::MetricType;
 
 use super::backups::Backups;
 use super::instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
@@ -172,19 +175,34 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     Ok(())
 }
 
-/// Conditions that block writes even with a leader. They are separate from [`Gauges`] because programs may construct that struct field by
-/// field.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct AlarmGauges {
+/// Conditions that block or slow writes even with a leader. They are separate from [`Gauges`] because programs may construct that struct
+/// field by field.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WriteGauges {
     pub nospace: bool,
     pub corrupt: bool,
     pub disk_full: bool,
+    /// The kind, size and limit of each debt of the background writer.
+    pub debts: Vec<(&'static str, u64, u64)>,
+    /// The bytes a second that writes are limited to, if any.
+    pub write_rate: Option<f64>,
+    /// The total time for which writes were delayed.
+    pub write_delay: Duration,
 }
 
-pub(super) fn encode_alarms(page: &mut Page<'_>, alarms: AlarmGauges) -> fmt::Result {
-    page.gauge("quorate_alarm_nospace", "Whether a NOSPACE alarm is raised in the cluster", i64::from(alarms.nospace))?;
-    page.gauge("quorate_alarm_corrupt", "Whether a CORRUPT alarm is raised in the cluster", i64::from(alarms.corrupt))?;
-    page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(alarms.disk_full))
+pub(super) fn encode_write_gauges(page: &mut Page<'_>, gauges: &WriteGauges) -> fmt::Result {
+    page.gauge("quorate_alarm_nospace", "Whether a NOSPACE alarm is raised in the cluster", i64::from(gauges.nospace))?;
+    page.gauge("quorate_alarm_corrupt", "Whether a CORRUPT alarm is raised in the cluster", i64::from(gauges.corrupt))?;
+    page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(gauges.disk_full))?;
+    let mut debts = page.family("quorate_debt_bytes", "Work that writes have left for the background, in bytes", MetricType::Gauge)?;
+    gauges.debts.iter().try_for_each(|(kind, bytes, _)| debts.encode_family(&[("kind", *kind)])?.encode_gauge(bytes))?;
+    let mut limits = page.family("quorate_debt_limit_bytes", "The debt at which writes are slowed the most", MetricType::Gauge)?;
+    gauges.debts.iter().try_for_each(|(kind, _, limit)| limits.encode_family(&[("kind", *kind)])?.encode_gauge(limit))?;
+    let help = "The bytes a second that writes are limited to; 0 if they are not limited";
+    page.gauge("quorate_write_rate_limit_bytes", help, gauges.write_rate.unwrap_or(0.0) as i64)?;
+    let help = "The time for which writes were delayed so that background work keeps pace";
+    let mut delay = page.family("quorate_write_delay_seconds", help, MetricType::Counter)?;
+    delay.encode_counter::<NoLabelSet, f64, u64>(&gauges.write_delay.as_secs_f64(), None)
 }
 
 /// Writes the backup metrics.

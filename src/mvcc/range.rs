@@ -147,11 +147,11 @@ impl Hit {
     /// The key-value pair for the response: taken from memory if held, otherwise read at the revision that `pin` protects.
     ///
     /// # Errors
-    /// A storage read failed.
+    /// A storage read failed, or the pin was revoked.
     pub fn fetch(self, pin: Option<&Pin>, keys_only: bool) -> Result<EncodedKv> {
         match (self.kv, pin) {
             (Some(kv), _) => Ok(kv),
-            (None, Some(pin)) => answer(pin.store(), self.revision, keys_only),
+            (None, Some(pin)) => pin.validate(answer(pin.store(), self.revision, keys_only)),
             (None, None) => Err(Error::Failed(format!("failed to fetch record {:?}: it is neither in memory nor pinned", self.revision))),
         }
     }

@@ -206,8 +206,8 @@ impl Pin {
     /// # Errors
     /// Fails if a record cannot be read.
     pub fn changes_upto(&self, upto: i64, mut visit: impl FnMut(Bytes)) -> Result<()> {
-        let [from, to] = [self.at, upto].map(|revision| Revision { main: revision + 1, sub: 0 });
-        self.store.history.scan(from, to, &mut |_, record| {
+        let [from, to] = [self.at(), upto].map(|revision| Revision { main: revision + 1, sub: 0 });
+        self.store().history.scan(from, to, &mut |_, record| {
             visit(record.bytes.clone());
             Ok(true)
         })

@@ -1,7 +1,7 @@
 //! Tests of the store: golden scripts for requests (`tests/scripts/txn`) and watches (`tests/scripts/watch`), a comparison with the
 //! [model], and watches during concurrent writes. The README.txt in each script directory describes the commands.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -21,6 +21,8 @@
 //!   tell a follower which entries it has lost (`MemberClient::append`).
 //! - A follower passes openraft empty appends in the leader's name, when a reply or a snapshot from the leader shows that an entry is
 //!   committed (`MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state`). The leader's own notice may come later.
+//! - An append in flight is reported as failed if the follower lags beyond the retained log. openraft never purges entries that it is
+//!   replicating, and has no other way to give up (`Network::abandon_entries`).
 //! - A follower's log may revert, because a data directory may be replaced with an older copy. The member then does not vote until it has
 //!   caught up (`member::lost_entries`).
 //!
@@ -54,7 +56,7 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         allow_log_reversion: Some(true),
         // Snapshots are triggered by the background writer's syncs, not by the number of entries.
         snapshot_policy: openraft::SnapshotPolicy::Never,
-        // `member::maintenance` decides how much of the log is purged.
+        // `member::log_retention` decides how much of the log is purged.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: 1,
         ..openraft::Config::default()

@@ -264,9 +264,9 @@ impl StateMachine {
     pub fn begin_snapshot(&self) -> Result<SnapshotStart> {
         let store = self.store();
         let compacted = store.revisions().1;
-        let floor = store.pin(compacted.max(1))?;
+        let floor = store.pin(compacted.max(1))?.revocable();
         let (position, metas, transfers) = (self.applied(), self.metas(), self.transfers.clone());
-        Ok(SnapshotStart { pin: store.pin(0)?, floor, compacted, position, metas, transfers })
+        Ok(SnapshotStart { pin: store.pin(0)?.revocable(), floor, compacted, position, metas, transfers })
     }
 
     /// The applied position.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -23,6 +24,8 @@ pub(crate) struct Network {
     pub(super) machine: Option<Arc<StateMachine>>,
     pub(super) election_timeout: Duration,
     acknowledged: Arc<Mutex<BTreeMap<u64, Acknowledged>>>,
+    /// See [`Network::abandon_entries`].
+    abandoned: watch::Sender<u64>,
     /// The latest round of pre-votes; see [`Network::begin_pre_vote`].
     pub(super) pre_vote_round: Arc<Mutex<CancellationToken>>,
 }
@@ -48,7 +51,14 @@ pub(crate) struct MemberClient {
 
 impl Network {
     pub fn new(transport: Arc<Transport>, machine: Option<Arc<StateMachine>>, election_timeout: Duration) -> Network {
-        Network { transport, machine, election_timeout, acknowledged: Arc::default(), pre_vote_round: Arc::default() }
+        Network {
+            transport,
+            machine,
+            election_timeout,
+            acknowledged: Arc::default(),
+            abandoned: watch::Sender::new(0),
+            pre_vote_round: Arc::default(),
+        }
     }
 
     /// Updates the transport's links to match a new membership.
@@ -68,6 +78,19 @@ impl Network {
         let round = CancellationToken::new();
         std::mem::replace(&mut *lock(&self.pre_vote_round), round.clone()).cancel();
         round
+    }
+
+    /// Gives up on members that still need an entry up to index `upto`: their replication and their snapshots fail, so that those entries
+    /// can be purged.
+    pub fn abandon_entries(&self, upto: u64) {
+        self.abandoned.send_if_modified(|before| std::mem::replace(before, upto.max(*before)) < upto);
+    }
+
+    /// Waits until a member that has the log up to `last` needs an abandoned entry next, and returns the error for its transfer.
+    pub(super) async fn until_abandoned(&self, last: Option<LogId>) -> Status {
+        // The sender lives as long as `self`.
+        let _ = self.abandoned.subscribe().wait_for(|upto| last.is_some_and(|last| last.index < *upto)).await;
+        Status::aborted("the member lags further than the log is retained")
     }
 
     /// When a member last showed that it follows this leader in `term`, either by replying or, after a reply, by receiving a large append.

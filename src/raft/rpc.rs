@@ -161,7 +161,12 @@ impl MemberClient {
         let response = route.call(method, request, if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() });
         Box::pin(async move {
             let (id, term) = (client.id(), vote.map_or(0, |vote| vote.term));
-            let result = match (response.await.map_err(|err| unreachable(id, &err.into()))?.outcome, previous) {
+            let response = tokio::select! {
+                biased;
+                response = response => response.map_err(Status::from),
+                status = client.network.until_abandoned(previous), if method == Method::Append => Err(status),
+            };
+            let result = match (response.map_err(|status| unreachable(id, &status))?.outcome, previous) {
                 (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(AppendError::HigherVote(vote_from_proto(vote)))),
                 (Some(Outcome::Success(_)), _) => Ok(last),
                 (Some(Outcome::Partial(upto)), _) => Ok(upto.id.map(log_id_from_proto).min(last)),

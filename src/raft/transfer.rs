@@ -5,14 +5,15 @@
 //! | a member needs entries that were purged | the leader [sends](send) | `PutSnapshot`, `InstallSnapshot` | the running Raft |
 //! | a member has lost its state | that member [fetches](fetch), from any other | `GetSnapshot` | startup, before Raft runs |
 //!
-//! Both cases use the same chunks: about 512 KiB each, with a checksum. A chunk is produced once the previous one has arrived.
+//! Both cases use chunks with a checksum. The leader keeps several in flight. A fetching member cannot know the offsets of later chunks, so
+//! it is sent larger ones instead. Both adapt to the link, so that a chunk is answered within [`CHUNK_LATENCY`].
 //!
 //! ```text
 //! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
 //! ```
 //!
-//! Neither side holds more than one chunk in memory, the sender pins the revision and its history only during the transfer, and a broken
-//! connection costs only the chunk in flight. The receiver writes the whole snapshot to a file before it builds a state.
+//! Neither side holds more than [`WINDOW_BYTES`] in memory, the sender pins the revision and its history only during the transfer, and a
+//! broken connection costs only the chunks in flight. The receiver writes the whole snapshot to a file before it builds a state.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -35,8 +36,14 @@ pub(crate) mod fetch;
 mod send;
 pub(crate) mod write;
 
-/// The target size of a chunk. A chunk exceeds it by at most one [step](write).
+/// The usual size of a chunk. A chunk exceeds its target size by at most one [step](write).
 const CHUNK_BYTES: usize = 512 << 10;
+
+/// The maximum bytes in flight: enough for 160 MB/s at a round trip of 100 ms.
+const WINDOW_BYTES: usize = 16 << 20;
+
+/// More bytes are put in flight only while a chunk is answered within this time, because other calls share the connection.
+const CHUNK_LATENCY: Duration = Duration::from_secs(1);
 
 /// How long the receiver may take to write a chunk once it has arrived. After that, the chunk is sent again.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,13 +81,23 @@ impl OutgoingSnapshot {
         self.writer.is_none() && !self.end
     }
 
-    /// Produces the next chunk, on the blocking pool.
+    /// Produces the next chunk for a member that fetches one at a time, given the `round_trip` of the previous chunk.
+    ///
+    /// # Errors
+    /// As [`advance`](Self::advance).
+    pub async fn advance_after(&mut self, round_trip: Duration) -> Result<()> {
+        let bytes = if round_trip < CHUNK_LATENCY { 2 * self.piece.len() } else { self.piece.len() / 2 };
+        self.advance(bytes.clamp(CHUNK_BYTES, WINDOW_BYTES)).await
+    }
+
+    /// Produces the next chunk, of about `bytes`, on the blocking pool.
     ///
     /// # Errors
     /// Errors from reading the history; `Failed` if called after an error or after the last chunk.
-    pub async fn advance(&mut self) -> Result<()> {
+    async fn advance(&mut self, bytes: usize) -> Result<()> {
         let mut writer = self.writer.take().ok_or_else(|| Error::Failed("the snapshot was abandoned".into()))?;
-        let made = environment::spawn_blocking(&tokio::runtime::Handle::current(), move || writer.piece().map(|piece| (writer, piece)));
+        let made =
+            environment::spawn_blocking(&tokio::runtime::Handle::current(), move || writer.piece(bytes).map(|piece| (writer, piece)));
         let (writer, piece) = made.await.map_err(|err| Error::Failed(format!("failed to produce a snapshot chunk: {err}")))??;
         (self.offset, self.piece, self.end) = (self.next_offset(), piece, writer.is_finished());
         self.writer = (!self.end).then_some(writer);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::Limits;
 use crate::member::Member;
-use crate::metrics::{AlarmGauges, Gauges, Histogram, SYNC_BUCKETS};
+use crate::metrics::{Gauges, Histogram, SYNC_BUCKETS, WriteGauges};
 use crate::proto::etcdserverpb::AlarmType;
 use crate::util::sync::lock;
 
@@ -57,12 +57,14 @@ pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at
     })
 }
 
-/// Returns the function that reads the alarm gauges. It does not keep the [`Member`] alive.
-pub(super) fn alarms(member: &Arc<Member>) -> Arc<dyn Fn() -> AlarmGauges + Send + Sync> {
+/// Returns the function that reads the conditions for writes. It does not keep the [`Member`] alive.
+pub(super) fn write_gauges(member: &Arc<Member>) -> Arc<dyn Fn() -> WriteGauges + Send + Sync> {
     let member = Arc::downgrade(member);
     Arc::new(move || {
-        let Some(member) = member.upgrade() else { return AlarmGauges::default() };
+        let Some(member) = member.upgrade() else { return WriteGauges::default() };
         let [nospace, corrupt] = [AlarmType::Nospace, AlarmType::Corrupt].map(|alarm| member.machine.has_alarm(alarm));
-        AlarmGauges { nospace, corrupt, disk_full: member.is_disk_full() }
+        let debts = member.debts().map(|(debt, bytes, limit)| (debt.label(), bytes, limit)).into();
+        let (write_rate, write_delay) = member.background().pacing();
+        WriteGauges { nospace, corrupt, disk_full: member.is_disk_full(), debts, write_rate, write_delay }
     })
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::bind::bind_all;
-use super::gauges::{alarms, gauges};
+use super::gauges::{gauges, write_gauges};
 use super::status::MemberStatus;
 use super::{DRAIN, NodeHooks, OpenMember, Origin, concurrency};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
@@ -110,7 +110,7 @@ impl OpenMember {
             [&limits, &peer_limits, &metrics_limits].map(Arc::clone),
             self.compacted_at.clone(),
         )));
-        metrics.set_alarm_source(alarms(&self.member));
+        metrics.set_write_source(write_gauges(&self.member));
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
         let grpc = Arc::new(concurrency::add_methods(grpc, &api).interceptor(interceptor));

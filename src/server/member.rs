@@ -224,7 +224,9 @@ impl OpenMember {
         let compacted_at = Arc::new(AtomicU64::new(0));
         let (health, durable) = (watch::Sender::new(Health::Running), watch::Sender::new(0));
         let events = StorageEvents { machine: machine.clone(), health, durable, compacted_at: compacted_at.clone() };
-        let background = Arc::new(BackgroundWriter::start(machine.current.clone(), events.clone(), &config.name, clock, counters.clone())?);
+        let background =
+            BackgroundWriter::start(machine.current.clone(), events.clone(), &config.name, config.quota(), clock, counters.clone());
+        let background = Arc::new(background?);
 
         let election_timeout = Duration::from_millis(config.election_timeout_ms);
         let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());

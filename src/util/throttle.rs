@@ -1,13 +1,17 @@
 //! Throttling of background work, so that requests are not starved of CPU.
 //!
 //! The scheduler lets a busy thread run for several milliseconds before a newly woken thread gets its turn. When every CPU is busy, a put
-//! would wait that long for the thread that acknowledges it. So work inside [`throttled`] pauses after each [`BURST`], wherever it calls
+//! would wait that long for the thread that acknowledges it. So work inside [`throttled`] pauses after each burst, wherever it calls
 //! [`yield_if_throttled`]. Outside [`throttled`], and on other threads, that call does nothing.
 //!
 //! ```text
-//! throttled(true, || for block in blocks { pack(block); yield_if_throttled() })
+//! throttled(SHARE_MIN, || for block in blocks { pack(block); yield_if_throttled() })
 //! |-0.2 ms-|.....|-0.2 ms-|.....|-0.25 ms-|.....        a CPU is held for at most one burst plus one block
 //! ```
+//!
+//! On a busy host, a thread that has paused may wait for a CPU much longer than it asked to sleep. The next burst is then longer by the
+//! same factor, so that the work still gets its share of the time. For the same reason no thread lowers its scheduling priority, which
+//! would let other processes starve it.
 //!
 //! # Invariants
 //! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only locks that storage writers alone use,
@@ -22,11 +26,14 @@ use std::cell::Cell;
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
-/// How long throttled work runs between pauses. A burst may overrun by up to the longest gap between two calls of [`yield_if_throttled`].
-const BURST: Duration = Duration::from_micros(200);
+/// The share of time for work that yields to clients, and for work that pauses only to let waiting threads take a lock.
+pub(crate) const SHARE_MIN: f64 = 1.0 / 3.0;
+pub(crate) const SHARE_MAX: f64 = 0.9;
 
-/// The length of a pause: twice a burst.
-pub(crate) const PAUSE: Duration = Duration::from_micros(400);
+/// How long throttled work runs between pauses, normally and after a very long pause. A burst may overrun by up to the longest gap between
+/// two calls of [`yield_if_throttled`].
+const BURST: Duration = Duration::from_micros(200);
+const BURST_MAX: Duration = Duration::from_millis(50);
 
 /// Comparisons between clock reads during a sort; a clock read costs more than a comparison.
 const COMPARISONS_PER_CHECK: u32 = 4096;
@@ -34,34 +41,43 @@ const COMPARISONS_PER_CHECK: u32 = 4096;
 /// How long the observed number must stay unchanged before an [`Activity`] counts as idle.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
-thread_local! {
-    /// When the current burst of this thread began; `None` if its work is not throttled.
-    static BURST_START: Cell<Option<Instant>> = const { Cell::new(None) };
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Burst {
+    share: f64,
+    end: Instant,
 }
 
-/// Runs `work`, pausing in [`yield_if_throttled`] only if `throttle` is true.
-pub(crate) fn throttled<T>(throttle: bool, work: impl FnOnce() -> T) -> T {
-    struct Restore(Option<Instant>);
+thread_local! {
+    /// The current burst of this thread; `None` if its work is not throttled.
+    static CURRENT: Cell<Option<Burst>> = const { Cell::new(None) };
+}
+
+/// Runs `work` for a `share` of the time, by pausing in [`yield_if_throttled`]. With a share of 1 it never pauses.
+pub(crate) fn throttled<T>(share: f64, work: impl FnOnce() -> T) -> T {
+    struct Restore(Option<Burst>);
     impl Drop for Restore {
         fn drop(&mut self) {
-            BURST_START.set(self.0);
+            CURRENT.set(self.0);
         }
     }
-    let _restore = Restore(BURST_START.replace(throttle.then(Instant::now)));
+    let _restore = Restore(CURRENT.replace((share < 1.0).then(|| Burst { share: share.max(SHARE_MIN), end: Instant::now() + BURST })));
     work()
-}
-
-/// Whether the current work is [`throttled`].
-pub(crate) fn is_throttled() -> bool {
-    BURST_START.get().is_some()
 }
 
 /// Pauses if the current work is [`throttled`] and its burst is over.
 pub(crate) fn yield_if_throttled() {
-    if BURST_START.get().is_some_and(|start| start.elapsed() >= BURST) {
-        std::thread::sleep(PAUSE);
-        BURST_START.set(Some(Instant::now()));
+    let Some(Burst { share, end }) = CURRENT.get() else { return };
+    let paused = Instant::now();
+    if paused >= end {
+        std::thread::sleep(BURST.mul_f64((1.0 - share) / share));
+        let resumed = Instant::now();
+        CURRENT.set(Some(Burst { share, end: resumed + burst_after(resumed - paused, share) }));
     }
+}
+
+/// The length of the burst after a pause of this length.
+fn burst_after(pause: Duration, share: f64) -> Duration {
+    pause.mul_f64(share / (1.0 - share)).clamp(BURST, BURST_MAX)
 }
 
 /// Sorts with the pauses of [`yield_if_throttled`], because a sort can be long: a million items take 30 ms.
@@ -97,31 +113,35 @@ impl Activity {
 mod tests {
     use super::*;
 
+    /// Whether `work` pauses when it starts at the end of a burst.
+    fn pauses(share: f64, work: impl FnOnce()) -> bool {
+        throttled(share, || {
+            let burst = CURRENT.get();
+            std::thread::sleep(BURST);
+            work();
+            CURRENT.get() != burst
+        })
+    }
+
     #[test]
     fn only_throttled_work_pauses() {
-        let pauses = |throttle| {
-            throttled(throttle, || {
-                let start = BURST_START.get();
-                std::thread::sleep(BURST);
-                yield_if_throttled();
-                (is_throttled(), BURST_START.get() != start)
-            })
-        };
-        assert_eq!(pauses(true), (true, true));
-        assert_eq!(pauses(false), (false, false));
-        assert!(throttled(true, || throttled(false, || !is_throttled()) && is_throttled()) && !is_throttled());
+        assert!(pauses(SHARE_MIN, yield_if_throttled));
+        assert!(!pauses(1.0, yield_if_throttled));
+        assert!(!pauses(SHARE_MIN, || throttled(1.0, yield_if_throttled)));
+        assert_eq!(CURRENT.get(), None);
+    }
+
+    #[test]
+    fn long_pause_is_followed_by_a_long_burst() {
+        let bursts = [0, 2, 6, 10_000].map(|ms| burst_after(Duration::from_millis(ms), 0.2));
+        assert_eq!(bursts, [BURST, Duration::from_micros(500), Duration::from_micros(1500), BURST_MAX]);
     }
 
     #[test]
     fn long_sort_pauses() {
         let mut numbers: Vec<u32> = (0..10_000).map(|n| n * 7919 % 10_000).collect();
-        let has_paused = throttled(true, || {
-            let start = BURST_START.get();
-            std::thread::sleep(BURST);
-            sort_yielding(&mut numbers, Ord::cmp);
-            BURST_START.get() != start
-        });
-        assert!(has_paused && numbers.into_iter().eq(0..10_000));
+        assert!(pauses(SHARE_MIN, || sort_yielding(&mut numbers, Ord::cmp)));
+        assert!(numbers.into_iter().eq(0..10_000));
     }
 
     #[test]
@@ -133,7 +153,8 @@ mod tests {
 
     #[test]
     fn throttling_ends_with_a_panic() {
-        let panicked = std::panic::catch_unwind(|| throttled(true, || std::panic::resume_unwind(Box::new(()))));
-        assert!(panicked.is_err() && !is_throttled());
+        let panicked = std::panic::catch_unwind(|| throttled(SHARE_MIN, || std::panic::resume_unwind(Box::new(()))));
+        assert!(panicked.is_err());
+        assert_eq!(CURRENT.get(), None);
     }
 }

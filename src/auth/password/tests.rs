@@ -77,13 +77,14 @@ fn malformed_hash_never_verifies() {
     }
 }
 
-#[test]
-fn only_the_hashing_thread_has_low_priority() {
+/// Other processes could starve a thread with a lower priority.
+#[tokio::test]
+async fn hashing_keeps_the_priority_of_the_process() {
     let priority = || rustix::process::getpriority_process(None).unwrap();
-    let before = priority();
-    assert_eq!(at_low_priority(priority), Some(19.min(before + NICENESS)));
-    assert_eq!(priority(), before);
-    assert_eq!(at_low_priority(|| Vec::<u8>::new().remove(0)), None, "a panic must not propagate");
+    let (gate, pool) = pool(1);
+    gate.open();
+    let hash_and_report = move || hash(b"password", 4).map(|_| priority());
+    assert_eq!(pool.run(pool.thread().await.unwrap(), hash_and_report).await.unwrap().unwrap(), priority());
 }
 
 /// Counts a pool's jobs, and blocks them until it is opened.

@@ -18,7 +18,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(30);
 /// The state captured at the start of a snapshot.
 pub(crate) struct SnapshotStart {
     pub pin: Pin,
-    /// Pins the history between the last compaction and `pin`.
+    /// Pins the history between the last compaction and `pin`. Both pins are revocable, and this one is revoked first.
     pub floor: Pin,
     pub compacted: i64,
     pub position: Position,

@@ -61,7 +61,7 @@ pub(crate) struct EtcdSnapshotWriter {
     pin: Pin,
     compacted: i64,
     /// Keeps the history pinned until the writer is dropped.
-    _floor: Pin,
+    floor: Pin,
     meta: Vec<(&'static str, Vec<u8>)>,
     /// The next revision to write.
     next: Revision,
@@ -103,7 +103,7 @@ impl EtcdSnapshotWriter {
             metadata: buckets.into(),
             pin,
             compacted,
-            _floor: floor,
+            floor,
             meta,
             next: Revision::default(),
             progress: Progress::Metadata,
@@ -123,8 +123,13 @@ impl EtcdSnapshotWriter {
     /// Produces the next chunks, reading from disk. The final chunk is the checksum alone, as etcd sends it.
     ///
     /// # Errors
-    /// Errors from reading the history.
+    /// Errors from reading the history; `Compacted` if its pin was revoked.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
+        let chunks = self.encode_step();
+        self.floor.validate(chunks)
+    }
+
+    fn encode_step(&mut self) -> Result<VecDeque<Bytes>> {
         match self.progress {
             Progress::Metadata => self.put_metadata(),
             Progress::Records => self.put_records()?,

@@ -1,18 +1,20 @@
 //! The leader's side: sends a snapshot to a member and requests its installation.
 //!
-//! After [`STALL_TIMEOUT`] without progress the transfer is abandoned, and openraft starts a new transfer with a new snapshot. Nothing
-//! stays pinned for a member that is down, and no new snapshot is started until that member responds, because starting a snapshot copies
-//! all metadata on the leader's main thread.
+//! A transfer is abandoned after [`STALL_TIMEOUT`] without progress, or when the log no longer reaches back to the snapshot. openraft then
+//! starts a new transfer with a new snapshot. Nothing stays pinned for a member that is down, and no new snapshot is started until that
+//! member responds, because starting a snapshot copies all metadata on the leader's main thread.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::{CHUNK_TIMEOUT, OutgoingSnapshot};
+use super::{CHUNK_BYTES, CHUNK_LATENCY, CHUNK_TIMEOUT, OutgoingSnapshot, WINDOW_BYTES};
 use crate::error::Error;
+use crate::peer::Method;
 use crate::proto::peer::install_snapshot_response::Outcome;
-use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest};
+use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest, PutSnapshotResponse};
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
@@ -26,6 +28,40 @@ const DOWN_RETRY: Duration = Duration::from_millis(500);
 
 /// The delay before a chunk is resent, and between polls of a running installation.
 const RETRY: Duration = Duration::from_millis(100);
+
+/// The chunks of a snapshot on their way to a member.
+struct Upload<'a> {
+    id: u64,
+    term: u64,
+    snapshot: &'a mut OutgoingSnapshot,
+    unacknowledged: VecDeque<PutSnapshotRequest>,
+    /// When the member last acknowledged a chunk.
+    progressed: Instant,
+}
+
+impl Upload<'_> {
+    /// The unacknowledged chunk at `index`, which is produced if it is the next one. `None` after the last chunk.
+    async fn chunk(&mut self, index: usize) -> Result<Option<PutSnapshotRequest>, Failure> {
+        if index == self.unacknowledged.len() && !self.snapshot.end {
+            self.snapshot.advance(CHUNK_BYTES).await.map_err(|err| Failure::Final(internal(err)))?;
+            let OutgoingSnapshot { offset, piece, .. } = &*self.snapshot;
+            let chunk =
+                PutSnapshotRequest { id: self.id, term: self.term, offset: *offset, bytes: piece.clone(), crc32c: crc32c::crc32c(piece) };
+            self.unacknowledged.push_back(chunk);
+        }
+        Ok(self.unacknowledged.get(index).cloned())
+    }
+}
+
+enum Failure {
+    /// The transfer may be resumed.
+    Temporary(Status),
+    Final(Status),
+}
+
+fn internal(err: Error) -> Status {
+    Status::internal(err.to_string())
+}
 
 impl MemberClient {
     /// Sends a snapshot and waits for its installation. Returns the member's vote.
@@ -48,15 +84,14 @@ impl MemberClient {
         let counters = self.network.transport.counters().clone();
         let transfer = counters.peers.get(self.id()).map(|peer| peer.begin_sending());
         let (peer, id, revision) = (format!("{:x}", self.id()), environment::random(), start.pin.at());
-        let failed = |err: Error| Status::internal(err.to_string());
         let identity = self.network.transport.identity();
-        let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start).map_err(failed)?;
+        let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start).map_err(internal)?;
         let index = snapshot.last.map_or(0, |id| id.index);
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
-        while !snapshot.end {
-            snapshot.advance().await.map_err(failed)?;
-            self.put_chunk(id, vote.leader_id.term, &snapshot).await?;
-            counters.snapshot_sent_bytes.add(snapshot.piece.len() as u64);
+        tokio::select! {
+            biased;
+            status = self.network.until_abandoned(snapshot.last) => return Err(status),
+            sent = self.put_chunks(id, vote.leader_id.term, &mut snapshot) => sent?,
         }
         let size = snapshot.next_offset();
         let vote = self.install(id, vote, &snapshot).await?;
@@ -76,27 +111,59 @@ impl MemberClient {
         if response.refused.is_empty() { Ok(()) } else { Err(Status::unavailable(response.refused)) }
     }
 
-    /// Sends the snapshot's latest chunk until the member has it.
-    async fn put_chunk(&self, id: u64, term: u64, snapshot: &OutgoingSnapshot) -> Result<(), Status> {
-        let (offset, bytes, crc32c) = (snapshot.offset, &snapshot.piece, crc32c::crc32c(&snapshot.piece));
-        let began = Instant::now();
+    /// Sends all chunks. After a failure, the chunks that the member has not acknowledged are sent again.
+    async fn put_chunks(&self, id: u64, term: u64, snapshot: &mut OutgoingSnapshot) -> Result<(), Status> {
+        let mut upload = Upload { id, term, snapshot, unacknowledged: VecDeque::new(), progressed: Instant::now() };
         loop {
-            let request = PutSnapshotRequest { id, term, offset, bytes: bytes.clone(), crc32c };
-            let response = self.call(request, CHUNK_TIMEOUT).await;
-            let failed = match response {
-                Ok(response) if !response.refused.is_empty() => Status::unavailable(response.refused),
-                Ok(response) if response.have == snapshot.next_offset() => return Ok(()),
-                Ok(response) if response.have == offset => Status::data_loss("the chunk arrived damaged"),
-                Ok(response) => {
-                    return Err(Status::aborted(format!("the member has {} bytes of the snapshot instead of {offset}", response.have)));
+            match self.pipeline_chunks(&mut upload).await {
+                Ok(()) => return Ok(()),
+                Err(Failure::Final(status)) => return Err(status),
+                Err(Failure::Temporary(status))
+                    if status.code() == Code::FailedPrecondition || upload.progressed.elapsed() > STALL_TIMEOUT =>
+                {
+                    return Err(status);
                 }
-                Err(status) => status,
-            };
-            if failed.code() == Code::FailedPrecondition || began.elapsed() > STALL_TIMEOUT {
-                return Err(failed);
+                Err(Failure::Temporary(status)) => {
+                    tracing::debug!(peer = %format_args!("{:x}", self.id()), error = status.message(), "resending snapshot chunks");
+                    sleep(RETRY).await;
+                }
             }
-            tracing::debug!(peer = %format_args!("{:x}", self.id()), offset, error = failed.message(), "resending a snapshot chunk");
-            sleep(RETRY).await;
+        }
+    }
+
+    /// Sends chunks without waiting for each reply. The window grows by one chunk with each prompt reply, and shrinks with each late one.
+    async fn pipeline_chunks(&self, upload: &mut Upload<'_>) -> Result<(), Failure> {
+        let connected = timeout(CHUNK_TIMEOUT, self.link.connect(Method::PutSnapshot.lane())).await;
+        let route = connected.unwrap_or_else(|_| Err(Status::unavailable("no connection"))).map_err(Failure::Temporary)?;
+        // The member accepts chunks only in order.
+        let window_max = if route.keeps_order() { WINDOW_BYTES / CHUNK_BYTES } else { 1 };
+        let mut window = 1;
+        let mut in_flight = VecDeque::new();
+        loop {
+            while in_flight.len() < window
+                && let Some(chunk) = upload.chunk(in_flight.len()).await?
+            {
+                let range = chunk.offset..chunk.offset + chunk.bytes.len() as u64;
+                in_flight.push_back((range, Instant::now(), route.call(Method::PutSnapshot, chunk, CHUNK_TIMEOUT)));
+            }
+            let Some((range, sent, reply)) = in_flight.pop_front() else { return Ok(()) };
+            let PutSnapshotResponse { have, refused } = reply.await.map_err(|err| Failure::Temporary(err.into()))?;
+            if !refused.is_empty() {
+                return Err(Failure::Temporary(Status::unavailable(refused)));
+            }
+            if have == range.start {
+                return Err(Failure::Temporary(Status::data_loss("a chunk arrived damaged or out of order")));
+            }
+            if have < range.end {
+                return Err(Failure::Final(Status::aborted(format!(
+                    "the member has {have} bytes of the snapshot instead of {}",
+                    range.start
+                ))));
+            }
+            upload.unacknowledged.pop_front();
+            upload.progressed = Instant::now();
+            self.network.transport.counters().snapshot_sent_bytes.add(range.end - range.start);
+            window = if sent.elapsed() < CHUNK_LATENCY { (window + 1).min(window_max) } else { (window - 1).max(1) };
         }
     }
 

@@ -12,7 +12,7 @@
 //! # Invariants
 //! - A snapshot has exactly the history that its recorded compaction keeps. Compacted records that still await removal are left out,
 //!   because some of them may disappear during the scan: the snapshot could then contain a key's put but not its deletion. A compaction
-//!   that is requested during the scan waits for it.
+//!   that is requested during the scan waits for it, unless space runs out and the snapshot is aborted.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one item.
 
 use std::collections::VecDeque;
@@ -24,7 +24,6 @@ use crate::mvcc::Pin;
 use crate::snapshot::{Encoder, Header, Item, LogPosition};
 use crate::storage::Revision;
 
-use super::CHUNK_BYTES;
 use crate::raft::machine::snapshots::SnapshotStart;
 
 /// Bytes produced per step, which takes about a third of a millisecond. The next step runs once these have been consumed.
@@ -40,7 +39,7 @@ pub(crate) struct SnapshotWriter {
     pin: Pin,
     compacted: i64,
     /// Keeps the history pinned until the writer is dropped.
-    _floor: Pin,
+    floor: Pin,
     /// The next revision to write.
     next: Revision,
     /// The latest chunk. It is held back because the final chunk ends with the checksum, which must be split off into its own chunk.
@@ -67,7 +66,7 @@ impl SnapshotWriter {
         };
         let encoder = Encoder::new(&header)?;
         let metas = metas.into_iter().map(|(key, value)| (key.into(), value)).collect();
-        Ok(SnapshotWriter { encoder, metas, pin, compacted, _floor: floor, next: Revision::default(), last: Bytes::new(), finished: false })
+        Ok(SnapshotWriter { encoder, metas, pin, compacted, floor, next: Revision::default(), last: Bytes::new(), finished: false })
     }
 
     /// Whether all chunks have been produced.
@@ -75,14 +74,13 @@ impl SnapshotWriter {
         self.finished
     }
 
-    /// Joins several steps into one transfer chunk, because each chunk costs a round trip to the member. The result is empty only after the
-    /// last chunk.
+    /// Joins several steps into one transfer chunk of about `bytes`. The result is empty only after the last chunk.
     ///
     /// # Errors
     /// As [`step`](Self::step).
-    pub fn piece(&mut self) -> Result<Bytes> {
-        let mut piece = Vec::with_capacity(CHUNK_BYTES + STEP_BYTES);
-        while piece.len() < CHUNK_BYTES && !self.finished {
+    pub fn piece(&mut self, bytes: usize) -> Result<Bytes> {
+        let mut piece = Vec::with_capacity(bytes + STEP_BYTES);
+        while piece.len() < bytes && !self.finished {
             self.step()?.iter().for_each(|chunk| piece.extend_from_slice(chunk));
         }
         Ok(piece.into())
@@ -91,8 +89,13 @@ impl SnapshotWriter {
     /// Produces the next chunks, reading from disk. Returns no chunks if everything read was compacted.
     ///
     /// # Errors
-    /// Errors from reading the history.
+    /// Errors from reading the history; `Compacted` if its pin was revoked.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
+        let chunks = self.encode_step();
+        self.floor.validate(chunks)
+    }
+
+    fn encode_step(&mut self) -> Result<VecDeque<Bytes>> {
         let mut chunks = VecDeque::new();
         let mut bytes = 0;
         while let Some((key, value)) = self.metas.pop_front() {

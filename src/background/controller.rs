@@ -1,0 +1,292 @@
+//! Balances background work against the clients. This module is pure logic, and reads no clock.
+//!
+//! Each kind of [`Debt`] has a limit, and the *pressure* is the largest ratio of a debt to its limit:
+//!
+//! ```text
+//! pressure             0 ....... 0.1 ........... 0.4 ... 0.5 ............... 1 ......
+//! background's share   a third       rising          nine tenths
+//! writers              unlimited                         256 MB/s, falling   1 MB/s
+//! ```
+//!
+//! Under steady load the pressure settles where the background work just keeps pace. The rate depends on the pressure alone, so it cannot
+//! oscillate as a rate that adapts step by step can.
+//!
+//! # Invariants
+//! - A debt counts only as far as clients have written since it arose. A single large compaction is no threat, and yields to the clients.
+//! - A debt does not count while slower writers would not reduce it, as when a long read blocks a compaction.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::storage::history::TAIL_BYTES_HIGH;
+use crate::util::environment::scaled;
+use crate::util::throttle::{SHARE_MAX, SHARE_MIN};
+
+/// The pressures between which the background's share rises from its minimum to its maximum.
+const SHARE_PRESSURES: (f64, f64) = (0.1, 0.4);
+
+/// The pressures between which the writers' rate falls, and the rates at those pressures in bytes a second. Writers are never stopped,
+/// because their requests would time out.
+const RATE_PRESSURES: (f64, f64) = (0.5, 1.0);
+const RATES: (f64, f64) = (256e6, 1e6);
+
+/// The bytes that one step may copy, at the least and at the greatest share. Each step costs several syncs, but a write to the Raft log has
+/// to wait until the disk has written the step's data.
+const STEP_BYTES: (f64, f64) = (256.0 * 1024.0, 2.0 * 1024.0 * 1024.0);
+
+/// The limits of compaction and waste are half of the bytes in use, but at least `LIMIT_BYTES`. A small quota or a nearly full disk lowers
+/// them, down to `LIMIT_BYTES_MIN`.
+const LIMIT_BYTES: u64 = 128 << 20;
+const LIMIT_BYTES_MIN: u64 = 16 << 20;
+
+const LOG_LIMIT_BYTES: u64 = 256 << 20;
+
+/// Compacted data may exceed the quota by the quota itself, but at least by this much.
+const OVERDRAFT_BYTES_MIN: u64 = 64 << 20;
+
+/// A write is charged at most this much, so that no write waits longer than two seconds for its predecessor.
+const CHARGE_BYTES_MAX: u64 = 2 << 20;
+
+/// A shorter delay is carried over to a later write, because timers are not precise enough.
+const DELAY_MIN: Duration = Duration::from_millis(2);
+
+/// The number of unfinished compactions that are tracked. A further one is merged into the newest.
+const COMPACTIONS_MAX: usize = 64;
+
+/// Work that writes have left for the background, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Debt {
+    /// Applied changes that are only in memory and in the log.
+    Unwritten,
+    /// Records written since the oldest unfinished compaction was requested, or since a read last blocked it.
+    Compaction,
+    /// Space of compacted records that has yet to be freed.
+    Waste,
+    /// Log beyond the amount that is retained for other members.
+    Log,
+}
+
+impl Debt {
+    pub const ALL: [Debt; 4] = [Debt::Unwritten, Debt::Compaction, Debt::Waste, Debt::Log];
+
+    /// The value of the label `kind` in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Debt::Unwritten => "unwritten",
+            Debt::Compaction => "compaction",
+            Debt::Waste => "waste",
+            Debt::Log => "log",
+        }
+    }
+}
+
+/// The state of the store after a turn of the background writer. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Observation {
+    /// The total of all records that were appended so far.
+    pub appended: u64,
+    pub in_use: u64,
+    pub free: u64,
+    pub waste: u64,
+    /// The revisions of the newest requested compaction, and of the newest complete one.
+    pub requested: i64,
+    pub compacted: i64,
+    /// Whether a read keeps the requested compaction from completing.
+    pub is_blocked: bool,
+}
+
+/// Whether the quota has room for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Quota {
+    Available,
+    /// The answer depends on a compaction that is still running. The request may be retried.
+    Pending,
+    Exceeded,
+}
+
+pub(super) struct Controller {
+    quota: Option<u64>,
+    observed: Observation,
+    /// The revision of each unfinished compaction, and the appended bytes when it was requested, oldest first.
+    compactions: VecDeque<(i64, u64)>,
+    /// The bytes in use that the last complete compaction has kept, without later writes.
+    kept: u64,
+    /// The appended bytes when a read last blocked a compaction.
+    blocked_until: u64,
+    /// The appended bytes when there was last no waste.
+    waste_since: u64,
+    unwritten: u64,
+    /// Whether the member buffers twice as many unwritten bytes as a leader does.
+    is_following: bool,
+    log: u64,
+    /// The bytes that were admitted beyond the rate, and the time up to which the rate has been deducted.
+    owed: f64,
+    paid_at: Duration,
+    /// The delay that the last write was told to wait, and the total time that writes have waited.
+    delay: Duration,
+    delayed: Duration,
+}
+
+impl Controller {
+    pub fn new(quota: Option<u64>) -> Controller {
+        Controller {
+            quota,
+            observed: Observation { free: u64::MAX, ..Observation::default() },
+            compactions: VecDeque::new(),
+            kept: 0,
+            blocked_until: 0,
+            waste_since: 0,
+            unwritten: 0,
+            is_following: false,
+            log: 0,
+            owed: 0.0,
+            paid_at: Duration::ZERO,
+            delay: Duration::ZERO,
+            delayed: Duration::ZERO,
+        }
+    }
+
+    /// Forgets the debts of a store that was replaced.
+    pub fn reset(&mut self) {
+        *self = Controller { delayed: self.delayed, ..Controller::new(self.quota) };
+    }
+
+    pub fn observe(&mut self, now: Observation) {
+        if now.requested > self.compactions.back().map_or(self.observed.compacted, |(revision, _)| *revision) {
+            match self.compactions.get_mut(COMPACTIONS_MAX - 1) {
+                Some((revision, _)) => *revision = now.requested,
+                None => self.compactions.push_back((now.requested, now.appended)),
+            }
+        }
+        while let Some((_, appended)) = self.compactions.pop_front_if(|(revision, _)| *revision <= now.compacted) {
+            self.kept = now.in_use.saturating_sub(now.appended.saturating_sub(appended));
+        }
+        if now.is_blocked {
+            self.blocked_until = now.appended;
+        }
+        if now.waste == 0 {
+            self.waste_since = now.appended;
+        }
+        self.observed = now;
+    }
+
+    /// Sets the unwritten bytes, which grow even while the background writer is stalled.
+    pub fn set_unwritten(&mut self, bytes: u64) {
+        self.unwritten = bytes;
+    }
+
+    pub fn set_following(&mut self, is_following: bool) {
+        self.is_following = is_following;
+    }
+
+    pub fn set_log(&mut self, bytes: u64) {
+        self.log = bytes;
+    }
+
+    pub fn debt(&self, debt: Debt) -> u64 {
+        match debt {
+            Debt::Unwritten => self.unwritten,
+            Debt::Compaction => self.compaction_lag().min(self.observed.appended.saturating_sub(self.blocked_until)),
+            Debt::Waste => self.observed.waste.min(self.observed.appended.saturating_sub(self.waste_since)),
+            Debt::Log => self.log,
+        }
+    }
+
+    pub fn limit(&self, debt: Debt) -> u64 {
+        let Observation { in_use, free, .. } = self.observed;
+        let bounded = |room: u64| (in_use / 2).max(scaled(LIMIT_BYTES)).min(room / 2).max(scaled(LIMIT_BYTES_MIN));
+        match debt {
+            Debt::Unwritten if self.is_following => 2 * TAIL_BYTES_HIGH as u64,
+            Debt::Unwritten => TAIL_BYTES_HIGH as u64,
+            Debt::Compaction => bounded(free.min(self.quota.unwrap_or(u64::MAX))),
+            Debt::Waste => bounded(free),
+            Debt::Log => scaled(LOG_LIMIT_BYTES),
+        }
+    }
+
+    pub fn pressure(&self) -> f64 {
+        Debt::ALL.into_iter().map(|debt| self.debt(debt) as f64 / self.limit(debt) as f64).fold(0.0, f64::max)
+    }
+
+    /// The part of its time for which the background writer may run while clients write.
+    pub fn share(&self) -> f64 {
+        SHARE_MIN + (SHARE_MAX - SHARE_MIN) * position(self.pressure(), SHARE_PRESSURES)
+    }
+
+    /// The bytes a second that writers are limited to, if any.
+    pub fn write_rate(&self) -> Option<f64> {
+        let pressure = self.pressure();
+        (pressure > RATE_PRESSURES.0).then(|| RATES.0 * (RATES.1 / RATES.0).powf(position(pressure, RATE_PRESSURES)))
+    }
+
+    /// Admits a write of `bytes`, or returns the time that it has to wait at the present rate.
+    pub fn admit(&mut self, now: Duration, bytes: u64) -> Result<(), Duration> {
+        let elapsed = now.saturating_sub(std::mem::replace(&mut self.paid_at, now));
+        self.delayed += elapsed.min(std::mem::take(&mut self.delay));
+        let Some(rate) = self.write_rate() else {
+            self.owed = 0.0;
+            return Ok(());
+        };
+        self.owed = (self.owed - rate * elapsed.as_secs_f64()).max(0.0);
+        let delay = Duration::from_secs_f64(self.owed / rate);
+        if delay >= DELAY_MIN {
+            self.delay = delay;
+            return Err(delay);
+        }
+        self.owed += bytes.min(CHARGE_BYTES_MAX) as f64;
+        Ok(())
+    }
+
+    /// The total time that writes have waited.
+    pub fn delayed(&self) -> Duration {
+        self.delayed
+    }
+
+    /// Judges a request that would bring the bytes in use to `needed`. While a compaction is unfinished, it is unknown how much of them
+    /// counts, so the request is admitted unless the previous compaction has kept too much.
+    pub fn check_quota(&self, needed: u64, is_compacting: bool) -> Quota {
+        match self.quota {
+            Some(quota) if needed > quota && !is_compacting => Quota::Exceeded,
+            Some(quota) if needed > quota && (self.kept > quota || needed - quota > overdraft(quota)) => Quota::Pending,
+            _ => Quota::Available,
+        }
+    }
+
+    /// The bytes that were written while a read has blocked a compaction. They may be in use only because of that read.
+    pub fn blocked_bytes(&self) -> u64 {
+        if self.observed.is_blocked { self.compaction_lag() } else { 0 }
+    }
+
+    /// Whether reads have blocked a compaction for so long that they should stop yielding to the clients.
+    pub fn must_hurry_reads(&self) -> bool {
+        self.blocked_bytes() > self.limit(Debt::Compaction)
+    }
+
+    /// Whether such reads must fail, because writes would be refused otherwise.
+    pub fn must_abort_reads(&self) -> bool {
+        let Observation { in_use, free, .. } = self.observed;
+        let is_overdrawn = self.quota.is_some_and(|quota| in_use > quota.saturating_add(overdraft(quota) / 2));
+        self.must_hurry_reads() && (is_overdrawn || free < scaled(LIMIT_BYTES))
+    }
+
+    fn compaction_lag(&self) -> u64 {
+        self.compactions.front().map_or(0, |(_, appended)| self.observed.appended.saturating_sub(*appended))
+    }
+}
+
+/// The bytes that one step may copy at a share.
+pub(super) fn step_bytes(share: f64) -> usize {
+    (STEP_BYTES.0 + (STEP_BYTES.1 - STEP_BYTES.0) * position(share, (SHARE_MIN, SHARE_MAX))) as usize
+}
+
+fn overdraft(quota: u64) -> u64 {
+    quota.max(scaled(OVERDRAFT_BYTES_MIN))
+}
+
+/// The position of a value between two bounds, from 0 to 1.
+fn position(value: f64, (low, high): (f64, f64)) -> f64 {
+    ((value - low) / (high - low)).clamp(0.0, 1.0)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,436 @@
+//! The background writer's loop. Each turn runs one short round of each task, so that the thread can switch tasks or stop within
+//! milliseconds: it compacts, writes, and frees space.
+//!
+//! The loop works on the member's [current](crate::mvcc::Current) store. After a snapshot has replaced that store, the next turn switches
+//! to the new one and drops all unwritten changes of the old one.
+//!
+//! # Compaction
+//! A compaction is done in rounds of at most about [`ROUND_TIME`]. The dead-record marks of each round are written before the next round,
+//! so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle store is freed too. A
+//! compaction is [complete](super::BackgroundWriter::compacted) once all its dead-record marks are written to the storage.
+//!
+//! # When the disk is full
+//! The storage first spends its reserve. Then writes fail, and the changes stay in memory. In both cases the member sees
+//! [`is_full`](super::BackgroundWriter::is_full), and refuses requests that need space while still serving those that free it. Space is
+//! still reclaimed, and every [`FULL_RETRY`] the storage is reopened and the write is retried. Any other failure is fatal: the member
+//! stops.
+//!
+//! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
+//! be written. The failed batch (at most a few MiB) cannot be changed, because its number and digest are published and a part of it may be
+//! in the storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
+//!
+//! # When a rewrite fails
+//! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
+//! space or of file descriptors. The caller of `defragment` gets the error, and no automatic rewrite starts for [`REWRITE_PAUSE`]. The
+//! exception is corruption found while copying, which is fatal here as everywhere else. If the live files themselves have failed, the next
+//! write reports the failure.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+
+use super::controller::{Debt, Observation, step_bytes};
+use super::{Control, Requests, WriterEvents};
+use crate::error::{Error, Result};
+use crate::metrics::Counters;
+use crate::mvcc::Store;
+use crate::storage::Backend;
+use crate::util::environment::scaled;
+use crate::util::sync::lock;
+use crate::util::throttle::{Activity, SHARE_MAX, throttled, yield_if_throttled};
+
+/// How often the thread checks for work.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The poll interval while idle. The member [polls](super::BackgroundWriter::poll) the thread after it has applied entries, so this only
+/// serves to check the files. In tests the interval is too long to expire, so that a missing call is noticed.
+const IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 3600 } else { 5 });
+
+/// Applied state is written after `WRITE_INTERVAL`, or once the unwritten changes reach `WRITE_BYTES`. Each write costs several syncs, and
+/// small writes create small blocks that are written again later.
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const WRITE_BYTES: u64 = 2 * 1024 * 1024;
+
+/// Written state is synced after `SYNC_INTERVAL` or `SYNC_BYTES`, whichever comes first. This bounds the log that a restart must replay,
+/// and under load it lets log segments be purged early enough to be reused.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const SYNC_BYTES: u64 = 8 << 20;
+
+/// How long to wait before the next attempt to write to a full disk.
+const FULL_RETRY: Duration = Duration::from_millis(500);
+
+/// The time after which a round of a task starts no further step.
+const ROUND_TIME: Duration = Duration::from_millis(20);
+
+/// The maximum number of compaction steps that mark records between two writes. 16 steps mark at most 16,384 records dead.
+const COMPACT_STEPS: usize = 16;
+
+/// Maximum number of dead records (about 64 MiB) that wait in memory while the disk is full. At this limit, compaction pauses too.
+const DEAD_RECORDS_HIGH: usize = 1 << 20;
+
+/// How long automatic rewrites are suspended after a rewrite fails or fills the disk.
+pub(super) const REWRITE_PAUSE: Duration = Duration::from_secs(10 * 60);
+
+/// The storage is rewritten when its database exceeds twice its size after the last rewrite by this margin.
+pub(super) const REWRITE_BYTES_MIN: u64 = 64 << 20;
+
+/// The free space that an automatic rewrite needs in addition to its copy of the live data.
+const REWRITE_FREE_BYTES: u64 = 16 << 20;
+
+pub(super) struct Worker {
+    /// The store that the worker currently writes, and that store's backend.
+    store: Arc<Store>,
+    backend: Arc<dyn Backend>,
+    events: Box<dyn WriterEvents>,
+    shared: Arc<Control>,
+    counters: Arc<Counters>,
+    /// Whether something was written since the last sync.
+    dirty: bool,
+    /// Whether the last write found the disk full.
+    is_refused: bool,
+    /// Callers that wait for the current rewrite.
+    waiting: Vec<oneshot::Sender<Result<()>>>,
+    /// The start time of the current rewrite, if one is in progress.
+    rewrite_began: Option<Duration>,
+    /// No automatic rewrite starts before this time.
+    paused_until: Duration,
+    /// Whether compaction has made dead-record marks that are not written yet.
+    unwritten: bool,
+    failed: bool,
+    /// Detects client writes by watching the store's revision.
+    activity: Activity,
+    /// The times of the last sync and of the last write.
+    synced: Duration,
+    written: Duration,
+    /// The bytes that the history had written at the last sync.
+    synced_bytes: u64,
+}
+
+impl Worker {
+    pub fn new(shared: Arc<Control>, events: Box<dyn WriterEvents>, counters: Arc<Counters>) -> Worker {
+        let store = shared.current.get();
+        Worker {
+            backend: store.history().backend().clone(),
+            store,
+            events,
+            synced: (shared.clock)(),
+            shared,
+            counters,
+            dirty: false,
+            is_refused: false,
+            waiting: Vec::new(),
+            rewrite_began: None,
+            paused_until: Duration::ZERO,
+            unwritten: false,
+            failed: false,
+            activity: Activity::default(),
+            written: Duration::ZERO,
+            synced_bytes: 0,
+        }
+    }
+
+    pub fn run(mut self) {
+        let turns = std::panic::AssertUnwindSafe(|| {
+            let mut pause = Some(POLL_INTERVAL);
+            while let Some(wait) = pause {
+                let requests = self.wait(wait);
+                let share = if requests.stop { 1.0 } else { self.share() };
+                self.shared.turns.fetch_add(1, Ordering::Relaxed);
+                pause = throttled(share, || self.turn(requests, step_bytes(share)));
+                self.shared.turns.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        if std::panic::catch_unwind(turns).is_err() {
+            // Otherwise the member would keep running without writing its state.
+            self.events.failed(Error::Failed("the background writer panicked".into()));
+        }
+    }
+
+    /// The equivalent of [`run`](Self::run) for simulations. Other tasks run between turns.
+    #[cfg(feature = "simulation")]
+    pub async fn run_as_task(mut self) {
+        let shared = self.shared.clone();
+        let mut pause = Some(POLL_INTERVAL);
+        while let Some(wait) = pause {
+            let _ = tokio::time::timeout(wait.max(Duration::from_millis(1)), shared.notified.notified()).await;
+            let requests = self.wait(Duration::ZERO);
+            shared.turns.fetch_add(1, Ordering::Relaxed);
+            crate::util::environment::state_disk().await;
+            let step_bytes = step_bytes(self.share());
+            pause = self.turn(requests, step_bytes);
+            shared.turns.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn now(&self) -> Duration {
+        (self.shared.clock)()
+    }
+
+    /// The part of its time for which the thread may run. It pauses a little even without writers, because the lock that compaction shares
+    /// with requests is unfair.
+    fn share(&mut self) -> f64 {
+        if self.activity.is_recent(self.now(), self.store.revision()) { self.shared.controller().share() } else { SHARE_MAX }
+    }
+
+    /// Sleeps for `wait`, or until there is a request.
+    fn wait(&self, wait: Duration) -> Requests {
+        let mut requests = lock(&self.shared.requests);
+        if !requests.stop && !requests.wake && !requests.poll && requests.defragment.is_empty() && !wait.is_zero() {
+            requests = self.shared.woken.wait_timeout(requests, wait).unwrap_or_else(std::sync::PoisonError::into_inner).0;
+        }
+        let rest = Requests { stop: requests.stop, ..Requests::default() };
+        std::mem::replace(&mut *requests, rest)
+    }
+
+    /// Does the work that is due. Returns the pause before the next turn, or `None` after the last turn.
+    fn turn(&mut self, requests: Requests, step_bytes: usize) -> Option<Duration> {
+        let Requests { stop, wake, defragment, poll: _ } = requests;
+        if stop && self.shared.skip_last_write.load(Ordering::Relaxed) {
+            return None;
+        }
+        self.switch_store();
+        let rewrite_requested = !defragment.is_empty();
+        self.waiting.extend(defragment);
+        let mut busy = !stop && self.attempt(Worker::compact);
+        if stop || rewrite_requested || self.is_sync_due() {
+            self.attempt(|worker| worker.write(true, stop));
+        } else if self.is_write_due(wake) {
+            self.attempt(|worker| worker.write(false, stop));
+        }
+        if stop {
+            return None;
+        }
+        if !self.is_refused {
+            busy |= self.attempt(|worker| worker.store.history().collect(step_bytes));
+        }
+        yield_if_throttled();
+        busy |= self.attempt(|worker| worker.reclaim(step_bytes));
+        busy |= self.attempt(|worker| worker.rewrite(step_bytes));
+        self.report();
+        yield_if_throttled();
+        Some(if busy || (!self.failed && self.is_write_due(false)) {
+            Duration::ZERO
+        } else if self.shared.full.load(Ordering::Relaxed) {
+            FULL_RETRY
+        } else if self.is_idle() {
+            IDLE_INTERVAL
+        } else {
+            POLL_INTERVAL
+        })
+    }
+
+    /// Runs a task unless the storage has failed. Returns whether the task has more to do at once.
+    fn attempt(&mut self, task: impl FnOnce(&mut Worker) -> Result<bool>) -> bool {
+        let more = if self.failed { Err(Error::Stopped) } else { task(self) };
+        more.unwrap_or_else(|err| {
+            self.handle_failure(err);
+            false
+        })
+    }
+
+    fn is_idle(&self) -> bool {
+        let has_compacted = self.store.compaction_done() >= self.store.revisions().1;
+        has_compacted && !self.dirty && !self.unwritten && self.waiting.is_empty() && self.store.history().stats().tail_bytes == 0
+    }
+
+    fn is_sync_due(&self) -> bool {
+        let stats = self.store.history().stats();
+        let elapsed = self.now().saturating_sub(self.synced);
+        // The log can grow without changing the state much, as with transactions whose compares fail.
+        let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
+        let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
+        if self.is_refused { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
+    }
+
+    /// Dead-record marks are written at once, because the next round of compaction waits for that write.
+    fn is_write_due(&self, is_requested: bool) -> bool {
+        let history = self.store.history();
+        let elapsed = self.now().saturating_sub(self.written);
+        if self.is_refused {
+            return elapsed >= FULL_RETRY;
+        }
+        is_requested || elapsed >= WRITE_INTERVAL || history.pending_dead_records() > 0 || history.unwritten_bytes() >= WRITE_BYTES
+    }
+
+    /// Switches to the member's current store, if it was replaced.
+    fn switch_store(&mut self) {
+        if self.shared.current.is(&self.store) {
+            return;
+        }
+        tracing::debug!("the background writer is switching to the new store");
+        self.end_rewrite(&Err(Error::Failed("a snapshot from the leader has replaced the storage".into())));
+        self.store = self.shared.current.get();
+        self.backend = self.store.history().backend().clone();
+        self.shared.controller().reset();
+        self.dirty = false;
+        self.is_refused = false;
+        self.unwritten = false;
+        self.synced_bytes = 0;
+        self.paused_until = Duration::ZERO;
+    }
+
+    /// Publishes the outcome of a turn: the debts, the progress of compaction, and whether the disk is full.
+    fn report(&mut self) {
+        let history = self.store.history();
+        let space = self.backend.space();
+        let requested = self.store.revisions().1;
+        self.unwritten &= history.pending_dead_records() > 0 || self.is_refused;
+        // A compaction is complete only when all its dead-record marks are written.
+        let compacted = if self.unwritten { *self.shared.compacted.borrow() } else { self.store.compaction_done() };
+        let observation = Observation {
+            appended: history.appended_bytes(),
+            in_use: history.live_bytes(),
+            free: space.free_bytes,
+            waste: space.reclaimable_bytes + history.collectable_bytes(),
+            requested,
+            compacted,
+            is_blocked: self.store.is_compaction_blocked(),
+        };
+        let mut controller = self.shared.controller();
+        controller.observe(observation);
+        let must_abort_reads = controller.must_abort_reads();
+        drop(controller);
+        if must_abort_reads && self.store.revoke_pins(requested) {
+            tracing::warn!(revision = requested, "space is running out: aborting the snapshots and ranges that block a compaction");
+        }
+        if self.shared.compacted.send_if_modified(|before| std::mem::replace(before, compacted) != compacted) {
+            self.events.compacted();
+        }
+        self.set_full(self.is_refused || space.is_low, &"no room for the reserve");
+    }
+
+    fn set_full(&self, is_full: bool, cause: &dyn std::fmt::Display) {
+        match (self.shared.full.swap(is_full, Ordering::Relaxed), is_full) {
+            (false, true) => {
+                tracing::error!(error = %cause, "the disk is full: writes that need space are refused until space is freed");
+                self.events.full();
+            }
+            (true, false) => tracing::info!("the disk accepts writes again"),
+            _ => {}
+        }
+    }
+
+    /// Writes the applied changes, and syncs if `sync` is set. If the last write found the disk full, the storage is reopened first.
+    fn write(&mut self, sync: bool, is_last: bool) -> Result<bool> {
+        let began = self.now();
+        self.written = began;
+        if self.is_refused {
+            // The failed handle refuses further writes; a reopened handle may find space.
+            self.backend.reopen()?;
+        }
+        // Write only once per turn. Later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
+        let has_written = self.store.history().write_out()?;
+        self.dirty |= has_written || self.is_refused;
+        self.is_refused = false;
+        let syncs = sync && self.dirty;
+        let applied = if syncs { self.store.history().sync()? } else { None };
+        if sync {
+            self.dirty = false;
+            self.synced = self.now();
+            self.synced_bytes = self.store.history().stats().written_bytes;
+        }
+        // Do not let the log be purged if a restart would not find the state.
+        if sync && !is_last {
+            self.backend.check_files()?;
+        }
+        if let Some(applied) = applied {
+            self.events.durable(applied);
+        }
+        if has_written || syncs {
+            self.counters.backend_commit.observe(self.now().saturating_sub(began));
+        }
+        Ok(false)
+    }
+
+    /// Handles a failure: a full disk is temporary, everything else is fatal.
+    fn handle_failure(&mut self, err: Error) {
+        if !self.shared.current.is(&self.store) {
+            tracing::info!(error = %err, "the storage failed after a snapshot had replaced it");
+            return;
+        }
+        if err.is_disk_full() {
+            self.is_refused = true;
+            self.set_full(true, &err);
+        } else if !std::mem::replace(&mut self.failed, true) {
+            tracing::error!(error = %err, "the storage has failed");
+            self.events.failed(err.clone());
+        }
+        // The backend aborts a rewrite in progress, either now or before the next write. The rewrite may have filled the disk.
+        if self.rewrite_began.is_some() {
+            self.paused_until = self.now() + REWRITE_PAUSE;
+        }
+        self.end_rewrite(&Err(err));
+    }
+
+    /// Runs a round of compaction, in memory.
+    fn compact(&mut self) -> Result<bool> {
+        if self.store.history().pending_dead_records() >= DEAD_RECORDS_HIGH {
+            return Ok(false);
+        }
+        let began = self.now();
+        let mut steps = 0;
+        while steps < COMPACT_STEPS && self.now().saturating_sub(began) < ROUND_TIME {
+            let Some(removed) = self.store.compact_step()? else { return Ok(false) };
+            self.counters.compacted_keys.add(removed as u64);
+            self.unwritten |= removed > 0;
+            steps += usize::from(removed > 0);
+            yield_if_throttled();
+        }
+        Ok(true)
+    }
+
+    /// Runs a round of freeing the space of deleted values.
+    fn reclaim(&self, step_bytes: usize) -> Result<bool> {
+        let began = self.now();
+        while self.backend.reclaim(step_bytes)? {
+            yield_if_throttled();
+            if self.now().saturating_sub(began) >= ROUND_TIME {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Whether the database is so wasteful that a rewrite should begin, and the disk has room for that.
+    fn needs_rewrite(&self) -> bool {
+        let space = self.backend.space();
+        let copy_bytes = space.database_bytes.min(self.store.history().live_bytes());
+        let is_wasteful = space.database_bytes > 2 * space.rewritten_bytes + REWRITE_BYTES_MIN;
+        is_wasteful && space.free_bytes > copy_bytes + REWRITE_FREE_BYTES && self.now() >= self.paused_until
+    }
+
+    /// Begins a rewrite if one is wanted, and takes a step of the current one.
+    fn rewrite(&mut self, step_bytes: usize) -> Result<bool> {
+        if self.is_refused || (self.rewrite_began.is_none() && self.waiting.is_empty() && !self.needs_rewrite()) {
+            return Ok(false);
+        }
+        let started = if self.rewrite_began.is_none() { self.backend.start_rewrite() } else { Ok(()) };
+        let began = *self.rewrite_began.get_or_insert((self.shared.clock)());
+        self.shared.rewriting.store(true, Ordering::Relaxed);
+        match started.and_then(|()| self.backend.rewrite_step(step_bytes)) {
+            Ok(true) => return Ok(true),
+            Ok(false) => {
+                self.counters.defragment.observe(self.now().saturating_sub(began));
+                self.end_rewrite(&Ok(()));
+            }
+            Err(err @ Error::Corrupt { .. }) => return Err(err),
+            Err(err) => {
+                tracing::warn!(error = %err, retry_in = ?REWRITE_PAUSE, "rewriting the storage failed; keeping the old files");
+                self.paused_until = self.now() + REWRITE_PAUSE;
+                self.end_rewrite(&Err(err));
+            }
+        }
+        Ok(false)
+    }
+
+    /// Notifies the callers that wait for the current rewrite.
+    fn end_rewrite(&mut self, outcome: &Result<()>) {
+        self.rewrite_began = None;
+        self.shared.rewriting.store(false, Ordering::Relaxed);
+        for done in self.waiting.drain(..) {
+            let _ = done.send(outcome.clone());
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Purges the log once the durable state includes its entries, and bounds the part that is retained for other members.
+//!
+//! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and `snapshot-catchup-entries` of them for any
+//! member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags further is sent a snapshot, which is then
+//! smaller than the log that it replaces.
+//!
+//! ```text
+//! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
+//! the same, but they begin at 800                      ->  purged up to 799; replication to the follower ends, and it gets a snapshot
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+
+use super::context::MemberContext;
+use super::leadership::matched;
+use crate::background::BackgroundWriter;
+use crate::util::environment::{self, Fault, scaled};
+
+/// How often the log is examined while entries are retained for a snapshot, or while the disk is full.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The log that is retained whatever the size of the state: two segments.
+const RETAINED_BYTES_MIN: u64 = 128 << 20;
+
+/// The maximum size of the retained log. It grows with the state, because a follower needs the entries that are written while it receives
+/// and installs a snapshot. The history that such a snapshot pins does not count, or a slow transfer would raise its own limit.
+pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
+    scaled(RETAINED_BYTES_MIN) + 2 * background.settled_bytes()
+}
+
+/// Purges the log whenever the `durable` index of the state changes.
+pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, mut durable: watch::Receiver<u64>) {
+    loop {
+        let index = *durable.borrow_and_update();
+        let is_disk_full = background.is_full() || ctx.wal.space_low();
+        let is_polling = is_disk_full || ctx.machine.transfers.need_log();
+        if index > 0 {
+            purge(&ctx, index, if is_disk_full { 0 } else { retained_bytes_max(&background) }).await;
+        }
+        if is_disk_full {
+            ctx.wal.drop_spares();
+        }
+        tokio::select! {
+            biased;
+            changed = durable.changed() => if changed.is_err() { return },
+            () = ctx.next_tick(POLL_INTERVAL), if is_polling => {}
+        }
+    }
+}
+
+async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
+    let known = || ctx.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
+    if known() < durable {
+        tracing::debug!(index = durable, "the state is durable, the log below it may be purged");
+        if let Err(err) = ctx.raft.trigger().snapshot().await {
+            return tracing::warn!(error = %err, "failed to report the durable state to openraft");
+        }
+        // If openraft does not register the durable state in time, these entries are purged in the next round.
+        let wait = ctx.raft.wait(Some(POLL_INTERVAL));
+        let _ = wait.metrics(|now| now.snapshot.is_some_and(|id| id.index >= durable), "openraft knows the durable state").await;
+    }
+    let durable = durable.min(known());
+    let over_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
+    let forced = over_limit.saturating_sub(1).min(durable);
+    let upto = unneeded(ctx, durable).max(forced);
+    if upto > ctx.wal.log_state().purged.map_or(0, |id| id.index)
+        && let Err(err) = ctx.raft.trigger().purge_log(upto).await
+    {
+        return tracing::warn!(error = %err, "failed to purge the Raft log");
+    }
+    ctx.network.abandon_entries(forced);
+}
+
+/// The index up to which no other member is expected to need the log.
+fn unneeded(ctx: &MemberContext, durable: u64) -> u64 {
+    if ctx.machine.transfers.need_log() {
+        return 0;
+    }
+    if !ctx.leadership.has_peers() {
+        return durable;
+    }
+    let purged = ctx.wal.log_state().purged.map_or(0, |id| id.index);
+    let metrics = ctx.raft.metrics();
+    let now = metrics.borrow_watched();
+    // openraft postpones a purge as a whole while any follower is being sent a part of it, so the purge must stop at the slowest follower.
+    let followers = now.membership_config.membership().nodes().map(|(id, _)| *id).filter(|id| *id != ctx.id());
+    let positions = followers.filter(|id| ctx.leadership.contact(&now, *id).recent).map(|id| matched(&now, id));
+    positions.filter(|matched| *matched >= purged).fold(durable.saturating_sub(ctx.options.catchup_entries), u64::min)
+}

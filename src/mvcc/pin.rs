@@ -1,0 +1,133 @@
+//! Pins, which protect a revision from compaction while a read uses it in several steps.
+//!
+//! A read whose pace is set by its receiver makes its pin [revocable](Pin::revocable), because it could otherwise block compactions until
+//! the disk is full. A revoked pin protects nothing any more, even if its holder is stalled. Such a read therefore
+//! [validates](Pin::validate) each step after taking it.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use super::{Store, StoreState};
+use crate::error::{ApplyError, Result};
+use crate::util::sync::lock;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PinKey {
+    at: i64,
+    is_revocable: bool,
+}
+
+/// All pins of a store.
+#[derive(Default)]
+pub(super) struct Pins {
+    counts: Mutex<BTreeMap<PinKey, usize>>,
+    /// Revocable pins below this revision are revoked, and not in `counts`. It changes only while `counts` is locked.
+    revoked_below: AtomicI64,
+}
+
+impl Pins {
+    /// The oldest protected revision.
+    pub fn oldest(&self) -> Option<i64> {
+        lock(&self.counts).keys().next().map(|key| key.at)
+    }
+
+    fn is_revoked(&self, key: PinKey) -> bool {
+        key.is_revocable && key.at < self.revoked_below.load(Ordering::SeqCst)
+    }
+
+    fn add(&self, key: PinKey) {
+        let mut counts = lock(&self.counts);
+        if !self.is_revoked(key) {
+            *counts.entry(key).or_default() += 1;
+        }
+    }
+
+    fn remove(&self, key: PinKey) {
+        let mut counts = lock(&self.counts);
+        match counts.get_mut(&key) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(counts.remove(&key)),
+        }
+    }
+}
+
+/// Protects a revision from compaction until it is dropped.
+pub(crate) struct Pin {
+    store: Arc<Store>,
+    key: PinKey,
+}
+
+impl Drop for Pin {
+    fn drop(&mut self) {
+        self.store.pins.remove(self.key);
+    }
+}
+
+impl Pin {
+    fn new(store: &Arc<Store>, key: PinKey) -> Pin {
+        store.pins.add(key);
+        Pin { store: store.clone(), key }
+    }
+
+    /// The pinned revision.
+    pub fn at(&self) -> i64 {
+        self.key.at
+    }
+
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Allows the store to [revoke](Store::revoke_pins) this pin.
+    pub fn revocable(self) -> Pin {
+        Pin::new(&self.store, PinKey { is_revocable: true, ..self.key })
+    }
+
+    /// Passes on the outcome of a read, unless the pin has been revoked, so that the read may have missed records.
+    ///
+    /// # Errors
+    /// `Compacted`, or the read's own error.
+    pub fn validate<T>(&self, outcome: Result<T>) -> Result<T> {
+        if self.store.pins.is_revoked(self.key) { Err(ApplyError::Compacted.into()) } else { outcome }
+    }
+}
+
+impl Store {
+    /// Pins revision `at` (0: the newest) for a multi-step read.
+    pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
+        // Check and pin under one lock, so that either this check sees a compaction's new mark, or the compaction sees this pin.
+        let state = self.state();
+        let at = if at <= 0 { state.revision } else { at };
+        state.check(at)?;
+        Ok(self.pin_locked(&state, at))
+    }
+
+    /// Pins a revision that the caller has checked against `_state`. The caller must still hold the state lock.
+    pub(super) fn pin_locked(self: &Arc<Self>, _state: &StoreState, at: i64) -> Pin {
+        Pin::new(self, PinKey { at, is_revocable: false })
+    }
+
+    /// Whether a pinned read needs records that a compaction at `upto` would remove.
+    pub fn is_held(&self, upto: i64) -> bool {
+        self.pins.oldest().is_some_and(|pinned| pinned < upto)
+    }
+
+    /// Whether a requested compaction cannot proceed until a pinned read ends.
+    pub fn is_compaction_blocked(&self) -> bool {
+        let done = self.compaction_done();
+        self.revisions().1 > done && self.is_held(done + 1)
+    }
+
+    /// Revokes the revocable pins that block a compaction at `upto`. Returns whether there were any.
+    pub fn revoke_pins(&self, upto: i64) -> bool {
+        let mut counts = lock(&self.pins.counts);
+        self.pins.revoked_below.fetch_max(upto, Ordering::SeqCst);
+        counts.extract_if(.., |key, _| self.pins.is_revoked(*key)).count() > 0
+    }
+
+    /// The number of reads that have pinned a revision.
+    pub fn open_reads(&self) -> usize {
+        lock(&self.pins.counts).values().sum()
+    }
+}
