@@ -31,10 +31,11 @@ jobs:
           - upgrades
           - etcd-suites snapshots
           - deploy monitoring etcd-client
-          - package micro
+          - package micro file-systems
           - simulation
           - fuzz
           - soak
+          - sustained
           - chaos
           - conversion oldest-etcd
           - kubernetes test-packages

@@ -119,6 +119,8 @@ fn throttled_work_completes() {
         for _ in 0..3 {
             let compacted = background.compacted();
             let applying = lock(&applier);
+            // A revision can be compacted only once, and the other thread may not have written since.
+            write(&store, 1);
             let wanted = compact(&store);
             drop(applying);
             background.poll();

@@ -6,4 +6,5 @@ mod checkers;
 mod crash;
 mod home;
 mod random;
+mod space;
 mod wire;

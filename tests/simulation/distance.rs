@@ -1,11 +1,11 @@
-//! The latency of requests at a distant follower. Time is simulated, so the machine's speed does not matter.
+//! Requests and snapshots at a distant follower. Time is simulated, so the machine's speed does not matter.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate::Config;
-use quorate::sim::{Cluster, NetworkConditions};
+use quorate::sim::{Cluster, End, NetworkConditions};
 use tokio::time::{sleep, timeout};
 
 const ROUND_TRIP: Duration = Duration::from_millis(300);
@@ -20,6 +20,7 @@ async fn start_follower(cluster: &Arc<Cluster>) -> usize {
     let mut config = Config::default().without_listeners();
     // A leader renews leases only while its last confirmation is younger than half of this.
     config.election_timeout_ms = 3000;
+    config.snapshot_catchup_entries = 0;
     cluster.add_founders(3, &config);
     (0..3).for_each(|member| cluster.start(member));
     // Long enough for an election, and for the members to measure their round trips.
@@ -40,5 +41,28 @@ fn overlapping_renewals_take_one_round_trip() {
         for (position, outcome) in join_all((0..REQUESTS).map(renew)).await.into_iter().enumerate() {
             assert!(matches!(outcome, Ok(Some(Ok(60)))), "renewal {position}: {outcome:?}");
         }
+    });
+}
+
+#[test]
+fn snapshot_takes_fewer_round_trips_than_it_has_chunks() {
+    const CHUNKS: u32 = 80;
+    let dir = tempfile::tempdir().unwrap();
+    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+        let follower = start_follower(&cluster).await;
+        let leader = cluster.leader().unwrap();
+        cluster.end(follower, End::Killed);
+        for key in 0..CHUNKS {
+            cluster.at(leader, move |client| async move { client.put(key.to_string(), vec![0; 512 << 10]).await }).await.unwrap().unwrap();
+        }
+        // The log is purged meanwhile.
+        sleep(Duration::from_secs(30)).await;
+        cluster.start(follower);
+        let began = cluster.now();
+        while !matches!(cluster.at(follower, |client| async move { client.get("0").await }).await, Some(Ok(_))) {
+            sleep(ROUND_TRIP / 10).await;
+        }
+        assert!(cluster.net().calls().into_iter().any(|(method, calls)| method == "PutSnapshot" && calls >= u64::from(CHUNKS)));
+        assert!(cluster.now() - began < ROUND_TRIP * CHUNKS / 3, "{:?}", cluster.now() - began);
     });
 }

@@ -21,6 +21,7 @@ mod liveness;
 mod load;
 mod one_way;
 mod scenario;
+mod space;
 mod verify;
 
 use std::cell::{Cell, RefCell};

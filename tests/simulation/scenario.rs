@@ -138,7 +138,7 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, record_e
 }
 
 /// Ends all faults.
-fn heal(cluster: &Arc<Cluster>) {
+pub fn heal(cluster: &Arc<Cluster>) {
     cluster.note("everything is made whole");
     cluster.net().heal();
     cluster.net().set(NetworkConditions::default());

@@ -95,3 +95,22 @@ async fn elect_with(dns: Dns) {
     cluster[leader].kill();
     assert_serving(&cluster, &followers).await;
 }
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn slow_follower_does_not_keep_the_leader_from_purging_its_log() {
+    const MB: u64 = 1_000_000;
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let slow = followers[0];
+    cluster.network().change(leader, slow, |link| link.bits_per_second = Some(4_000_000));
+    let log = cluster[leader].data_dir().join("member/wal");
+    let mut overwrites = load::Overwrites::new(cluster[leader].client(), 20, 500_000);
+    while overwrites.written_bytes() < 700 * MB {
+        overwrites.write_and_compact().await;
+        let bytes = load::directory_bytes(&log);
+        assert!(bytes < 500 * MB, "the log has {bytes} bytes after {} were written", overwrites.written_bytes());
+    }
+    cluster.network().heal();
+    assert_serving(&cluster, &cluster.all()).await;
+}

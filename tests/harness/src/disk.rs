@@ -61,9 +61,29 @@ pub fn small_disk(path: &Path, bytes: u64) -> Result<Mount, String> {
     Ok(mount)
 }
 
-/// Fills a [`small_disk`] by writing the file `ballast`.
+/// A file system of a `kind` such as `tmpfs` or `xfs`, mounted below `home`. Those on a disk get a loop device, with a sparse image.
+pub fn file_system(home: &Path, kind: &str, bytes: u64) -> Result<Mount, String> {
+    let mut mount = Mount::new(&home.join("disk"))?;
+    match kind {
+        "tmpfs" => return small_disk(&mount.path, bytes),
+        "ramfs" => mount.mount(&["-t", kind, kind])?,
+        _ => mount.mount(&["-t", kind, "-o", "loop", &create_image(home, kind, bytes)?.to_string_lossy()])?,
+    }
+    Ok(mount)
+}
+
+fn create_image(home: &Path, kind: &str, bytes: u64) -> Result<PathBuf, String> {
+    let image = home.join("image");
+    let file = std::fs::File::create(&image).and_then(|file| file.set_len(bytes));
+    file.map_err(|err| format!("{}: {err}", image.display()))?;
+    run(&format!("mkfs.{kind}"), &["-q", &image.to_string_lossy()])?;
+    Ok(image)
+}
+
+/// Fills a small file system by writing the file `ballast`.
 pub fn fill(ballast: &Path) {
-    let mut file = std::fs::File::create(ballast).expect("an empty file needs no space");
+    // On some file systems even an empty file needs space.
+    let Ok(mut file) = std::fs::File::create(ballast) else { return };
     while file.write_all(&[1; 4096]).is_ok() {}
 }
 
@@ -76,10 +96,7 @@ pub struct PowerDisk {
 impl PowerDisk {
     /// Creates and mounts a new disk. The image is sparse, so it uses only as much of the real disk as is written.
     pub fn new(home: &Path, bytes: u64) -> Result<PowerDisk, String> {
-        let image = home.join("image");
-        let file = std::fs::File::create(&image).and_then(|file| file.set_len(bytes));
-        file.map_err(|err| format!("{}: {err}", image.display()))?;
-        run("mkfs.ext4", &["-q", "-F", &image.to_string_lossy()])?;
+        let image = create_image(home, "ext4", bytes)?;
         let mut disk = PowerDisk { mount: Mount::new(&home.join("disk"))?, image };
         disk.power_on()?;
         Ok(disk)
