@@ -10,6 +10,7 @@ use harness::bench::positive;
 use crate::rows::{
     CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, ROWS, Row, USER_ROWS,
 };
+use crate::sustained::{SOAK, WORKLOADS};
 use crate::wire::Result;
 
 /// Compares two etcd-compatible servers: A, which is etcd, and B, which is quorate.
@@ -73,6 +74,13 @@ pub struct Args {
     /// Only measure gets and puts with B at these thread counts; needs many --connections
     #[arg(long, value_delimiter = ',', conflicts_with = "endpoints_b")]
     pub server_threads: Vec<usize>,
+    /// Length of a side's run in the rows sustained and soak, which run only if they are named
+    #[arg(long = "sustained-seconds", value_name = "S", default_value = "300", value_parser = seconds)]
+    #[arg(default_value_if("is_quick", "true", "30"))]
+    pub sustained: Duration,
+    /// Busy threads beside the rows sustained and soak
+    #[arg(long, default_value_t = 0)]
+    pub busy: usize,
     /// Connections of the generator
     #[arg(long, default_value_t = 4, value_parser = positive::<usize>())]
     pub connections: usize,
@@ -93,6 +101,8 @@ pub struct Side {
     pub flags: Vec<String>,
     pub endpoints: Vec<String>,
     pub pids: Vec<u32>,
+    /// If set, each member gets a file system of this size. Needs root.
+    pub disk_bytes: Option<u64>,
 }
 
 impl Args {
@@ -101,11 +111,13 @@ impl Args {
         let problem = match self.members {
             0 | 2 | 4.. => "--members: 1 or 3",
             3 if !self.server_threads.is_empty() => "--server-threads: only for a single member",
-            1 if self.rows.iter().any(|name| !single_member_names().any(|known| matches(name, known))) => {
+            1 if self.rows.iter().any(|name| !single_member_names().chain(sustained_names()).any(|known| matches(name, known))) => {
                 "--rows: some of these need --members 3"
             }
-            _ if self.has_endpoints() && self.rows.iter().any(|name| name.starts_with("delay") || name.starts_with("nodes")) => {
-                "--rows: delay and nodes are for members that the harness starts"
+            _ if self.has_endpoints()
+                && self.rows.iter().any(|name| ["delay", "nodes", "sustained", "soak"].iter().any(|own| name.starts_with(own))) =>
+            {
+                "--rows: delay, nodes, sustained and soak are for members that the harness starts"
             }
             _ => return Ok(()),
         };
@@ -119,7 +131,7 @@ impl Args {
             _ => (self.quorate.clone(), &self.args_b, &self.endpoints_b, &self.pids_b),
         };
         let flags = flags.iter().flat_map(|flags| flags.split_whitespace()).map(String::from).collect();
-        Side { binary, flags, endpoints: endpoints.clone(), pids: pids.clone() }
+        Side { binary, flags, endpoints: endpoints.clone(), pids: pids.clone(), disk_bytes: None }
     }
 
     /// Whether either side is an external server.
@@ -171,13 +183,17 @@ fn single_member_names() -> impl Iterator<Item = &'static str> {
     ROWS.iter().chain(EMBEDDED_ROWS).chain(USER_ROWS).map(|row| row.name).chain([LIMITS, MEMORY_AND_START]).chain(PAUSES)
 }
 
+fn sustained_names() -> impl Iterator<Item = &'static str> {
+    WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name)
+}
+
 /// `put` stands for `put-1`, `put-64` and so on.
 fn matches(wanted: &str, name: &str) -> bool {
     wanted == name || name.split_once('-').is_some_and(|(family, _)| family == wanted)
 }
 
 fn row_name(name: &str) -> Result<String> {
-    let names: BTreeSet<_> = single_member_names().chain(cluster_names()).collect();
+    let names: BTreeSet<_> = single_member_names().chain(cluster_names()).chain(sustained_names()).collect();
     if !names.iter().any(|known| matches(name, known)) {
         return Err(format!("the rows are {}", Vec::from_iter(names).join(" ")).into());
     }
@@ -208,6 +224,8 @@ mod tests {
         assert!(args.wants("put-1000") && args.wants("get-64") && !args.wants("get-1") && !args.wants("sget-64"));
         assert_eq!((args.rounds, args.keys, args.measured), (2, 5000, Duration::from_millis(500)));
         let three = parse("--etcd etcd --members 3").unwrap();
+        assert!(!three.wants("soak"));
+        assert!(parse("--etcd etcd --rows sustained").unwrap().wants("sustained-4k"));
         assert!(three.wants("delay-put-1") && !three.wants("memory") && three.compared_rows().len() == CLUSTER_ROWS.len());
         let args = parse("--endpoints-a http://a:1,http://b:2 --pids-a 7,8 --growth-keys 3000 --args-b --threads=2").unwrap();
         assert_eq!((args.side(0).endpoints.len(), args.side(0).pids.len()), (2, 2));

@@ -8,6 +8,8 @@
 //! cargo bench --bench versus -- --etcd etcd                                 everything, about half an hour
 //! cargo bench --bench versus -- --etcd etcd --members 3                     three members, their floor, and delayed links
 //! cargo bench --bench versus -- --etcd etcd --rows put,get-64 --rounds 3    some rows
+//! cargo bench --bench versus -- --etcd etcd --rows sustained                five minutes a side for each of three value sizes
+//! cargo bench --bench versus -- --etcd etcd --rows soak --members 3         quorate alone, on small disks; needs root
 //! cargo bench --bench versus -- --etcd etcd --quick                         smoke test
 //! cargo bench --bench versus -- --etcd etcd --growth                        10k to 5M keys, 1 to 100 versions
 //! cargo bench --bench versus -- --etcd etcd --server-threads 1,2,4,8 --connections 64
@@ -25,6 +27,7 @@
 //! | `embedded` | the library in the process, compared with itself over gRPC |
 //! | `users` | users with passwords, compared with the same server without |
 //! | `pause` | latency during compaction, defragmentation, snapshot, logins: an open-loop load |
+//! | `sustained` | minutes of puts and compactions, sampled over time |
 //! | `limits`, `floor` | transport and disk alone; three processes that only relay and sync |
 //! | `delay` | delayed links between members |
 //! | `nodes` | the clients of an embedded cluster, with TLS |
@@ -64,6 +67,7 @@ mod rows;
 mod scaling;
 mod stats;
 mod streams;
+mod sustained;
 mod threads;
 mod users;
 mod wire;
@@ -94,6 +98,7 @@ use crate::rows::{
     PAUSES, Row, SCALING_ROWS, START, Target, USER_ROWS,
 };
 use crate::scaling::Scaling;
+use crate::sustained::{SOAK, Series, Sustained, WORKLOADS, Workload};
 use crate::wire::Result;
 
 /// The pause between filling the store and measuring memory, so that temporary data of the load can be freed. Go's garbage collector runs
@@ -146,7 +151,9 @@ fn compare(words: &[String]) -> Result<()> {
     member::exit_on_signals(args.dir.clone())?;
     let mut run = Run::new(args, words)?;
     run.all()?;
-    run.write()
+    run.write()?;
+    let faults: Vec<String> = run.report.sustained.iter().flat_map(|row| &row.sides[1]).flat_map(Series::faults).collect();
+    if faults.is_empty() { Ok(()) } else { Err(faults.join("; ").into()) }
 }
 
 /// One run of the harness.
@@ -217,7 +224,29 @@ impl Run {
         if PAUSES.iter().any(|name| self.args.wants(name)) {
             self.pauses()?;
         }
+        self.sustained()
+    }
+
+    fn sustained(&mut self) -> Result<()> {
+        for workload in WORKLOADS.iter().chain([&SOAK]).filter(|workload| self.args.wants(workload.name)) {
+            let first = (workload.name != SOAK.name).then(|| self.sustain(0, workload)).transpose()?;
+            self.report.sustained.push(Sustained { workload, sides: [first, Some(self.sustain(1, workload)?)] });
+        }
+        if !self.report.sustained.is_empty() {
+            self.report.facts.retain(|(name, _)| !["data", "rounds"].contains(name));
+            self.report.facts.push(("each run", format!("{:?}, beside {} busy threads", self.args.sustained, self.args.busy)));
+        }
         Ok(())
+    }
+
+    fn sustain(&self, side: usize, workload: &'static Workload) -> Result<Series> {
+        let name = &self.report.names[side];
+        self.log(&format!("{}: {name}", workload.name));
+        let mut given = self.args.side(side);
+        given.flags.insert(0, format!("--quota-backend-bytes={}", workload.quota_bytes));
+        given.disk_bytes = (workload.name == SOAK.name).then(|| workload.disk_bytes());
+        let cluster = Cluster::start(name, &given, self.args.members, false, &self.args.dir)?;
+        sustained::run(&cluster, workload, self.args.sustained, self.args.connections, self.args.busy)
     }
 
     fn log(&self, text: &str) {
@@ -504,7 +533,13 @@ impl Run {
         let out = &self.args.out;
         fs::create_dir_all(out)?;
         self.report.facts.push(("took", time(self.began.elapsed().as_micros() as f64)));
+        let (sustained, sustained_plot) = match self.args.members {
+            _ if self.args.wants(SOAK.name) => ("soak", "soak.svg"),
+            1 => ("sustained-one", "sustained-one.svg"),
+            _ => ("sustained-three", "sustained-three.svg"),
+        };
         let plots = [
+            (sustained_plot, plot::sustained(&self.report)),
             ("versus-clients.svg", plot::clients(&self.report)),
             ("versus-delays.svg", plot::delays(&self.report)),
             ("versus-pauses.svg", plot::pauses(&self.report)),
@@ -520,6 +555,7 @@ impl Run {
         }
         let text = self.report.markdown();
         let file = match &self.args {
+            _ if !self.report.sustained.is_empty() => sustained,
             args if args.growth().is_some() => "growth",
             args if !args.server_threads.is_empty() => "threads",
             Args { members: 3, .. } => "three",

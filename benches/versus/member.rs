@@ -11,7 +11,6 @@
 //! megabyte, when one byte of that folio becomes dirty.)
 
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
@@ -19,6 +18,8 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
+use harness::disk::PowerDisk;
+use harness::load::directory_bytes;
 use harness::ports::free_port;
 use harness::trio::url;
 use harness::{Process, Usage, log_tail, read_log, retry};
@@ -80,7 +81,8 @@ pub struct Cluster {
     /// The processes to measure. Empty for endpoints without process ids: then CPU time, memory and bytes are unknown.
     pub pids: Vec<u32>,
     members: Vec<Member>,
-    /// Declared after the members, so that it is dropped after them.
+    /// These two are declared after the members, so that they are dropped after them.
+    _disks: Vec<PowerDisk>,
     dir: Option<TempDir>,
     /// Set when the member runs in this process and is called directly.
     pub direct: Option<quorate::Client>,
@@ -90,6 +92,7 @@ pub struct Cluster {
 struct Member {
     command: Command,
     log: PathBuf,
+    data: PathBuf,
     process: Option<Guard>,
 }
 
@@ -131,8 +134,16 @@ impl Cluster {
         let proxies = is_proxied.then(|| Proxies::start(&peer_ports)).transpose()?;
         let advertised = proxies.as_ref().map_or(&peer_ports, |proxies| &proxies.ports);
         let everyone: Vec<_> = advertised.iter().enumerate().map(|(index, port)| format!("m{index}={}", url(*port))).collect();
+        let mut disks = Vec::new();
+        for (index, bytes) in (0..size).zip(side.disk_bytes.into_iter().cycle()) {
+            let home = dir.path().join(format!("m{index}"));
+            fs::create_dir(&home)?;
+            disks.push(PowerDisk::new(&home, bytes)?);
+        }
         let member = |index: usize| {
-            let (mut command, data) = (Command::new(&side.binary), dir.path().join(format!("m{index}")));
+            let mut command = Command::new(&side.binary);
+            let home = dir.path().join(format!("m{index}"));
+            let data = disks.get(index).map_or(home.clone(), |disk| disk.mount.path.join("data"));
             command.args([
                 format!("--name=m{index}"),
                 format!("--listen-client-urls={}", endpoints[index]),
@@ -143,10 +154,10 @@ impl Cluster {
                 format!("--quota-backend-bytes={QUOTA_BYTES}"),
             ]);
             command.args(["--initial-cluster-state=new", "--log-level=error"]).args(&side.flags).arg("--data-dir").arg(&data);
-            Member { command, log: data.with_extension("log"), process: None }
+            Member { command, log: home.with_extension("log"), data, process: None }
         };
         let members = (0..size).map(member).collect();
-        let mut cluster = Self { name: name.into(), endpoints, members, dir: Some(dir), proxies, ..Self::default() };
+        let mut cluster = Self { name: name.into(), endpoints, members, _disks: disks, dir: Some(dir), proxies, ..Self::default() };
         cluster.run()?;
         Ok(cluster)
     }
@@ -211,16 +222,7 @@ impl Cluster {
 
     /// The disk usage of the members' data directories; `None` for external members.
     pub fn disk_bytes(&self) -> Option<f64> {
-        fn below(dir: &Path) -> f64 {
-            // Files that are removed meanwhile do not count.
-            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-            let sizes = entries.filter_map(|entry| {
-                let meta = entry.metadata().ok()?;
-                Some(if meta.is_dir() { below(&entry.path()) } else { meta.blocks() as f64 * 512.0 })
-            });
-            sizes.sum()
-        }
-        Some(below(self.dir.as_ref()?.path()))
+        self.is_own().then(|| self.members.iter().map(|member| directory_bytes(&member.data) as f64).sum())
     }
 
     /// Makes one unmeasured call to the first endpoint.

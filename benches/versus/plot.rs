@@ -8,9 +8,10 @@ use plotters::coord::types::RangedCoordf64;
 use plotters::prelude::*;
 
 use crate::pause::Event;
-use crate::report::{Report, Size, time, whole};
+use crate::report::{Report, Size, size, time, whole};
 use crate::rows::{DELAY_ROWS, Metric, Work};
 use crate::scaling::{Scaling, ThreadCosts};
+use crate::sustained::{Level, Series, Window};
 use crate::wire::Result;
 
 const PANEL_WIDTH: usize = 380;
@@ -118,6 +119,25 @@ pub fn threads(report: &Report) -> Plot {
     });
     let legend = ["measured on this machine".into(), "ceiling, with a core for each thread".into()];
     Plot { title: "Throughput over the server's threads", legend, panels: panels.collect(), columns: 2 }
+}
+
+/// Speed and size over time under sustained load, with one column for each workload.
+pub fn sustained(report: &Report) -> Plot {
+    let x = Axis { title: "s", is_log: false, show: |s| format!("{s:.0}") };
+    let mut panels = Vec::new();
+    let mut add = |y: Axis, value: &dyn Fn(&Series, &Window) -> f64| {
+        let line = |series: &Option<Series>| {
+            let windows = series.iter().flat_map(|series| series.windows.iter().zip(1..).map(move |(window, end)| (series, window, end)));
+            windows.map(|(series, window, end)| (f64::from(end) * series.window_s, value(series, window))).collect()
+        };
+        panels.extend(report.sustained.iter().map(|row| Panel::new(row.workload.title, x, y, row.sides.each_ref().map(line))));
+    };
+    add(THROUGHPUT, &Series::per_second);
+    add(latency_axis("p99"), &|_, window| window.p99_us());
+    for level in Level::ALL {
+        add(Axis { title: level.title(), is_log: false, show: size }, &|_, window| window.mean(level));
+    }
+    Plot { title: "Puts of 64 clients, with a compaction every 2 s", legend: report.names.clone(), panels, columns: report.sustained.len() }
 }
 
 impl Plot {

@@ -12,6 +12,7 @@ use crate::pause::{Event, PACE_PER_S, Phase, Point};
 use crate::rows::{Bound, Metric, Row};
 use crate::scaling::{self, Scaling, ThreadCosts};
 use crate::stats::{Spread, median};
+use crate::sustained::{self, Sustained};
 use crate::threads::{CORES, ceiling};
 
 /// One row, with the rounds of both sides.
@@ -206,6 +207,7 @@ pub struct Report {
     pub transport: Vec<(Row, Round)>,
     pub sizes: Vec<Size>,
     pub scaling: Vec<Scaling>,
+    pub sustained: Vec<Sustained>,
     /// The files of the plots, for links.
     pub plots: Vec<&'static str>,
 }
@@ -213,7 +215,11 @@ pub struct Report {
 impl Report {
     pub fn findings(&self) -> Vec<Finding> {
         let pauses = self.pause_events.iter().filter(|event| **event != Event::Quiet).map(|event| self.pause_finding(*event));
-        findings(&self.rows).chain(self.findings.iter().cloned()).chain(pauses).collect()
+        findings(&self.rows)
+            .chain(self.findings.iter().cloned())
+            .chain(pauses)
+            .chain(self.sustained.iter().flat_map(Sustained::findings))
+            .collect()
     }
 
     /// One side's phases of an event, one for each round.
@@ -244,6 +250,7 @@ impl Report {
             self.facts.iter().map(|(name, fact)| format!("- {name}: {fact}\n")).collect(),
             self.comparison(),
             self.details(),
+            sustained::markdown(&self.sustained, &self.names),
             self.threads(),
             self.floor(),
             delay::markdown(&self.delayed, &self.names),
@@ -522,7 +529,7 @@ pub fn time(us: f64) -> String {
     }
 }
 
-fn size(bytes: f64) -> String {
+pub fn size(bytes: f64) -> String {
     match bytes.abs() {
         size if size >= 1e9 => format!("{} GB", three_digits(bytes / 1e9)),
         size if size >= 1e6 => format!("{} MB", three_digits(bytes / 1e6)),

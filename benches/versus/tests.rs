@@ -19,6 +19,7 @@ mod rows;
 mod scaling;
 mod stats;
 mod streams;
+mod sustained;
 mod threads;
 mod users;
 mod wire;
