@@ -155,7 +155,10 @@ async fn member_behind_the_log_gets_a_snapshot() {
     assert!(again.client().revision() >= last);
     let member = dir.path().join("c/member");
     assert!(files(&member).iter().all(|name| !name.starts_with("incoming")));
-    assert_eq!(files(&member.join("state")).len(), 2, "CURRENT and one generation");
+    let mut state: Vec<String> = files(&member.join("state")).iter().map(|name| name.replace(char::is_numeric, "")).collect();
+    state.retain(|name| name != "reserve");
+    state.sort();
+    assert_eq!(state, ["CURRENT", "gen-", "values-"]);
     servers.push(again);
     assert_equal(&servers.iter().collect::<Vec<_>>()).await;
     assert_eq!(metric(&servers[2], "quorate_snapshots_received_total"), 0);
