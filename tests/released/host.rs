@@ -1,6 +1,6 @@
-//! A host program as it could be written against the released version: it runs as it did.
+//! A host program written against the released version, which must keep running unchanged.
 //!
-//! Like `api.rs`, it is not changed when the library is.
+//! Like `api.rs`, it must not be adapted to changes in the library.
 
 #![allow(deprecated)]
 
@@ -21,7 +21,7 @@ fn config(data_dir: &Path) -> Config {
     config
 }
 
-/// What works on every client, whatever is behind it.
+/// Exercises the operations that every kind of client supports.
 async fn use_client(client: &Client) -> quorate::Result<()> {
     client.put("volumes/a", "3 replicas").await?;
     let volume = client.get("volumes/a").await?.expect("it was just put");

@@ -1,4 +1,4 @@
-//! A member as a process, at fixed addresses, of whichever build.
+//! Runs a member of any build as a process, at fixed addresses.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::{Clients, pb};
 
-/// What anything here may take. A test that waits longer has failed.
+/// The timeout for every wait in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The program under test.
@@ -15,12 +15,12 @@ pub fn current() -> PathBuf {
     std::env::var_os("QUORATE_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_quorate").into()).into()
 }
 
-/// The binary of a released version, which `variable` names.
+/// The binary of a released version, from the environment variable `variable`.
 pub fn released(variable: &str) -> PathBuf {
     std::env::var_os(variable).unwrap_or_else(|| panic!("set {variable} to the released binary; see tests/released/README.md")).into()
 }
 
-/// A running member. Dropped, it is killed, and prints the end of its log if the test has failed.
+/// A running member. Dropping it kills the process, and prints the end of its log if the test has failed.
 pub struct Member {
     url: String,
     log: PathBuf,
@@ -38,7 +38,7 @@ impl Member {
         Member { url: url.to_owned(), log, child }
     }
 
-    /// Waits until it answers a linearizable read, and returns clients for it.
+    /// Waits until the member serves a linearizable read, and returns clients for it.
     pub async fn ready(&mut self) -> Clients {
         let began = Instant::now();
         loop {
@@ -56,12 +56,12 @@ impl Member {
         }
     }
 
-    /// Ends it as a crash does.
+    /// Kills the process to simulate a crash.
     pub fn kill(mut self) {
         self.end();
     }
 
-    /// Asks it to stop, and waits until it has.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn stop(mut self) {
         let pid = rustix::process::Pid::from_child(&self.child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("signalling a child works");

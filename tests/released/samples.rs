@@ -1,7 +1,7 @@
-//! Directories that the released versions left behind are opened, found whole, written on, and opened again.
+//! Opens data directories written by the released versions, verifies their contents, writes to them, and reopens them.
 //!
-//! `samples.json` has what that version said of each when it was made. HashKV covers every revision that is not compacted.
-//! Members find each other at the addresses that are in the samples, in a part of loopback that nothing else uses.
+//! `samples.json` holds the state that the release reported for each sample. HashKV covers every revision that is not compacted.
+//! The samples contain their members' addresses, which are in a loopback range that nothing else uses.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,7 +17,7 @@ use crate::common::pb;
 use crate::member::{Member, PATIENCE, current};
 use crate::users::User;
 
-/// Seconds between two checkpoints of the time that a lease has left: by so much a lease may live longer after a restart.
+/// The lease checkpoint interval in seconds. A restart may extend a lease by this much.
 const CHECKPOINTS: i64 = 300;
 
 /// Unpacks a sample of 8161826 into a directory of its own, and returns its expected state.
@@ -37,7 +37,7 @@ pub fn unpack_from(release: &str, archive: &str, sample: &str) -> (TempDir, Valu
     (dir, expected)
 }
 
-/// Starts a member at an address: where it was, if it is of a sample.
+/// Starts a member at an address. A member from a sample must use its original address.
 pub fn start(dir: &Path, name: &str, address: &str, flags: &[&str]) -> Member {
     let (client, peer) = (format!("http://{address}:2379"), format!("http://{address}:2380"));
     let mut args = vec![
@@ -53,7 +53,7 @@ pub fn start(dir: &Path, name: &str, address: &str, flags: &[&str]) -> Member {
     Member::spawn(&current(), &args, &[], &client, dir.join(format!("{name}.log")))
 }
 
-/// What a node of the embedded mode is told that is alone at an address.
+/// The environment variables for a single embedded node at an address.
 pub fn node_variables(data_dir: &Path, address: &str) -> [(&'static str, String); 8] {
     [
         ("JOIN", format!("{address}:2380")),
@@ -93,13 +93,13 @@ async fn log_in(address: &str, name: &str, password: &str) -> User {
     }
 }
 
-/// Revision, compacted revision and hash of all that a member has.
+/// Returns a member's revision, compaction revision and hash of its whole history.
 async fn hash(user: &User) -> Value {
     let hash = user.maintenance().hash_kv(pb::HashKvRequest { revision: 0 }).await.unwrap().into_inner();
     json!({ "revision": hash.header.unwrap().revision, "compact_revision": hash.compact_revision, "hash": hash.hash })
 }
 
-/// Finds the keys, leases and alarms that were there.
+/// Checks that the sample's keys, leases and alarms are intact.
 async fn check_data(user: &User, expected: &Value) {
     let found = hash(user).await;
     for what in ["revision", "compact_revision", "hash"] {
@@ -149,7 +149,7 @@ async fn a_member_alone_with_compacted_history_leases_and_an_alarm() {
     assert_eq!(refused.message(), "etcdserver: mvcc: database space exceeded");
     member.kill();
 
-    // With a larger quota there is room again, and the alarm is taken back.
+    // A larger quota makes room again, so the alarm is cleared.
     let mut member = start(dir.path(), "single", "127.83.0.1", &[]);
     let user = anonymous(&mut member).await;
     let began = Instant::now();
@@ -289,7 +289,7 @@ async fn three_nodes_of_which_two_were_promoted() {
     let (dir, expected) = unpack_from("b69908e", "promoted", "promoted");
     let mut nodes = [21, 22, 23].map(|number| {
         let (name, address) = (format!("node-{number}"), format!("127.83.0.{number}"));
-        // The later value of a variable counts.
+        // The last value of a variable wins.
         let mut variables = node_variables(&dir.path().join(&name), &address).to_vec();
         variables.extend([("JOIN", "127.83.0.21:2380".into()), ("HOSTNAME", name.clone())]);
         Member::spawn(&current(), &["embed".into()], &variables, &format!("http://{address}:2379"), dir.path().join(format!("{name}.log")))

@@ -1,5 +1,5 @@
-//! What users and their tools have from the binary: flags and variables (`settings.txt`); HTTP paths, metrics and the keys of JSON
-//! (`outputs.txt`). Everything that a released version had is still there.
+//! Checks that the binary keeps the external interface of every released version: flags and variables (`settings.txt`), and HTTP paths,
+//! metrics and JSON keys (`outputs.txt`).
 //!
 //! The files in `b69908e/` and `38afa7a/` list the additions of those releases. With `RECORD=1`, and `QUORATE_BIN` set to the newest
 //! release's binary, these tests record its `outputs.txt`.
@@ -20,10 +20,10 @@ use crate::samples::{node_variables, start, unpack, unpack_from};
 
 const SETTINGS: &str = concat!(include_str!("settings.txt"), include_str!("b69908e/settings.txt"), include_str!("38afa7a/settings.txt"));
 
-/// Time for which a recording collects the metrics of a cluster.
+/// How long a recording collects a cluster's metrics.
 const RECORDING: Duration = Duration::from_secs(10);
 
-/// The lines of a listing by their section's `[name]`.
+/// Groups the lines of a listing by their `[name]` section.
 fn sections(text: &str) -> BTreeMap<&str, Vec<&str>> {
     let mut sections: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     let mut section = "";
@@ -36,7 +36,7 @@ fn sections(text: &str) -> BTreeMap<&str, Vec<&str>> {
     sections
 }
 
-/// What comes of a command line and an environment, in words.
+/// Parses a command line and an environment, and returns the resulting configuration as text.
 fn parsed(args: Vec<OsString>, variables: Vec<(OsString, OsString)>) -> String {
     match cli::parse(args, variables, |_| unreachable!("no file is named")) {
         Ok(Action::Run(run)) => format!("{:?} {:?}", run.config, run.log),
@@ -71,7 +71,7 @@ fn variables_of_the_embedded_mode() {
     for line in &sections(SETTINGS)["variables"] {
         let all = variables(line);
         let whole = config(all.clone()).unwrap_or_else(|err| panic!("{line}: {err}"));
-        // Without the last variable it is another configuration, or none.
+        // Omitting the last variable must change the configuration or make it invalid.
         let less = config(all[..all.len() - 1].to_vec());
         assert!(less.is_err() || less.unwrap() != whole, "{line}: the last one has no effect");
     }
@@ -95,7 +95,7 @@ fn keys(at: &str, value: &Value, found: &mut BTreeSet<String>) {
     }
 }
 
-/// Names, types and labels of metrics, from their text.
+/// Extracts the names, types and labels of metrics from the text format.
 fn metrics(at: &str, text: &str, found: &mut BTreeSet<String>) {
     for line in text.lines() {
         if let Some(kind) = line.strip_prefix("# TYPE ") {
@@ -165,7 +165,7 @@ async fn paths_metrics_and_json() {
         get("http://127.83.0.9:2381", path, &mut found);
     }
 
-    // Metrics of peers appear only in a cluster, some of them after its first probes.
+    // Peer metrics appear only in a cluster, some of them only after the first probes.
     let addresses = ["127.83.0.31", "127.83.0.32", "127.83.0.33"];
     let cluster = format!("--initial-cluster={}", addresses.map(|at| format!("{at}=http://{at}:2380")).join(","));
     let mut members = addresses.map(|at| start(dir.path(), at, at, &[&cluster]));

@@ -14,10 +14,10 @@ use quorate::storage::wal;
 use crate::common::{Clients, pb};
 use crate::member::{Member, PATIENCE, current, released};
 
-/// What one call of the load may take before it is tried at another member.
+/// The timeout for one call of the load, after which it is retried on another member.
 const CALL: Duration = Duration::from_secs(5);
 
-/// Entries that members keep for one that lags: one that was down for a moment is sent a snapshot.
+/// The number of log entries kept for a lagging member. It is small, so that a brief outage forces a snapshot.
 const CATCHUP: usize = 20;
 
 const BIN_8161826: &str = "QUORATE_RELEASED_BIN";
@@ -105,15 +105,15 @@ async fn three_nodes(variable: &str, subnet: &str) {
     upgrade(&released, start, None).await;
 }
 
-/// How many states a member has had: one more for each snapshot that it was sent.
+/// Returns the generation of a member's state, which increases with each snapshot it receives.
 fn generations(member_dir: &Path) -> u64 {
     let current = std::fs::read_to_string(member_dir.join("state/CURRENT")).unwrap();
     let digits = current.split_once("gen-").unwrap().1.chars().take_while(char::is_ascii_digit);
     digits.collect::<String>().parse().unwrap()
 }
 
-/// Upgrades three members. With `member_dir`, where their files are, it also sees to it that members of each version are sent a snapshot by
-/// the other.
+/// Upgrades three members. Given `member_dir`, which locates their files, it also forces a snapshot transfer in each direction between the
+/// two versions.
 async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member_dir: Option<&dyn Fn(usize) -> PathBuf>) {
     let mut members: Vec<Option<Member>> = (0..3).map(|at| Some(start(released, at))).collect();
     let mut clients = Vec::new();
@@ -134,7 +134,7 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member
         members[at].as_mut().unwrap().ready().await;
         load.goes_on(50).await;
         check_equal(&mut clients).await;
-        // Now some are of either version: one that is new leads, then one that is old, and then the other way round.
+        // The cluster now has mixed versions: test it with a new leader, then with an old one.
         if at < 2 {
             for leader in [0, 2] {
                 make_leader(&mut clients, leader).await;
@@ -142,10 +142,10 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member
                 check_minimum_ttl(&mut clients).await;
             }
         }
-        // An old member falls behind, and a new one leads.
+        // Make an old member fall behind under a new leader.
         if let (0, Some(member_dir)) = (at, member_dir) {
             assert!(generations(&member_dir(0)) > 1, "the new member was not sent a snapshot");
-            // An old member leads.
+            // At this point, the leader is still an old member.
             check_large_response(&mut clients[0]).await;
             make_leader(&mut clients, 0).await;
             let before = generations(&member_dir(2));
@@ -171,7 +171,7 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member
     println!("{} writes were acknowledged, and are there", written.len());
 }
 
-/// Old and new members raise a short TTL alike, whichever of them proposes the grant and whichever leads.
+/// Old and new members raise a short TTL to the same minimum, regardless of the proposer and the leader.
 async fn check_minimum_ttl(clients: &mut [Clients]) {
     let began = Instant::now();
     for clients in clients {
@@ -208,7 +208,7 @@ async fn check_large_response(follower: &mut Clients) {
     }
 }
 
-/// Waits until all members have what one of them has now, and compares their hashes at that revision.
+/// Waits until all members reach the current revision of one of them, and compares their hashes at that revision.
 async fn check_equal(clients: &mut [Clients]) {
     let revision = status(&mut clients[0]).await.header.unwrap().revision;
     let mut hashes = Vec::new();
@@ -225,7 +225,7 @@ async fn check_equal(clients: &mut [Clients]) {
     assert!(hashes.iter().all(|hash| *hash == hashes[0]), "the members differ at revision {revision}: {hashes:?}");
 }
 
-/// What a member says of itself. The first call after it was away may fail.
+/// Returns a member's status. Retries, because the first call after a restart may fail.
 async fn status(clients: &mut Clients) -> pb::StatusResponse {
     let began = Instant::now();
     loop {
@@ -262,7 +262,7 @@ fn key(number: u64) -> String {
     format!("load/{number:08}")
 }
 
-/// Clients that write numbered keys, and read what was written last.
+/// Clients that write numbered keys and read back the latest write.
 struct Load {
     written: Arc<Mutex<Vec<u64>>>,
     is_over: Arc<AtomicBool>,
@@ -282,7 +282,7 @@ impl Load {
                     let put = pb::PutRequest { key: key(number).into(), value: number.to_string().into(), ..Default::default() };
                     let writer = number as usize % all.len();
                     if !matches!(tokio::time::timeout(CALL, all[writer].kv.put(put)).await, Ok(Ok(_))) {
-                        // Its member is down, or there is no leader: whether it was written is unknown.
+                        // The member is down or there is no leader, so the outcome of the write is unknown.
                         tokio::time::sleep(Duration::from_millis(5)).await;
                         continue;
                     }
@@ -298,7 +298,7 @@ impl Load {
         load
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until the given number of additional writes is acknowledged.
     async fn goes_on(&self, more: usize) {
         let count = || self.written.lock().unwrap().len();
         let (began, enough) = (Instant::now(), count() + more);
@@ -309,12 +309,12 @@ impl Load {
         }
     }
 
-    /// Waits until the other members have cut their logs beyond the end of the log of one that is down: that one has to be sent a snapshot.
+    /// Waits until the other members have purged their logs past the last entry of the stopped member, which then needs a snapshot.
     async fn cuts_the_logs(&self, member_dir: &dyn Fn(usize) -> PathBuf, down: usize) {
         let log = |at: usize| wal::dump(member_dir(at).join("wal")).map(|(log, _)| log.state);
         let (began, end) = (Instant::now(), log(down).unwrap().next());
-        // The state is synced every few seconds, and the log is cut after it, but not within half a minute after the member has sent a
-        // snapshot. A log that cannot be read while it is written to does not count as cut.
+        // The log is purged after the state is synced, every few seconds, but not within 30 seconds of sending a snapshot. A log that is
+        // unreadable because of concurrent writes counts as not purged.
         while !(0..3).filter(|at| *at != down).all(|at| log(at).is_ok_and(|log| log.first > end)) {
             assert!(began.elapsed() < PATIENCE, "the logs are not cut");
             self.goes_on(CATCHUP).await;
@@ -322,7 +322,7 @@ impl Load {
         }
     }
 
-    /// Ends the load and returns the numbers whose writes were acknowledged.
+    /// Stops the load and returns the numbers whose writes were acknowledged.
     async fn stop(self) -> Vec<u64> {
         self.is_over.store(true, Ordering::Relaxed);
         for task in self.tasks {
