@@ -72,7 +72,7 @@ pub use proxy::ProxyCommand;
 use settings::ServerSettings;
 pub use test_server::TestServerCommand;
 pub use tracing_config::TracingConfig;
-pub(crate) use yaml::plain_entries;
+pub(crate) use yaml::{PlainEntry, plain_entries};
 
 /// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger file.
 pub const CONFIG_FILE_BYTES_MAX: usize = 1024 * 1024;

@@ -119,7 +119,7 @@ pub use mirror::{Mirror, MirrorRead, MirrorView};
 pub(crate) use queue::QueueCalls;
 #[cfg(feature = "serde")]
 pub use records::{Record, Records};
-pub(crate) use remote::{AuthChannel, AuthConnector, CallKind, ConnectionFault, TokenVersion};
+pub(crate) use remote::CallKind;
 pub use remote::{Endpoints, RemoteOptions, Secret};
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;
@@ -249,6 +249,19 @@ impl Client {
     ) -> Result<Client> {
         let remote = remote::RemoteBackend::new(endpoints.into(), options, shutdown)?;
         Ok(Client { backend: ClientBackend::Remote(remote), namespace: None, gate: None })
+    }
+
+    /// Connects to one member and logs in, for probing it. The returned client does not retry.
+    ///
+    /// # Errors
+    /// `Unavailable` if the member cannot be reached; the cluster's error if it rejects the user.
+    pub(crate) async fn pinned(&self, url: Url) -> Result<Client> {
+        Ok(Client { backend: ClientBackend::Remote(self.remote_backend()?.pinned(url).await?), namespace: None, gate: None })
+    }
+
+    /// Whether a remote call can be sent without connecting or logging in first.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.remote_backend().is_ok_and(|remote| remote.is_ready())
     }
 
     /// Returns this client with a gate that can reject its writes and linearizable reads. Lease renewals and revocations bypass the gate.

@@ -47,6 +47,7 @@ pub(crate) mod tls;
 mod tokens;
 mod url;
 mod validate;
+pub(crate) mod value;
 mod warnings;
 
 pub(crate) use self::access::BCRYPT_COSTS;
@@ -58,7 +59,6 @@ pub(crate) use backup::{BackupLocation, redacted_location};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;
 pub use proxy::ProxyConfig;
-pub(crate) use proxy::mirror_prefixes;
 #[cfg(feature = "cli")]
 pub(crate) use tls::VALIDITY_YEARS_MAX;
 pub use tls::{CIPHER_SUITES, TlsFiles, TlsVersion, TransportSecurity};

@@ -31,15 +31,15 @@
 //!
 //! | module | |
 //! |---|---|
-//! | [`config`], `advertise`, `backend_switch` | the configuration, detecting the node's own address, and detecting a switch of backend |
-//! | [`bootstrap`] | how the nodes agree on a cluster and its servers |
-//! | `lifecycle`, `member` | how a node starts, changes its role and stops, and runs its server |
-//! | `context`, `exchange`, `roster`, `record` | the state of a running node, and the messages by which nodes exchange their state |
-//! | `security`, `certificates` | TLS from files, or from the cluster's own CA |
-//! | `endpoint` | the etcd API on loopback, for a node with a [mirror](Node::mirror) |
-//! | `probe`, `pace`, [`availability`] | probes of the store, the servers and other nodes, and their rate |
-//! | [`membership`], [`admin`], `refusal`, `replacement`, `placement`, `steering` | changing which nodes are servers, by request or automatically |
-//! | `health`, `backups`, `restore` | the health page and metrics, backups, and restoring a cluster from a backup |
+//! | [`config`] | the settings |
+//! | [`bootstrap`] | how the nodes agree on a cluster and its first servers |
+//! | `node`, `lifecycle` | the host's handle; how a node starts, changes its role or address, and stops; its local endpoint |
+//! | `cluster`, `exchange` | the state of a running node, the detection of copied directories, and the reports that nodes send each other |
+//! | `security` | TLS from files, or from the cluster's own CA |
+//! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
+//! | `reconcile`, `placement` | the next step towards the desired servers; the ranking of nodes as servers |
+//! | [`membership`], [`admin`] | operators' requests |
+//! | `health`, `backups` | the health report and metrics; backups, and restoring a cluster from one |
 //!
 //! # Invariants
 //! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides them, and [`membership`] changes the role. A
@@ -57,7 +57,7 @@
 //! [`Node::peers`]. History is compacted and space reclaimed automatically.
 //!
 //! # Addresses
-//! A node without a configured address detects its address once, at startup (`advertise`). A server that restarts at a different address
+//! A node without a configured address detects it, and follows it if it changes. A server that restarts at a different address
 //! updates its address in the membership, which requires a quorum. If all servers have moved, they first find each other through the
 //! entries of `JOIN` (`probe`). Clients track the servers by asking any server. If no server is at its old address, clients also ask the
 //! addresses in `JOIN`.
@@ -74,39 +74,30 @@
 //!   does.
 
 pub mod admin;
-mod advertise;
 pub mod availability;
-mod backend_switch;
 mod backups;
 pub mod bootstrap;
-mod certificates;
+mod cluster;
 pub mod config;
-mod context;
-mod endpoint;
 mod exchange;
 mod health;
 mod lifecycle;
-mod member;
 pub mod membership;
 mod node;
-mod pace;
 mod placement;
 mod probe;
-mod record;
-mod refusal;
-mod replacement;
-mod restore;
-mod roster;
+mod reconcile;
 mod security;
-mod steering;
 
 pub use self::availability::{Access, Availability};
+pub use self::backups::restore::{RestoredNode, restore, restore_with};
 pub use self::bootstrap::paxos::Role;
 pub use self::bootstrap::token::Token;
 pub use self::config::{Backend, EmbedConfig, Servers, TlsMode};
+#[cfg(feature = "simulation")]
+pub(crate) use self::lifecycle::simulated;
 pub use self::node::Node;
 pub use self::probe::Peer;
-pub use self::restore::{RestoredNode, restore, restore_with};
 pub use crate::client::{Secret, TlsFiles};
 pub use crate::config::{BackupConfig, StoreOptions};
 

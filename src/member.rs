@@ -74,7 +74,7 @@ use write_pacer::WritePacer;
 pub(crate) use context::{Health, MemberOptions, UserOptions};
 pub(crate) use leadership::{Contact, is_learner};
 pub(crate) use membership::directory::MemberInfo;
-pub(crate) use peer_monitor::{OTHER_DATA, REMOVED};
+pub(crate) use peer_monitor::{OTHER_DATA, REMOVED, drift_ms, wall_clock_ms};
 pub(crate) use requests::RangeAnswer;
 pub(crate) use users::Unidentified;
 

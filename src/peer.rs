@@ -21,6 +21,7 @@
 //! # Invariants
 //! - A call fails when the other side is silent or its handler is late, never because the message is large or the link is slow.
 //! - [`CallError::Unserved`] means that the call had no effect. A graceful close leaves no call with an unknown outcome.
+//! - All streams of a link lead to one process. A second process with the member's id is refused for as long as the first one responds.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -67,6 +68,9 @@ const PING_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of links to callers that are not in this member's membership. A new member is briefly such a caller. Further callers are
 /// refused.
 const UNLISTED_LINKS_MAX: usize = 64;
+
+/// Part of the message with which a second process of a member is refused.
+pub(crate) const DUPLICATE: &str = "is already running in another process";
 
 /// The failure of a call.
 #[derive(Debug)]
@@ -245,14 +249,15 @@ impl Transport {
     /// Serves a connection that another member has dialed and upgraded, until the connection closes.
     pub async fn accept(&self, socket: Box<dyn ByteStream>, certificate: Option<&ClientCertificate>) {
         let serve = async {
-            let admit = |hello: &Hello| {
+            let admit = |hello: Hello| async move {
                 if self.local.draining.is_cancelled() {
                     return Err(stopping());
                 }
                 let handler = self.local.handler()?;
-                certificate.map_or(Ok(()), |certificate| handler.check_certificate(hello, certificate))?;
-                handler.admit(hello)?;
-                self.caller_link(hello.from)
+                certificate.map_or(Ok(()), |certificate| handler.check_certificate(&hello, certificate))?;
+                handler.admit(&hello)?;
+                let link = self.caller_link(hello.from)?;
+                link.check_session(&hello).await.map(|()| link)
             };
             match handshake::accept(socket, &self.local, admit).await {
                 Ok((link, opened)) => link.attach(opened, false).await,

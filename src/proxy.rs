@@ -1,4 +1,4 @@
-//! Serves the etcd API in front of a cluster: as the local endpoint of a client node, and as `quorate grpc-proxy start`.
+//! Serves the etcd API in front of a cluster: as the local endpoint of a node, and as `quorate grpc-proxy start`.
 //!
 //! ```text
 //! caller ── serializable read or watch within the mirror ──> the mirror, if every caller may read those keys
@@ -14,6 +14,8 @@
 //! # Invariants
 //! - The proxy never uses its own credentials on behalf of a caller.
 //! - No write is executed twice: if the outcome of a write is unknown, the call fails, as it would on a member.
+//! - The revision of serializable reads within the mirror does not fall when they move between the mirror and a server. The exceptions are
+//!   a restore, and a mirror that is behind when the store is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -22,13 +24,14 @@ use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use tokio_util::sync::CancellationToken;
 
-use crate::api::http::{Access, Checks, Http, Versions};
+use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Credentials, Limits, Listener, ServeOptions, Serving};
 use crate::client::{Client, Mirror};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::status::StatusSource;
 
 mod services;
 mod standalone;
@@ -48,14 +51,23 @@ pub(crate) struct Proxy {
     orders_reads: bool,
     /// The revision of the last write through this proxy. Reads from the mirror wait briefly for the mirror to reach this revision.
     written: AtomicI64,
+    /// The highest revision of a serializable read of mirrored keys.
+    shown: AtomicI64,
+    /// The pages of the node whose endpoint this proxy is.
+    node_pages: Option<(ExtraPaths, Arc<dyn StatusSource>)>,
     stop: CancellationToken,
 }
 
 impl Proxy {
     /// Creates a proxy that forwards through `client`. The defaults assume that `client` has no namespace.
     pub fn new(client: Client, mirror: Option<Mirror>) -> Proxy {
-        let (written, stop) = Default::default();
-        Proxy { client, mirror, proxies: None, has_namespace: false, orders_reads: false, written, stop }
+        let (written, shown, stop) = Default::default();
+        Proxy { client, mirror, proxies: None, has_namespace: false, orders_reads: false, written, shown, node_pages: None, stop }
+    }
+
+    /// Adds a node's own paths and its status page.
+    pub fn with_node_pages(self, paths: ExtraPaths, status: Arc<dyn StatusSource>) -> Proxy {
+        Proxy { node_pages: Some((paths, status)), ..self }
     }
 
     fn client_for(&self, credentials: &Credentials) -> Client {
@@ -72,11 +84,13 @@ impl Proxy {
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let own_metrics = metrics.clone();
-            Http::new(proxy.clone(), metrics.clone(), versions).with_paths(Arc::new(move |path| match path {
+            let (node_paths, status) = proxy.node_pages.clone().unzip();
+            let http = Http::new(proxy.clone(), metrics.clone(), versions).with_paths(Arc::new(move |path| match path {
                 "/proxy/health" => Some((HeaderValue::from_static("application/json"), r#"{"health":"true","reason":""}"#.into())),
                 "/proxy/metrics" => Some((HeaderValue::from_static(crate::metrics::TEXT_TYPE), own_metrics.text())),
-                _ => None,
-            }))
+                _ => node_paths.as_ref()?(path),
+            }));
+            status.into_iter().fold(http, |http, status| http.with_status(StatusPage::new(status, None)))
         };
         #[cfg(feature = "gateway")]
         let gateway = config

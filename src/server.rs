@@ -171,6 +171,22 @@ impl Server {
         Ok(Server { running, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
+    /// Wraps a simulated member, which has neither threads nor listeners. The simulation stops it.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn simulated(api: Api, metrics: Arc<Metrics>) -> Server {
+        let running = Running {
+            member: api.member.clone(),
+            status: status::MemberStatus::new(api.clone(), metrics.clone(), None),
+            api,
+            client_addrs: Vec::new(),
+            peer_addrs: Vec::new(),
+            metrics,
+            stop: CancellationToken::new(),
+            deadline: Mutex::default(),
+        };
+        Server { running: Arc::new(running), thread: Mutex::default(), done: Mutex::default() }
+    }
+
     /// An in-process client that calls this member directly, without a socket or encoding.
     pub fn client(&self) -> Client {
         Client::local(self.running.member.clone(), self.running.api.clone())

@@ -20,6 +20,8 @@
 //! })
 //! ```
 //!
+//! A slot may instead hold an embedded node, which starts and stops its member itself; see [`Cluster::start_node`].
+//!
 //! # Reproducibility
 //! Every event is added to a [trace](Cluster::trace), and the same seed must produce the same trace. That requires seeding tokio's own
 //! random numbers (used to wake the watchers of a value), which tokio allows only with `--cfg tokio_unstable`. Without that flag the
@@ -34,6 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::future::Future;
 use std::hash::Hasher;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -67,16 +70,21 @@ use crate::tls::Tls;
 use crate::util::environment::{self, Process};
 use crate::util::sync::lock;
 
+pub use crate::embed::simulated::SimulatedNode;
 pub use crate::util::environment::Fault;
 
 mod disks;
 mod net;
+mod nodes;
 
 pub use disks::DiskFault;
-pub use net::{HostNetwork, Net, NetworkConditions};
+pub use net::{HostNetwork, Net, NetworkConditions, POOL};
+pub use nodes::Image;
 
 /// The maximum number of starts per member. A process number is `member * STARTS_MAX + starts`.
 const STARTS_MAX: u64 = 1 << 20;
+
+const PEER_PORT: u16 = 2380;
 
 /// The supervisor's delay before restarting a member that could not start.
 const START_RETRY: Duration = Duration::from_millis(500);
@@ -158,6 +166,16 @@ struct Slot {
     starts: u64,
     running: Option<RunningMember>,
     removed: bool,
+    /// The embedded node that runs the member, if any.
+    node: nodes::NodeSlot,
+}
+
+impl Slot {
+    fn new_process(&mut self, member: usize) -> Arc<Process> {
+        self.starts += 1;
+        self.is_powered_off = false;
+        Process::new(member as u64 * STARTS_MAX + self.starts)
+    }
 }
 
 /// The process of a member, from its start until it terminates.
@@ -170,13 +188,12 @@ struct RunningMember {
     ready: Option<ReadyMember>,
 }
 
-/// A member that has finished starting, and its in-process client.
+/// A member that has finished starting.
 #[derive(Clone)]
 struct ReadyMember {
     member: Arc<Member>,
-    client: Client,
-    // Keeps the member alive.
-    _opened: Arc<OpenMember>,
+    api: Api,
+    opened: Arc<OpenMember>,
 }
 
 /// A hash of all events, and optionally their text.
@@ -261,7 +278,11 @@ impl Cluster {
 
     /// A member's peer URL.
     pub fn peer_url(member: usize) -> String {
-        format!("http://10.0.0.{}:2380", member + 1)
+        format!("http://{}:{PEER_PORT}", Self::ip(member))
+    }
+
+    fn ip(member: usize) -> IpAddr {
+        [10, 0, 0, member as u8 + 1].into()
     }
 
     fn name(member: usize) -> String {
@@ -292,6 +313,7 @@ impl Cluster {
             let _ = write!(initial, "{}{}={}", if initial.is_empty() { "" } else { "," }, Self::name(*other), Self::peer_url(*other));
         }
         config.initial_cluster = initial;
+        config.advertise_client_urls = format!("http://client-of-{}:2379", config.name).parse().into_iter().collect();
         config.initial_cluster_state = cluster_state;
         let mut state = self.state();
         let disk = SimDisk::new(state.rng.random());
@@ -306,6 +328,7 @@ impl Cluster {
             starts: 0,
             running: None,
             removed: false,
+            node: nodes::NodeSlot::default(),
         });
     }
 
@@ -321,23 +344,25 @@ impl Cluster {
         }
     }
 
+    /// Creates the process of a member that is not running, and the token that is cancelled when it terminates.
+    fn launch(&self, member: usize) -> Option<(Arc<Process>, CancellationToken)> {
+        let mut state = self.state();
+        let slot = state.slots.get_mut(member).filter(|slot| slot.running.is_none() && !slot.removed)?;
+        let process = slot.new_process(member);
+        let terminated = CancellationToken::new();
+        process.stall_state_disk(slot.disk_fault.borrow().stalls_state());
+        slot.disk.power_on();
+        slot.mem = slot.mem.reopened();
+        slot.running = Some(RunningMember { process: process.clone(), terminated: terminated.clone(), stepper: None, ready: None });
+        drop(state);
+        self.note(&format!("member {member} starts"));
+        Some((process, terminated))
+    }
+
     /// Starts a member that is not running, and retries until startup succeeds.
     pub fn start(self: &Arc<Self>, member: usize) {
-        let (process, terminated) = {
-            let mut state = self.state();
-            let Some(slot) = state.slots.get_mut(member).filter(|slot| slot.running.is_none() && !slot.removed) else { return };
-            slot.starts += 1;
-            let process = Process::new(member as u64 * STARTS_MAX + slot.starts);
-            let terminated = CancellationToken::new();
-            process.stall_state_disk(slot.disk_fault.borrow().stalls_state());
-            slot.is_powered_off = false;
-            slot.disk.power_on();
-            slot.mem = slot.mem.reopened();
-            slot.running = Some(RunningMember { process: process.clone(), terminated: terminated.clone(), stepper: None, ready: None });
-            (process, terminated)
-        };
-        self.note(&format!("member {member} starts"));
-        let starting = tokio::spawn(process.enter(open(self.clone(), member)));
+        let Some((process, terminated)) = self.launch(member) else { return };
+        let starting = tokio::spawn(process.enter(open_standalone(self.clone(), member)));
         let cluster = self.clone();
         // This task supervises the member.
         tokio::spawn(async move {
@@ -349,10 +374,6 @@ impl Cluster {
             let err = match opened {
                 Ok(ready) => {
                     let mut health = ready.member.health();
-                    if let Some(running) = cluster.state().slots.get_mut(member).and_then(|slot| slot.running.as_mut()) {
-                        running.ready = Some(ready);
-                    }
-                    cluster.note(&format!("member {member} is up"));
                     let ended = tokio::select! {
                         biased;
                         () = terminated.cancelled() => return,
@@ -489,7 +510,7 @@ impl Cluster {
         F: Future<Output = T> + Send + 'static,
     {
         let (ready, process, terminated) = self.ready_member(member)?;
-        run_in(&process, &terminated, call(ready.client)).await
+        run_in(&process, &terminated, call(Client::local(ready.member, ready.api))).await
     }
 
     async fn call_at<T, F>(&self, member: usize, call: impl FnOnce(Arc<Member>) -> F) -> Option<T>
@@ -561,21 +582,33 @@ where
     }
 }
 
-/// Starts a member, within its process.
-async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
-    let missing = || Error::Failed("there is no such member".into());
-    let (config, host, disk, mem, identity, seed) = {
-        let mut state = cluster.state();
-        let seed: u64 = state.rng.random();
-        let slot = state.slots.get(member).ok_or_else(missing)?;
-        (slot.config.clone(), slot.host.clone(), slot.disk.clone(), slot.mem.reopened(), slot.identity.clone(), seed)
-    };
+fn no_such_member() -> Error {
+    Error::Failed("there is no such member".into())
+}
+
+/// Starts a member with the configuration of its slot, within its process.
+async fn open_standalone(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
+    let stored = cluster.state().slots.get(member).map(|slot| (slot.config.clone(), slot.identity.clone()));
+    let (config, identity) = stored.ok_or_else(no_such_member)?;
     let identity = match identity {
         Some(identity) => identity,
         None => {
             let identity = OpenMember::identify(&config, IdScheme::Sha1, &ChannelConnector::for_peers(None, None), &|| false).await?;
             Identity { incarnation: environment::random().max(1), ..identity }
         }
+    };
+    let member_dir = cluster.dir.join(Cluster::name(member));
+    std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;
+    open(cluster, member, config, identity, member_dir).await
+}
+
+/// Starts a member on the disks of its slot, within its process.
+async fn open(cluster: Arc<Cluster>, member: usize, config: Config, identity: Identity, member_dir: PathBuf) -> Result<ReadyMember> {
+    let (host, disk, mem, seed) = {
+        let mut state = cluster.state();
+        let seed: u64 = state.rng.random();
+        let slot = state.slots.get(member).ok_or_else(no_such_member)?;
+        (slot.host.clone(), slot.disk.clone(), slot.mem.reopened(), seed)
     };
     let options = WalOptions { segment_bytes: environment::scaled(SEGMENT_BYTES), ..WalOptions::default() };
     let (wal, recovered, stepper) = stepper::open(disk, options)?;
@@ -585,7 +618,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
     }
     let disk_faults = {
         let mut state = cluster.state();
-        let slot = state.slots.get_mut(member).ok_or_else(missing)?;
+        let slot = state.slots.get_mut(member).ok_or_else(no_such_member)?;
         slot.identity = Some(identity.clone());
         slot.running.as_mut().ok_or(Error::Stopped)?.stepper = Some(stepper.clone());
         slot.disk_fault.subscribe()
@@ -596,8 +629,6 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
     tokio::spawn(environment::owned(stepper.clone().drive(disk_time)));
     let (started, rate) = (Instant::now(), host.rate);
     let clock: Clock = Arc::new(move || started.elapsed().mul_f64(rate));
-    let member_dir = cluster.dir.join(Cluster::name(member));
-    std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;
     let log_barrier = LogBarrier(Arc::new(move || stepper.drain()));
     let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier) };
     let metrics = Metrics::new(ETCD_VERSION, "3.7");
@@ -608,7 +639,7 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
     let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: Some(member_dir), dir: None, tls, tokens };
     let assembled = OpenMember::assemble(&config, parts).await?;
     let running = assembled.member.clone();
-    let client_urls = vec![format!("http://client-of-{}", config.name)];
+    let client_urls: Vec<String> = config.advertise_client_urls.iter().map(ToString::to_string).collect();
     let info = Info { client_urls: client_urls.clone(), watch_progress_interval: config.watch_progress_notify_interval };
     let api = Api { member: running.clone(), info: Arc::new(info), stop: CancellationToken::new(), snapshots: Arc::new(Semaphore::new(1)) };
     running.publish(client_urls);
@@ -616,5 +647,8 @@ async fn open(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMember> {
     if let Some(limit) = limit {
         running.membership.set_promotion_timeout(limit);
     }
-    Ok(ReadyMember { client: Client::local(running.clone(), api), member: running, _opened: Arc::new(assembled) })
+    let ready = ReadyMember { member: running, api, opened: Arc::new(assembled) };
+    cluster.state().slots.get_mut(member).and_then(|slot| slot.running.as_mut()).ok_or(Error::Stopped)?.ready = Some(ready.clone());
+    cluster.note(&format!("member {member} is up"));
+    Ok(ready)
 }

@@ -16,6 +16,7 @@
 //! # Differences from etcd
 //! - etcd prints checks in random order; quorate uses a fixed order.
 //! - `/health` also fails on a member whose disk is full or has stalled, or that has lost entries.
+//! - `/readyz?redundant` adds a check.
 //! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
 
 use std::collections::BTreeSet;
@@ -74,6 +75,11 @@ pub(crate) trait Checks: Send + Sync + 'static {
         false
     }
 
+    /// Whether the cluster has all its servers. The error says why not.
+    fn redundancy(&self) -> Result<(), String> {
+        Err("only the health port of an embedded node has this check".into())
+    }
+
     /// Performs a serializable or linearizable read of one key. A linearizable read may take as long as any other request.
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Error>>;
 }
@@ -94,6 +100,8 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// Only on request, with `?redundant`.
+    Redundant,
 }
 
 const LIVEZ: [Check; 1] = [Check::SerializableRead];
@@ -106,6 +114,7 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::Redundant => "redundant",
         }
     }
 
@@ -117,6 +126,7 @@ impl Check {
             // etcd's wording.
             Check::NonLearner if member.is_learner() => return Err("not supported for learner".into()),
             Check::DataCorruption | Check::NonLearner => return Ok(()),
+            Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
             Check::LinearizableRead => member.read(false).await,
         };
@@ -323,7 +333,8 @@ impl Http {
         let verbose = values(query, "verbose").next().is_some();
         let mut lines = String::new();
         let mut failed = false;
-        for check in checks.iter().filter(|check| !excluded.contains(check.name())) {
+        let requested = values(query, "redundant").next().filter(|_| path == "/readyz").map(|_| &Check::Redundant);
+        for check in checks.iter().chain(requested).filter(|check| !excluded.contains(check.name())) {
             let outcome = check.run(&*self.checks).await;
             self.metrics.health_checks().record(list, check.name(), outcome.is_ok());
             // Writing to a String does not fail.

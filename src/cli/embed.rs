@@ -4,11 +4,11 @@ use clap::Command;
 
 #[rustfmt::skip]
 const VARIABLES: &[(&str, &str)] = &[
-    ("JOIN", "The nodes that may bootstrap the cluster: host[:port],... The same on all nodes."),
+    ("JOIN", "The nodes that may bootstrap the cluster: host[:port],... The same on all nodes. A name stands for all its records."),
     ("ADVERTISE_IP", "The IP address or DNS name of this node. Default: the local address of the route to the other nodes."),
     ("KV_LISTEN_IP", "The address to listen on. Default: ADVERTISE_IP, or 0.0.0.0 if that is a name."),
     ("HOSTNAME", "The name of this node. Default: the machine's name."),
-    ("KV_SERVERS", "How many servers: 1, 3, 5 or auto. Default: auto, three if JOIN has three entries or more."),
+    ("KV_SERVERS", "How many servers: 1, 3, 5 or auto. Default: auto, three if JOIN names three machines or more."),
     ("KV_ZONE", "This node's failure domain. Servers are spread over zones. Default: none."),
     ("KV_ELIGIBLE", "false: this node does not become a server. Default: true."),
     ("KV_LEADER_PRIORITY", "The fit server with the highest priority leads; 0 only if no other can. Default: 1."),
@@ -35,7 +35,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("KV_BACKUP_SCHEDULE", "When the leader makes backups: cron, in UTC, such as 0 */12 * * *."),
     ("KV_BACKUP_KEEP, KV_BACKUP_JITTER", "The number of backups to keep (0 keeps all), and the maximum random delay. Default: 5, 5s."),
     ("KV_PROMOTE_TIMEOUT", "How long a node that was promoted to server may make no progress before it is a client again. Default: 5m."),
-    ("KV_REPLACE_AFTER", "How long a server may be silent before a client replaces it: seconds, or a time such as 3m. Default: never."),
+    ("KV_REPLACE_AFTER", "How long a server may be silent or missing before a client is promoted: seconds, or a time such as 3m. Default: never."),
     ("KV_BACKEND", "embedded, or etcd with KV_ADDR=host[:port],... Default: embedded."),
     ("TLS_ETCD_CA, TLS_ETCD_CLIENT_CERT, TLS_ETCD_CLIENT_KEY", "PEM files for an etcd at https:// URLs."),
     ("ETCD_USERNAME, ETCD_PASSWORD", "Credentials for an external etcd."),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Arg, ArgAction};
 
+pub(super) use crate::config::value::boolean;
 use crate::config::{Url, parse_duration, parse_url, without_user};
 use crate::error::{Error, Result};
 
@@ -174,15 +175,6 @@ impl ValueKind {
             ValueKind::Duration => parse_duration(a).ok() == parse_duration(b).ok(),
             ValueKind::Text | ValueKind::Amount | ValueKind::List | ValueKind::Any => a.trim() == b.trim(),
         }
-    }
-}
-
-/// A boolean as Go's `strconv.ParseBool` accepts it.
-pub(super) fn boolean(value: &str) -> Parsed<bool> {
-    match value {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("it must be true or false".into()),
     }
 }
 

@@ -1,11 +1,13 @@
 //! The command `quorate node`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::args::{required, values};
 use super::flag::operand;
+use crate::config::parse_duration;
 use crate::error::{Error, Result};
 
 /// An operation on the nodes of a cluster in embedded mode. Nodes are identified as described by `quorate node --help`.
@@ -38,6 +40,8 @@ pub enum NodeCommand {
     RotateCa,
     /// Accept writes again.
     Resume,
+    /// Wait, for at most this long, until the cluster has all its servers.
+    Wait(Duration),
 }
 
 const NOTES: &str = "A promoted node becomes a server when it restarts; a supervised node, such as `quorate embed`, restarts automatically.
@@ -56,6 +60,11 @@ pub(super) fn command() -> Command {
         .arg(switch("even-alive", "With replace: replace the server even if it responds."))
         .subcommands([
             command("list", "Show every node: role, zone, address, version, last contact."),
+            command(
+                "wait",
+                "Wait until all servers are up and fit, and no change is due. Run it between the steps of a rolling operation.",
+            )
+            .arg(Arg::new("timeout").long("timeout").value_name("DURATION").default_value("10m").help("Fail after this time.")),
             command("drain", "Move a server's vote to the best client. The node is not promoted again until it restarts.")
                 .arg(named("NAME")),
             command("grow", "Promote clients to servers, so that there are three or five.").arg(client().num_args(1..)),
@@ -80,6 +89,10 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
         ("credentials", false, false) => NodeCommand::Credentials(required(args, "DIR")),
         ("rotate-ca", false, false) => NodeCommand::RotateCa,
         ("resume", false, false) => NodeCommand::Resume,
+        ("wait", false, false) => {
+            let timeout: String = required(args, "timeout");
+            NodeCommand::Wait(parse_duration(&timeout).map_err(|hint| Error::Config(format!("--timeout is {timeout:?}; {hint}")))?)
+        }
         _ => {
             return Err(Error::Config(
                 "--json applies only to `quorate node list`, and --even-alive only to `quorate node replace`".into(),

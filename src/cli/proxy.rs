@@ -7,7 +7,8 @@ use super::flag::ValueKind::{Bool, Duration as Time, List, Number, Text};
 use super::flag::{self, Flag, FlagEffect, Parsed, boolean, int, list, one_of, operand, path, set, text, uint, undescribed};
 use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS};
 use super::{LogConfig, LogLevel, Note};
-use crate::config::{ProxyConfig, Url, mirror_prefixes, parse_duration, parse_url};
+use crate::config::value::mirror_prefixes;
+use crate::config::{ProxyConfig, Url, parse_duration, parse_url};
 use crate::error::Result;
 
 /// A proxy to run.

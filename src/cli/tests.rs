@@ -177,8 +177,8 @@ fn non_utf8_text_is_rejected() {
 #[test]
 fn plain_numbers_have_no_exponent() {
     let entries = plain_entries("a: 7\nb: 1.0\nc: 1.5\nd: 1000000000000000000000\ne: [1, x]\nf:\n").unwrap();
-    let texts: Vec<Option<&str>> = entries.iter().map(|(_, text)| text.as_deref()).collect();
-    assert_eq!(texts, [Some("7"), Some("1"), Some("1.5"), Some("1000000000000000000000"), Some("1,x"), None]);
+    let texts: Vec<&str> = entries.iter().map(|entry| &*entry.converted).collect();
+    assert_eq!(texts, ["7", "1", "1.5", "1000000000000000000000", "1,x", ""]);
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //! unknown key is not an error (here it causes a warning). Unlike etcd, durations may use command-line syntax as well as nanoseconds, and
 //! URL lists may be YAML lists.
 
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
+use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
 use super::assignments::Assignment;
@@ -111,37 +111,87 @@ fn flattened(prefix: &str, section: Map<String, Value>) -> Vec<(String, Value)> 
     entries.collect()
 }
 
-/// Parses the top-level entries of a file, enforcing the limits on depth and size. Repeated keys are preserved.
-fn entries(text: &str) -> Result<Vec<(String, Value)>> {
-    let options = serde_saphyr::options! {
+/// The parser's options, which enforce the limits on depth and size.
+fn options() -> serde_saphyr::Options {
+    serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_depth: DEPTH_MAX, max_nodes: NODES_MAX, max_documents: 2 },
         duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
         with_snippet: false,
-    };
-    match serde_saphyr::from_str_with_options::<TopLevelEntries>(text, options) {
-        Ok(TopLevelEntries(entries)) => Ok(entries),
-        Err(serde_saphyr::Error::MultipleDocuments { .. }) => {
-            Err(Error::Config("the configuration file contains more than one YAML document; only one is allowed".into()))
-        }
-        Err(error) => Err(Error::Config(format!("cannot parse the configuration file: {error}"))),
     }
 }
 
-/// Parses a file whose values are scalars or lists of scalars, and returns each value as text. Lists are joined with commas, and null
-/// becomes `None`, which keeps the default. Repeated keys are preserved.
-pub(crate) fn plain_entries(text: &str) -> Result<Vec<(String, Option<String>)>> {
-    let entries = entries(text)?.into_iter().map(|(key, value)| {
-        let text = match value {
-            Value::Null => return Ok((key, None)),
+fn parse_error(error: serde_saphyr::Error) -> Error {
+    Error::Config(match error {
+        serde_saphyr::Error::MultipleDocuments { .. } => {
+            "the configuration file contains more than one YAML document; only one is allowed".into()
+        }
+        error => format!("cannot parse the configuration file: {error}"),
+    })
+}
+
+/// Parses the top-level entries of a file. Repeated keys are preserved.
+fn entries(text: &str) -> Result<Vec<(String, Value)>> {
+    serde_saphyr::from_str_with_options(text, options()).map(|TopLevelEntries(entries)| entries).map_err(parse_error)
+}
+
+/// An entry whose value is a scalar, or a list of scalars that is joined with commas. Null is the empty string.
+pub(crate) struct PlainEntry {
+    pub key: String,
+    /// The value as it was typed.
+    pub typed: String,
+    /// The value after YAML's conversions, such as `1` for `01` and `false` for `no`.
+    pub converted: String,
+}
+
+/// Parses a file whose values are scalars or lists of scalars. Repeated keys are preserved.
+pub(crate) fn plain_entries(text: &str) -> Result<Vec<PlainEntry>> {
+    let mut plain = Vec::new();
+    let entries = entries(text)?;
+    for (key, value) in &entries {
+        let converted = match value.clone() {
+            Value::Null => Some(String::new()),
             Value::Array(items) => items.into_iter().map(scalar).collect::<Option<Vec<_>>>().map(|items| items.join(",")),
             value => scalar(value),
         };
-        match text {
-            Some(text) => Ok((key, Some(text))),
-            None => Err(Error::Config(format!("invalid value for {key}: it must be a string, a number or a list of them"))),
+        let invalid = || Error::Config(format!("invalid value for {key}: it must be a string, a number or a list of them"));
+        plain.push(PlainEntry { key: key.clone(), typed: String::new(), converted: converted.ok_or_else(invalid)? });
+    }
+    if !entries.is_empty() {
+        let typed = serde_saphyr::with_deserializer_from_str_with_options(text, options(), |file| TypedValues(&entries).deserialize(file));
+        plain.iter_mut().zip(typed.map_err(parse_error)?).for_each(|(entry, typed)| entry.typed = typed);
+    }
+    Ok(plain)
+}
+
+/// Reads the values of a file again, as strings. The entries of the first pass tell scalars from lists.
+struct TypedValues<'a>(&'a [(String, Value)]);
+
+impl<'de> DeserializeSeed<'de> for TypedValues<'_> {
+    type Value = Vec<String>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> std::result::Result<Vec<String>, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for TypedValues<'_> {
+    type Value = Vec<String>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        TopLevelVisitor.expecting(f)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Vec<String>, A::Error> {
+        let mut values = Vec::new();
+        while map.next_key::<String>()?.is_some() {
+            values.push(match self.0.get(values.len()) {
+                Some((_, Value::Null)) | None => map.next_value::<IgnoredAny>().map(|_| String::new())?,
+                Some((_, Value::Array(_))) => map.next_value::<Vec<String>>()?.join(","),
+                Some(_) => map.next_value()?,
+            });
         }
-    });
-    entries.collect()
+        Ok(values)
+    }
 }
 
 fn scalar(value: Value) -> Option<String> {

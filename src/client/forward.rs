@@ -23,16 +23,19 @@ use crate::proto::etcdserverpb::{
 
 impl Client {
     /// Returns a client that shares this connection and acts for the caller with this token. An in-process client is returned unchanged.
+    /// The client of embedded nodes keeps following its route, because their store has no users.
     pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
-        let backend =
-            self.remote_backend().map_or_else(|_| self.backend.clone(), |remote| ClientBackend::Remote(remote.on_behalf_of(token)));
+        let backend = match &self.backend {
+            ClientBackend::Routed(router) if router.route().is_embedded() => ClientBackend::Routed(router.forwarding()),
+            other => self.remote_backend().map_or_else(|_| other.clone(), |remote| ClientBackend::Remote(remote.on_behalf_of(token))),
+        };
         Client { backend, namespace: self.namespace.clone(), gate: self.gate.clone() }
     }
 
-    fn remote_backend(&self) -> Result<RemoteBackend> {
+    pub(super) fn remote_backend(&self) -> Result<RemoteBackend> {
         match &self.backend {
             ClientBackend::Remote(remote) => Ok(remote.clone()),
-            ClientBackend::Routed(router) => Ok(router.route().remote.clone()),
+            ClientBackend::Routed(router) => Ok(router.route().encoded().clone()),
             ClientBackend::InProcess(_) => Err(ApplyError::Unimplemented.into()),
         }
     }
@@ -66,6 +69,14 @@ impl Client {
         self.gate.as_deref().is_some_and(Gate::refuses_reads)
     }
 
+    /// Whether a mirror has all keys of a request.
+    pub(crate) fn is_mirrored(&self, mirror: &Mirror, request: &RangeRequest) -> bool {
+        match &self.namespace {
+            Some(namespace) => namespace.range(request.clone()).is_ok_and(|request| mirror.covers(&request.key, &request.range_end)),
+            None => mirror.covers(&request.key, &request.range_end),
+        }
+    }
+
     /// Serves a serializable Range from a mirror, if the mirror has the keys and all callers may see them.
     pub(crate) async fn range_from(&self, mirror: &Mirror, request: &RangeRequest) -> Option<RangeResponse> {
         let prefixed = self.namespace.as_ref().map(|namespace| namespace.range(request.clone())).transpose().ok()?;
@@ -86,9 +97,9 @@ impl Client {
 
     /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
-        match &self.backend {
-            ClientBackend::InProcess(local) => Some(local.member.header(revision)),
-            _ => Some(ResponseHeader { revision, ..self.remote_backend().ok()?.last_header() }),
+        match self.backend.target() {
+            super::Target::InProcess(local) => Some(local.member.header(revision)),
+            super::Target::Remote(remote) => Some(ResponseHeader { revision, ..remote.last_header() }),
         }
     }
 

@@ -51,8 +51,8 @@ use crate::proto::etcdserverpb::{
     TxnRequest, TxnResponse, WatchCreateRequest, alarm_request::AlarmAction,
 };
 use crate::util::sync::lock;
-use auth::TOKEN_RETRIES_MAX;
-use auth::channel::Forwarded;
+use auth::channel::{AuthChannel, Forwarded};
+use auth::{TOKEN_RETRIES_MAX, TokenVersion};
 use connections::{Connections, MemberConnection};
 use failure::{CallFailure, classify};
 use seen_history::SeenHistory;
@@ -62,12 +62,11 @@ mod by_path;
 mod connections;
 mod failure;
 mod options;
+mod pinned;
 pub(super) mod renew;
 pub(super) mod seen_history;
 pub(super) mod watch;
 
-pub(crate) use auth::channel::{AuthChannel, AuthConnector};
-pub(crate) use auth::{ConnectionFault, TokenVersion};
 pub use options::{Endpoints, RemoteOptions, Secret};
 
 /// The pause after a failed request for the member list.
@@ -89,6 +88,21 @@ struct SharedRemote {
     last_known: Mutex<LastKnown>,
     /// Updates the endpoints from the member list, if that is enabled.
     endpoint_updater: Mutex<Option<Task>>,
+    /// Whether the backend is [pinned] to one member.
+    is_pinned: bool,
+}
+
+impl SharedRemote {
+    fn new(connections: Connections, options: RemoteOptions, is_pinned: bool) -> Arc<SharedRemote> {
+        Arc::new(SharedRemote {
+            connections,
+            options,
+            header: Mutex::default(),
+            last_known: Mutex::default(),
+            endpoint_updater: Mutex::default(),
+            is_pinned,
+        })
+    }
 }
 
 /// The last responses to requests about the cluster.
@@ -135,13 +149,7 @@ impl RemoteBackend {
     pub fn new(endpoints: Endpoints, options: RemoteOptions, shutdown: RuntimeShutdown) -> Result<Self> {
         let runtime =
             Handle::try_current().map_err(|err| Error::Config(format!("a remote client has to be created on a tokio runtime: {err}")))?;
-        let shared = Arc::new(SharedRemote {
-            connections: Connections::new(endpoints.0, &options)?,
-            options,
-            header: Mutex::default(),
-            last_known: Mutex::default(),
-            endpoint_updater: Mutex::default(),
-        });
+        let shared = SharedRemote::new(Connections::new(endpoints.0, &options)?, options, false);
         let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown), forwarded: None };
         if remote.shared.options.follow_members {
             let update = update_endpoints(Arc::downgrade(&remote.shared), remote.timers.clone());
@@ -233,7 +241,7 @@ impl RemoteBackend {
                 Ok(Err(err)) | Err(err) => return Err(err),
             };
             let pause = backoff.next_jittered();
-            if Instant::now() + pause >= deadline {
+            if self.shared.is_pinned || Instant::now() + pause >= deadline {
                 return Err(err);
             }
             last_error = Some(err);
@@ -286,7 +294,9 @@ impl RemoteBackend {
             }
         };
         tracing::debug!(endpoint = %connection.url, error = %err, may_retry, "call failed");
-        self.shared.connections.discard(connection);
+        if !(self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout)) {
+            self.shared.connections.discard(connection);
+        }
         if may_retry { Ok(Err(err)) } else { Err(err) }
     }
 
@@ -389,9 +399,9 @@ impl RemoteBackend {
     }
 
     pub async fn member_list(&self) -> Result<Vec<Member>> {
-        let request = MemberListRequest { linearizable: true };
-        let response =
-            self.call(CallKind::READ, request, |to, request| async move { ClusterClient::new(to.channel).member_list(request).await });
+        let request = MemberListRequest { linearizable: !self.shared.is_pinned };
+        let kind = if request.linearizable { CallKind::READ } else { CallKind::LOCAL_READ };
+        let response = self.call(kind, request, |to, request| async move { ClusterClient::new(to.channel).member_list(request).await });
         let mut members = response.await?.members;
         members.sort_unstable_by_key(|member| member.id);
         lock(&self.shared.last_known).members.clone_from(&members);

@@ -86,9 +86,3 @@ impl ProxyConfig {
         self.server.listen_client_urls.iter().try_for_each(|url| self.server.validate_listener("listen-addr", url))
     }
 }
-
-/// Parses a list of prefixes to mirror, in which `all` stands for all keys.
-pub(crate) fn mirror_prefixes(text: &str) -> Vec<String> {
-    let entries = text.split([',', '\n']).map(str::trim).filter(|entry| !entry.is_empty());
-    entries.map(|entry| if entry.eq_ignore_ascii_case("all") { String::new() } else { entry.to_owned() }).collect()
-}

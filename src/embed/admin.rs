@@ -17,15 +17,17 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
 use super::bootstrap::client::{Dialer, NodeClient, Reply, host_port};
-use super::bootstrap::paxos::{MembershipChange, NodeId, NodeRequest, NodeResponse, NodeStanding, Refusal, Role};
-use super::bootstrap::wire;
+use super::bootstrap::paxos::{JoinList, MembershipChange, NodeId, NodeRequest, NodeResponse, NodeStanding, Refusal, Role};
+use super::bootstrap::{records, wire};
 use super::config::{Backend, EmbedConfig, PEER_PORT, PROMOTE_TIMEOUT, address};
 use super::probe::nodes::ADDRESSES_MAX;
-use super::refusal::{AMBIGUOUS, NO_OWN_CA, NOT_A_NODE, UNREACHABLE, not_embedded};
 use super::security::Security;
+use crate::config::{INTERNET, source_ip};
+use crate::embed::cluster::refusal::{AMBIGUOUS, NO_OWN_CA, NOT_A_NODE, UNREACHABLE, not_embedded};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::founding::{Hello, OrderFailure};
@@ -37,8 +39,17 @@ use crate::tls::{NodeKey, certificate_pem};
 /// Timeout for a server to execute a request. It exceeds the timeout of the membership change itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a drain checks whether the server has handed over its vote.
-const DRAIN_POLL: Duration = Duration::from_millis(250);
+/// How often the servers are asked while waiting for a change.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the names in `JOIN` may take to resolve. After that they are dialed as they are.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the servers must report redundancy without a break: the time that they need to notice a failure and to tell each other.
+const REDUNDANCY_HOLD: Duration = Duration::from_secs(3);
+
+/// Servers poll each other every second, so an older report is from a server that is down.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// One node of the cluster, as a server sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,13 +102,15 @@ enum Request {
     Command(Kind),
 }
 
-/// A client for operators' requests. It finds a server through the nodes in `JOIN`.
+/// A client for operators' requests. It finds a server through the nodes in `JOIN`, or else through the node on this machine.
 ///
 /// All calls fail with `Unavailable` if no server answers, and with `Ineligible` if the request is refused: see
 /// [`membership`](super::membership) for the reasons.
 pub struct Admin {
     dialer: Dialer,
     addresses: Vec<String>,
+    /// The peer URL that a node with this configuration has on this machine, and the digest of its `JOIN`.
+    local: Option<(String, Bytes)>,
     /// The expected cluster. If `None`, the cluster of the first node that responds is used.
     cluster: Option<u128>,
     peer_port: u16,
@@ -125,11 +138,17 @@ impl Admin {
             security.use_own_ca(config, NodeId(key.derived_id()), key)?;
         }
         let admin = Admin::with(security.dialer, config.join_urls(), None);
-        Ok(Admin { peer_port: config.peer_port, drain_timeout: config.promotion_limit(), ..admin })
+        let detected = || {
+            let ip = config.listen_ip.filter(|ip| !ip.is_unspecified()).or_else(|| source_ip(INTERNET))?;
+            config.clone().with_advertise_ip(ip).peer_url().ok()
+        };
+        let join_digest = wire::id(JoinList::new(config.join.clone(), 0).id);
+        let local = config.peer_url().ok().or_else(detected).map(|url| (url.to_string(), join_digest));
+        Ok(Admin { local, peer_port: config.peer_port, drain_timeout: config.promotion_limit(), ..admin })
     }
 
     pub(super) fn with(dialer: Dialer, addresses: Vec<String>, cluster: Option<u128>) -> Admin {
-        Admin { dialer, addresses, cluster, peer_port: PEER_PORT, drain_timeout: PROMOTE_TIMEOUT }
+        Admin { dialer, addresses, local: None, cluster, peer_port: PEER_PORT, drain_timeout: PROMOTE_TIMEOUT }
     }
 
     /// Changes the servers, or removes a node.
@@ -176,9 +195,31 @@ impl Admin {
             if Instant::now() >= deadline {
                 return Err(Error::OutcomeUnknown(format!("{name} is still a server after {:?}", self.drain_timeout)));
             }
-            sleep(DRAIN_POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Waits until the cluster has all its servers, all are up and fit, and no change is due. The loss of any one node then stops no write,
+    /// unless the cluster is meant to have one server. Call this between the steps of a rolling operation.
+    ///
+    /// # Errors
+    /// `Unavailable` after the timeout, with the remaining problem.
+    pub async fn wait_until_redundant(&self, timeout: Duration) -> Result<()> {
+        let began = Instant::now();
+        let mut redundant_since = None;
+        loop {
+            let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await;
+            match listed.map_or_else(|err| Some(err.to_string()), |listed| listed.nodes.iter().find_map(pending)) {
+                None if redundant_since.get_or_insert_with(Instant::now).elapsed() >= REDUNDANCY_HOLD => return Ok(()),
+                None => {}
+                Some(pending) if began.elapsed() >= timeout => {
+                    return Err(Error::Unavailable(format!("the cluster is not redundant after {timeout:?}: {pending}")));
+                }
+                Some(_) => redundant_since = None,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Writes `ca.crt`, `client.crt` and `client.key` for etcd's clients into a directory. They are valid for a year, or until the CA is
@@ -217,9 +258,19 @@ impl Admin {
     /// Finds a server and sends it the request. Tries the configured addresses first, then the server addresses that those nodes report.
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
         let (mut tried, mut cluster) = (Vec::new(), self.cluster);
-        let mut next = VecDeque::from(self.addresses.clone());
+        let entries: Vec<String> = self.addresses.iter().map(|url| host_port(url).to_owned()).collect();
+        let records = records::resolve(&entries, LOOKUP_TIMEOUT).await.of_pools(&entries);
+        let mut next: VecDeque<String> = records.iter().map(|record| self.dialer.url(record)).chain(self.addresses.clone()).collect();
         let mut seen: BTreeSet<String> = next.iter().cloned().collect();
-        while let Some(url) = next.pop_front() {
+        let mut local = self.local.as_ref().filter(|(url, _)| !seen.contains(url));
+        loop {
+            if next.is_empty()
+                && let Some((url, join_digest)) = local.take()
+                && self.has_join(url, join_digest).await
+            {
+                next.extend(seen.insert(url.clone()).then(|| url.clone()));
+            }
+            let Some(url) = next.pop_front() else { break };
             let mut client = self.dialer.client(url.clone());
             let failure = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
                 Ok(NodeResponse::Present { known, .. }) if *cluster.get_or_insert(known.decision.cluster) != known.decision.cluster => {
@@ -243,6 +294,28 @@ impl Admin {
         }
         Err(Error::Unavailable(tried.join("; ")))
     }
+
+    /// Whether the node at a URL has the same `JOIN`. If it does not, it may belong to another cluster.
+    async fn has_join(&self, url: &str, join_digest: &Bytes) -> bool {
+        let reply = self.dialer.client(url.to_owned()).request(None, &NodeRequest::Hello).await;
+        reply.is_ok_and(|reply| reply.extension.report.is_some_and(|report| report.join_digest == join_digest))
+    }
+}
+
+/// The work that remains, as far as a listed node shows it.
+fn pending(listed: &ListedNode) -> Option<String> {
+    let name = &listed.who.as_ref().filter(|_| listed.is_member)?.name;
+    let is_recent = listed.last_contact_ms_ago.is_some_and(|ago| Duration::from_millis(ago) < REPORT_AGE_MAX);
+    match listed.report.as_ref().filter(|_| is_recent) {
+        None => Some(format!("server {name} does not answer")),
+        Some(_) if !listed.votes => Some(format!("server {name} does not vote yet")),
+        // An earlier release has no reconciler.
+        Some(report) if report.session == 0 => None,
+        Some(report) => match &report.assessment {
+            Some(assessment) => Some(assessment.pending.clone()).filter(|pending| !pending.is_empty()),
+            None => Some(format!("the server of {name} does not run")),
+        },
+    }
 }
 
 async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Request) -> Result<Outcome> {
@@ -251,7 +324,8 @@ async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Reque
         Request::Command(kind) => (NodeRequest::Present { from: None }, Some(Command { ticket: wire::id(ticket), kind: Some(kind) })),
     };
     let reply = client.exchange(REQUEST_TIMEOUT, Some(to), &request, Extension { command, ..Extension::default() }).await;
-    let Reply { response, extension } = reply.map_err(|status| Error::OutcomeUnknown(format!("{}: {}", client.url(), status.message())))?;
+    let Reply { response, extension, .. } =
+        reply.map_err(|status| Error::OutcomeUnknown(format!("{}: {}", client.url(), status.message())))?;
     let (reason, what) = match (response, extension.outcome) {
         (NodeResponse::Ordered { outcome: Ok(()), .. }, _) => return Ok(Outcome::default()),
         (NodeResponse::Ordered { outcome: Err(Refusal { reason, what }), .. }, _)

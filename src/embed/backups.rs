@@ -34,6 +34,8 @@ use crate::status::unix_ms;
 use crate::util::sync::lock;
 use crate::util::timetable::Timetable;
 
+pub(super) mod restore;
+
 /// How often the store is listed to find other nodes' backups. Object stores are listed less often, because each request may cost money.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
 const LIST_INTERVAL_REMOTE: Duration = Duration::from_secs(300);

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`paxos`] | the consensus: a state machine without clock, disk and network, which the tests exercise |
 //! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
+//! | `records`, `entries` | the DNS records of the names in the list, and the acceptors that follow from them |
 //! | `node_dir`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
@@ -26,6 +27,10 @@
 //! has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
 //! model in `tests/embed/bootstrap.rs` finds that execution.
 //!
+//! *A name with several records* stands for all of them. Nodes may see different records, so the table does not apply: a bootstrap needs
+//! every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters then take two groups of that size with no record
+//! in common.
+//!
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. *Every node of a cluster reports that
 //! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,
 //! the new node joins neither cluster and reports both, with their JOIN entries. It keeps doing so after a restart, even if one of the
@@ -37,7 +42,7 @@
 //!
 //! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
 //! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be
-//! promoted. A directory without a state file is a new node, even at an old address; it never takes the place of the node that was there.
+//! promoted. A directory without a state file is a new node, even at an old address. It gets a vote only by promotion.
 //!
 //! # Limitations
 //! - Two different lists may produce two clusters. Nodes with different lists take no part in each other's bootstrap (the log says so), but
@@ -45,7 +50,7 @@
 //! - If enough listed nodes lose their disks while no node of the cluster can reach them, they cannot distinguish this from a first start,
 //!   and bootstrap a second cluster. `KV_BOOTSTRAP=false` rules that out. Otherwise the younger cluster becomes read-only when it discovers
 //!   the older cluster.
-//! - Copying a node's directory to another node counts as a wipe. While both nodes are up, the copy is detected and neither node proposes.
+//! - Copying a node's directory to another node counts as a wipe. When the two nodes meet, one of them starts over with a new id.
 //! - Bootstrap with three entries needs all three up. That is the price of tolerating a wiped disk.
 //! - A founder (an initial server) that loses its disk before starting its server counts as dead from the start, and the other founders
 //!   continue. If it was the only server, the cluster never comes up.
@@ -59,9 +64,11 @@
 pub(crate) mod admin;
 pub(crate) mod client;
 pub(crate) mod driver;
+mod entries;
 pub(crate) mod node_dir;
 pub mod paxos;
 pub(crate) mod record_file;
+pub(crate) mod records;
 mod report;
 pub(crate) mod saver;
 pub(crate) mod state_file;

@@ -16,13 +16,14 @@
 //! # Names
 //! A variable and a key of the file have the same name: `KV_DATA_DIR` is `kv-data-dir` in the file. `KV_CONFIG_FILE` names the file. A
 //! variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error; an unknown variable is ignored.
+//! Whitespace, a byte order mark and quotes around a value are ignored, except in `ETCD_USERNAME`, `ETCD_PASSWORD` and `ETCD_NAMESPACE`.
 //!
 //! | variable | default | |
 //! |---|---|---|
 //! | `KV_BACKEND` | `embedded` | or `etcd`: the store is an external etcd, and this node is its client |
 //! | `KV_ADDR` | | with `etcd`: its endpoints, `host[:port],...` or `https://host[:port],...`, port 2379 by default |
-//! | `JOIN` | | with `embedded`: the nodes that may bootstrap the cluster, `host[:port],...`; the same on all nodes |
-//! | `KV_SERVERS` | `auto` | `1`, `3`, `5`, or `auto`: three if `JOIN` has three entries or more, otherwise one |
+//! | `JOIN` | | with `embedded`: the nodes that may bootstrap the cluster, `host[:port],...`; the same on all nodes. A name stands for all its records |
+//! | `KV_SERVERS` | `auto` | `1`, `3`, `5`, or `auto`: three if `JOIN` names three machines or more, otherwise one |
 //! | `KV_BOOTSTRAP` | `true` | `false`: the node only joins an existing cluster |
 //! | `KV_BOOTSTRAP_DELAY` | `4s` | how long an empty node listens for an existing cluster before it bootstraps one |
 //! | `KV_ZONE` | | the node's failure domain; servers are spread over zones |
@@ -80,9 +81,9 @@ use super::bootstrap::client::node_url;
 use super::bootstrap::paxos::JOIN_MAX;
 use super::bootstrap::token::Token;
 use super::bootstrap::wire::is_name;
-use super::placement::DEFAULT_PRIORITY;
 use crate::client::{Secret, TlsFiles};
 use crate::config::{AutoCompactionMode, BackupConfig, BackupLocation, Config, Url, redacted_location, source_ip, without_user};
+use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::error::{Error, Result};
 
 /// The default client port of a node's server.
@@ -121,7 +122,7 @@ pub enum Backend {
 /// How many servers a cluster has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Servers {
-    /// Three if the JOIN list has three entries or more, otherwise one.
+    /// Three if the JOIN list names three machines or more, otherwise one.
     #[default]
     Auto,
     /// One.
@@ -235,6 +236,8 @@ pub struct EmbedConfig {
     /// members and certificate files. The default differs from [`Config::default`] in that history is compacted: a thousand revisions are
     /// kept. Defragmentation needs no schedule: the server reclaims space automatically.
     pub server: Config,
+    /// The settings that keep the reading of an earlier release, each with a warning.
+    pub(crate) misread: Vec<(&'static str, String)>,
     /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::Interceptor>>,
 }
@@ -280,6 +283,7 @@ impl Default for EmbedConfig {
             mirror_max_bytes: crate::config::MIRROR_BYTES_MAX,
             health_port: None,
             backup: None,
+            misread: Vec::new(),
             interceptor: None,
             server: Config {
                 auto_compaction_mode: AutoCompactionMode::Revision,
@@ -416,8 +420,9 @@ impl EmbedConfig {
         self.join = join;
         match self.founders() {
             servers if ![1, 3, 5].contains(&servers) => return invalid(format!("KV_SERVERS is {servers}; it must be 1, 3, 5 or auto")),
-            servers if servers > self.join.len() => {
-                return invalid(format!("KV_SERVERS is {servers}, but JOIN has {} entries; name {servers} or more", self.join.len()));
+            servers if servers > self.join.len() && !self.join.iter().any(|entry| host::may_name_several(entry)) => {
+                let hint = format!("name {servers} or more, or a DNS name with a record for each node");
+                return invalid(format!("KV_SERVERS is {servers}, but JOIN has {} entries; {hint}", self.join.len()));
             }
             _ => {}
         }
@@ -457,6 +462,12 @@ impl EmbedConfig {
             return invalid(format!("the nodes would use plain text: KV_TLS_CA is not set, and this node's address is {own}; {hint}"));
         }
         Ok(())
+    }
+
+    /// Whether the node's server listens on all addresses, and so has to share its port with the local endpoint. The system passes
+    /// connections to the more specific address.
+    pub(super) fn shares_client_port(&self) -> bool {
+        self.backend == Backend::Embedded && !self.mirror.is_empty() && self.listening_ip().is_ok_and(|ip| ip.is_unspecified())
     }
 
     /// Whether only this machine can reach the nodes.
@@ -508,11 +519,20 @@ impl EmbedConfig {
         self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }
 
-    /// How many servers the cluster should have.
+    /// How many servers the cluster should have, if each entry of `JOIN` is one machine.
     pub fn founders(&self) -> usize {
+        self.servers_for(self.join.len())
+    }
+
+    /// Whether the number of servers follows from the number of machines in `JOIN`.
+    pub(super) fn has_auto_servers(&self) -> bool {
+        self.server_count.is_none() && self.servers == Servers::Auto
+    }
+
+    pub(super) fn servers_for(&self, machines: usize) -> usize {
         self.server_count.unwrap_or(match self.servers {
             Servers::One => 1,
-            Servers::Auto if self.join.len() < 3 => 1,
+            Servers::Auto if machines < 3 => 1,
             Servers::Three | Servers::Auto => 3,
         })
     }
@@ -560,7 +580,7 @@ impl EmbedConfig {
         node_url(&address, self.is_tls()).parse()
     }
 
-    /// The address of the local [endpoint](super::endpoint). A node that listens on a loopback IP uses that IP, so that nodes on one
+    /// The address of the local [endpoint](crate::embed::lifecycle::endpoint). A node that listens on a loopback IP uses that IP, so that nodes on one
     /// machine do not collide.
     pub(super) fn endpoint_address(&self) -> SocketAddr {
         let own = self.listen_ip.or_else(|| self.listening_ip().ok()).filter(IpAddr::is_loopback);

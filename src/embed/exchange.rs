@@ -6,38 +6,60 @@
 //!            record and a certificate, if needed
 //! ```
 //!
-//! The [prober](super::probe::nodes) sends the requests, and [`handler`] serves them, along with bootstrap and operator requests.
+//! The [prober](crate::embed::probe::nodes) sends the requests, and [`handler`] serves them, along with bootstrap and operator requests.
 //!
 //! # Invariants
 //! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id
 //!   that the TLS handshake has proved, so it cannot be relayed or sent in another node's name.
 //! - A record is accepted only from a server. The CA's key is sent only to a server, over TLS.
+//! - A node at a new address is recorded only once its previous address has been asked; see [`identity`].
 //! - A removed node is told of its removal, and otherwise learns no more than it could learn without presenting its id.
 
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::bootstrap::client::Reply;
-use super::bootstrap::paxos::{ClusterView, NodeId, NodeInfo, NodeRequest, NodeResponse, Role};
-use super::bootstrap::wire;
-use super::certificates;
-use super::context::{Departure, NodeContext};
-use super::member::raft_cluster_id;
-use super::membership::commands;
-use super::placement::DEFAULT_PRIORITY;
-use super::refusal::refusal;
+use super::cluster::identity::{self, Accused};
 use crate::api::peer::BootstrapHandler;
+use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, Reply};
+use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo, NodeRequest, NodeResponse, Role};
+use crate::embed::bootstrap::wire;
+use crate::embed::cluster::certificates;
+use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::member::raft_cluster_id;
+use crate::embed::cluster::refusal::refusal;
+use crate::embed::membership::commands;
+use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::proto::founding::Envelope;
 use crate::proto::node::{Extension, Report};
 use crate::status::unix_ms;
 use crate::tls::{self, NodeIdentity, Subject};
 use crate::util::sync::lock;
 
+/// How long a node's previous address has to answer. The sender of the poll that is being checked waits only a little longer.
+const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// How long a server that has moved waits for the other nodes before it starts, and how often it asks them.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The relation of a message's sender to this node.
+#[derive(PartialEq, Eq)]
+enum Sender {
+    /// Another node of this cluster.
+    Peer,
+    /// A copy of the node that runs at this peer URL.
+    Duplicate(String),
+    /// This node itself or a copy of it, a removed node, or a node of another cluster.
+    Other,
+}
+
 /// The handler for the requests at a node's peer port.
-pub(super) fn handler(node: &Arc<NodeContext>) -> BootstrapHandler {
+pub(in crate::embed) fn handler(node: &Arc<NodeContext>) -> BootstrapHandler {
     let node = node.clone();
     Arc::new(move |envelope, identity| {
         let node = node.clone();
@@ -72,9 +94,19 @@ impl NodeContext {
     }
 
     /// Processes the response to an [`announcement`](Self::announcement).
-    pub async fn absorb(&self, Reply { response, extension }: &Reply) {
+    pub async fn absorb(&self, Reply { response, extension, clock_offset_ms }: &Reply) {
         let NodeResponse::Present { who, known, .. } = response else { return };
-        if !self.observe(who, known.decision.cluster, Some(known), extension.report.as_ref()).await || !self.is_server(who.node) {
+        if who.node == self.me().node {
+            return self.meet_twin(who, extension.report.as_ref());
+        }
+        if !extension.holder.is_empty() {
+            return self.consider_accusation(who, known, extension).await;
+        }
+        if self.observe(who, known.decision.cluster, Some(known), extension.report.as_ref()).await != Sender::Peer {
+            return;
+        }
+        self.roster.set_clock_offset(who.node, *clock_offset_ms);
+        if !self.is_server(who.node) {
             return;
         }
         if extension.is_node_removed {
@@ -108,26 +140,100 @@ impl NodeContext {
         }
     }
 
+    /// Asks this node's previous address, the servers and `JOIN` whether this node is a copy, if it is a server that has moved. If it is a
+    /// copy, a departure is recorded.
+    pub async fn check_identity(&self) {
+        if let Some(known) = self.known().filter(|_| self.is_checking()) {
+            let mut urls: Vec<String> = known.servers.iter().map(|server| server.peer_url.clone()).collect();
+            let mut records = self.driver.records.clone();
+            let _ = timeout(HOLDER_TIMEOUT, records.wait_for(|records| records.has_looked_up(&self.join))).await;
+            urls.extend(self.join_urls());
+            // A refused connection proves nothing: another copy closes its port while its server starts.
+            let poll = async |url: String| loop {
+                let (request, extension) = self.announcement(&known);
+                if let Ok(reply) = self.client(url.clone()).exchange(REQUEST_TIMEOUT, None, &request, extension).await {
+                    self.absorb(&reply).await;
+                    if reply.response.who() != self.me().node {
+                        return;
+                    }
+                }
+                sleep(CHECK_INTERVAL).await;
+            };
+            let mut departure = self.departure.subscribe();
+            tokio::select! {
+                _ = timeout(CHECK_TIMEOUT, join_all(urls.into_iter().map(poll))) => {}
+                _ = departure.wait_for(Option::is_some) => {}
+            }
+        }
+        // A copy keeps reporting that it is checking, so that no other copy yields to it.
+        if self.departure.borrow().is_none() {
+            self.set_checked();
+        }
+    }
+
+    /// Handles a response which says that another process has this node's id.
+    async fn consider_accusation(&self, from: &NodeInfo, their_view: &ClusterView, extension: &Extension) {
+        let Some(view) = self.known().filter(|view| view.decision.cluster == their_view.decision.cluster) else { return };
+        self.note_duplicate(&self.me().name, [&extension.holder, &self.me().peer_url]);
+        let has_leader = self.member().is_some_and(|member| member.leadership.has_leader());
+        let accused = Accused { who: self.me(), role: self.role(), has_leader, view: &view };
+        if extension.has_leader && accused.believes(from, their_view) && self.other_process_of(from, &view).await.is_none() {
+            self.depart(Departure::Copied);
+        }
+    }
+
     // ---- On both sides
 
-    /// Records contact with another node, which belongs to `cluster`. Returns whether that node is in this node's cluster and has not been
-    /// removed.
-    async fn observe(&self, who: &NodeInfo, cluster: u128, view: Option<&ClusterView>, report: Option<&Report>) -> bool {
+    /// Asks the node at a URL who it is, without announcing this node.
+    async fn identify(&self, url: &str) -> Option<(NodeInfo, Option<Report>)> {
+        let mut client = self.client(url.to_owned());
+        let reply = timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()?.ok()?;
+        let NodeResponse::Present { who, .. } = reply.response else { return None };
+        Some((who, reply.extension.report))
+    }
+
+    /// The URL of another process with the sender's id, if one still runs where that node was last known.
+    async fn other_process_of(&self, sender: &NodeInfo, view: &ClusterView) -> Option<String> {
+        let contact = self.roster.get(sender.node);
+        let previous = identity::previous_url(contact.as_ref().map(|contact| &contact.who), view, sender)?;
+        let (holder, _) = self.identify(previous).await.filter(|(holder, _)| identity::is_other_process(holder, sender))?;
+        self.note_duplicate(&holder.name, [&holder.peer_url, &sender.peer_url]);
+        Some(holder.peer_url)
+    }
+
+    /// Handles a response with this node's own id.
+    fn meet_twin(&self, who: &NodeInfo, report: Option<&Report>) {
+        let own = self.report();
+        let twin = report.cloned().unwrap_or_default();
+        if twin.session == own.session {
+            return;
+        }
+        self.note_duplicate(&self.me().name, [&who.peer_url, &self.me().peer_url]);
+        if identity::yields_to(&own, &twin) {
+            self.depart(Departure::Copied);
+        }
+    }
+
+    /// Records contact with another node, which belongs to `cluster`.
+    async fn observe(&self, who: &NodeInfo, cluster: u128, view: Option<&ClusterView>, report: Option<&Report>) -> Sender {
         let Some(ours) = self.known() else {
             // Do not join a cluster that is read-only because it has discovered an older cluster.
             if let Some(view) = view.filter(|_| report.is_none_or(|report| report.older_clusters.is_empty())) {
                 self.driver.announced(view.clone()).await;
             }
-            return false;
+            return Sender::Other;
         };
         if cluster != ours.decision.cluster {
             if let Some(report) = report {
                 self.meet_foreign(&ours, cluster, report).await;
             }
-            return false;
+            return Sender::Other;
         }
         if who.node == self.me().node || self.is_removed(who.node) {
-            return false;
+            return Sender::Other;
+        }
+        if let Some(holder) = self.other_process_of(who, &ours).await {
+            return Sender::Duplicate(holder);
         }
         // Older releases send no report. Their nodes announce themselves only if they accept a promotion or are servers.
         let unreported = || Report { leader_priority: DEFAULT_PRIORITY, accepts_promotion: view.is_none(), ..Report::default() };
@@ -141,16 +247,18 @@ impl NodeContext {
             self.log_failure("store the cluster record", self.record.update(|own| own.add_older_clusters(&report.older_clusters)).await);
             self.apply_record();
         }
+        let server_target = report.server_target.filter(|_| self.role() == Role::Server);
         self.roster.note(who.clone(), report);
+        self.merge_server_target(server_target).await;
         let member = self.member();
         if let Some(member) = &member {
-            super::probe::rediscovery::hint(member, self, who);
+            crate::embed::cluster::rediscovery::hint(member, self, who);
         }
         // A server with a leader takes its view from the Raft membership.
         if let Some(view) = view.filter(|view| view.as_of > ours.as_of && member.is_none_or(|member| !member.leadership.has_leader())) {
             self.driver.learn(view.clone()).await;
         }
-        true
+        Sender::Peer
     }
 
     /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
@@ -209,6 +317,7 @@ impl NodeContext {
             *ticket = self.admin.ticket();
         }
         extension.report = Some(self.report());
+        extension.records = self.known().is_none().then(|| self.driver.seen.borrow().clone());
         Ok(wire::response(token, envelope, &response, &extension))
     }
 
@@ -231,13 +340,24 @@ impl NodeContext {
             return self.log_refusal(Some(who.node), &format!("node {} ({}) was removed from the cluster", who.node, who.name));
         }
         let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
-        if !self.observe(who, cluster, view.as_ref(), theirs.report.as_ref()).await {
-            return;
+        let is_twin = who.node == self.me().node && theirs.report.as_ref().is_none_or(|report| report.session != self.driver.session);
+        // A request may be old. Only a response proves that its sender is running now.
+        if is_twin
+            && self.is_checking()
+            && let Some((twin, report)) = self.identify(&who.peer_url).await.filter(|(twin, _)| twin.node == who.node)
+        {
+            self.meet_twin(&twin, report.as_ref());
+        }
+        let sender = self.observe(who, cluster, view.as_ref(), theirs.report.as_ref()).await;
+        response.has_leader = self.member().is_some_and(|member| member.leadership.has_leader());
+        match sender {
+            Sender::Peer => {}
+            Sender::Duplicate(holder) => return response.holder = holder,
+            Sender::Other => return,
         }
         let servers = self.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
         response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
         let Some(report) = theirs.report.as_ref().filter(|_| self.role() == Role::Server) else { return };
-        response.has_leader = self.member().is_some_and(|member| member.leadership.has_leader());
         response.nodes = self.roster.count_recent() as u32;
         response.authority_time_ms = unix_ms(self.record.authority_time());
         response.is_member_removed = self.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));

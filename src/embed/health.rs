@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
 //! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe |
+//! | `/readyz?redundant` | also whether the cluster has all its servers, and no change is due |
 //! | `/health` | the same check as `/readyz`, in the format of etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::status) |
@@ -32,18 +33,19 @@ use super::backups::NodeBackups;
 use super::bootstrap::driver::BootstrapProgress;
 use super::bootstrap::paxos::Role;
 use super::config::EmbedConfig;
-use super::context::NodeContext;
-use super::member::raft_cluster_id;
 use super::probe::Peer;
 use super::probe::foreign::ForeignCluster;
 use super::probe::status::ClientStatus;
-use super::replacement::ReplacementStatus;
+use super::reconcile::ReplacementStatus;
 use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, ServeOptions, Serving};
 use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::member::raft_cluster_id;
+use crate::embed::cluster::warnings::UNASSESSED;
 use crate::error::{Error, Result};
-use crate::metrics::node::WriteAccess;
+use crate::metrics::node::{WarningSource, WriteAccess};
 use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::status::{NodeNotes, NodeRole, NodeWarning, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
@@ -52,6 +54,7 @@ use crate::util::sync::lock;
 pub(super) struct Report {
     name: String,
     zone: String,
+    misread_settings: Vec<String>,
     availability: watch::Receiver<Availability>,
     peers: watch::Receiver<Vec<Peer>>,
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
@@ -115,15 +118,35 @@ impl Report {
         foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
         config: &EmbedConfig,
     ) -> Arc<Report> {
-        Arc::new(Report {
+        let report = Arc::new(Report {
             name: config.hostname.clone(),
             zone: config.zone.clone(),
+            misread_settings: config.misread.iter().map(|(_, warning)| warning.clone()).collect(),
             availability,
             peers,
             foreign_clusters,
             replacement: ReplacementStatus::new(config.replace_after),
             client_status: ClientStatus::default(),
             facts: Mutex::default(),
+        });
+        report.export_warnings(&report.facts().metrics);
+        report
+    }
+
+    /// Adds this node's warnings to a set of metrics.
+    pub fn export_warnings(self: &Arc<Self>, metrics: &Metrics) {
+        let report = Arc::downgrade(self);
+        let ids = move || report.upgrade().iter().flat_map(|report| report.notes().warnings).map(|warning| warning.parts().0).collect();
+        metrics.counters.node.set_warnings(WarningSource(Box::new(ids)));
+    }
+
+    /// The paths that a node adds to those of etcd.
+    pub fn paths(self: &Arc<Self>) -> ExtraPaths {
+        let report = self.clone();
+        Arc::new(move |path| match path {
+            "/v1/health" => Some((HeaderValue::from_static("application/json"), report.to_json().to_string())),
+            "/metrics" => Some((HeaderValue::from_static(TEXT_TYPE), report.facts().metrics.text())),
+            _ => None,
         })
     }
 
@@ -186,12 +209,14 @@ impl Report {
             server_failure.map(NodeWarning::ServerFailed),
             mirror.and_then(|mirror| mirror.failure()).map(|err| NodeWarning::MirrorFailed(err.to_string())),
         ];
+        let misread = self.misread_settings.iter().cloned().map(NodeWarning::SettingMisread);
+        let of_cluster = node.iter().flat_map(|node| node.warnings());
         let reports = node.iter().flat_map(|node| node.server_reports());
         NodeNotes {
             cluster,
             foreign_nodes: self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect(),
             zones: reports.map(|(member, report)| (member, report.zone)).filter(|(_, zone)| !zone.is_empty()).collect(),
-            warnings: warnings.into_iter().flatten().collect(),
+            warnings: warnings.into_iter().flatten().chain(misread).chain(of_cluster).collect(),
         }
     }
 
@@ -223,6 +248,15 @@ impl Checks for Report {
 
     fn is_learner(&self) -> bool {
         self.checks().is_some_and(|server| server.is_learner())
+    }
+
+    fn redundancy(&self) -> Result<(), String> {
+        let NodeFacts { role, cluster, node, .. } = self.facts();
+        // An external etcd does not depend on the nodes.
+        if role.is_some() && cluster.is_none() {
+            return Ok(());
+        }
+        node.upgrade().ok_or(UNASSESSED)?.check_redundancy()
     }
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
@@ -272,17 +306,10 @@ impl StatusSource for Report {
 pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) -> Result<Option<Serving>> {
     let Some(port) = port else { return Ok(None) };
     let listener = Listener::tcp(SocketAddr::new(ip, port), false).await.map_err(|error| error.of_setting("KV_HEALTH_PORT"))?;
-    let pages: ExtraPaths = {
-        let report = report.clone();
-        Arc::new(move |path| match path {
-            "/v1/health" => Some((HeaderValue::from_static("application/json"), report.to_json().to_string())),
-            "/metrics" => Some((HeaderValue::from_static(TEXT_TYPE), report.facts().metrics.text())),
-            _ => None,
-        })
-    };
     let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
-    let http =
-        Http::new(report.clone(), report.facts().metrics, versions).with_paths(pages).with_status(StatusPage::new(report.clone(), None));
+    let http = Http::new(report.clone(), report.facts().metrics, versions)
+        .with_paths(report.paths())
+        .with_status(StatusPage::new(report.clone(), None));
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
     Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)), uncertified: None })))

@@ -1,13 +1,13 @@
 //! How a node starts, changes its role, and stops.
 //!
 //! ```text
-//!   ┌──────────────── promoted, replaced, or taken over by a restored cluster ────────────────┐
+//!   ┌──────────────── promoted, replaced, moved, or starting over as a new node ──────────────┐
 //!   v                                                                                         │
 //! open the directory ──> join or bootstrap ──> start the server, if the role is server ──> serve ──> close
 //! ```
 //!
-//! The [`parts`] of a role are opened anew for each role. The [`outputs`] outlive them, so the host keeps one client. An unsupervised node
-//! loops back to the first step only during startup; after that it reports a failure instead.
+//! The [`parts`] of a role are opened anew for each role. The [`outputs`] and the local [`endpoint`] outlive them, so the host keeps one
+//! client. An unsupervised node loops back to the first step only during startup; after that it reports a failure instead.
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.
@@ -17,7 +17,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io::ErrorKind;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -26,15 +26,16 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::bootstrap::paxos::Role;
+use super::bootstrap::paxos::{NodeId, Role};
 use super::bootstrap::wire;
 use super::config::{Backend, EmbedConfig};
-use super::context::{Departure, NodeContext};
 use super::probe::nodes::NodeProber;
 use super::security::Security;
-use super::{backend_switch, health, membership};
+use super::{health, membership};
 use crate::api::Serving;
+use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::error::{Error, Result};
+use crate::proxy::ProxyPorts;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
@@ -43,9 +44,14 @@ pub(super) use self::outputs::RunningNode;
 use self::parts::NodeParts;
 use self::shutdown::{DRAIN, ShutdownLimit};
 
+mod advertise;
+mod backend_switch;
+mod endpoint;
 mod outputs;
 mod parts;
 mod shutdown;
+#[cfg(feature = "simulation")]
+pub(crate) mod simulated;
 
 /// The pause before a supervised node retries after a failure. It doubles up to the maximum, and is reset once the node has run for longer
 /// than the maximum.
@@ -75,9 +81,20 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
     let security = Security::open(&config)?;
     let (outputs, requests) = Outputs::new(&config, control.is_supervised);
     let (start_timeout, late) = (config.start_timeout, control.stop.child_token());
-    let (health_port, is_drained, limit) = Default::default();
-    let mut supervisor =
-        Supervisor { config, control, outputs: &outputs, started, late: late.clone(), security, health_port, is_drained, limit };
+    let mut supervisor = Supervisor {
+        detects_address: config.advertise_ip.is_none() && config.advertise_name.is_none(),
+        config,
+        control,
+        outputs: &outputs,
+        started,
+        late: late.clone(),
+        security,
+        has_moved: false,
+        health_port: None,
+        endpoint: None,
+        is_drained: Arc::default(),
+        limit: ShutdownLimit::default(),
+    };
     // The start is cancelled instead of dropped, because its resources must be closed in order.
     let timer = async {
         if !control.is_supervised {
@@ -94,6 +111,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
         never = timer => match never {},
     };
     outputs.close();
+    supervisor.close_endpoint().await;
     outputs.close_mirror().await;
     if let Some(port) = supervisor.health_port {
         port.stop(supervisor.limit.left(DRAIN)).await;
@@ -116,13 +134,19 @@ struct Supervisor<'a> {
     /// Cancelled when the start has to stop waiting for other nodes.
     late: CancellationToken,
     security: Security,
+    detects_address: bool,
+    /// Whether the node has followed a change of its address.
+    has_moved: bool,
     health_port: Option<Serving>,
+    /// The local endpoint, and the node whose certificate it presents.
+    endpoint: Option<(ProxyPorts, Option<NodeId>)>,
     is_drained: Arc<AtomicBool>,
     limit: ShutdownLimit,
 }
 
 impl Supervisor<'_> {
     async fn run(&mut self) -> Result<()> {
+        self.config.misread.iter().for_each(|(_, warning)| tracing::warn!("{warning}"));
         let warning = backend_switch::check(&self.config);
         self.outputs.report.set(|facts| facts.backend_switch = warning);
         if self.config.backend == Backend::Etcd {
@@ -130,13 +154,10 @@ impl Supervisor<'_> {
             self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
             self.outputs.connect(&self.config, &self.security, None)?;
             self.outputs.open_mirror(&self.config).await?;
-            let endpoint = self.outputs.open_endpoint(&self.config, None).await?;
+            self.open_endpoint().await?;
             self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
             self.control.stop.cancelled().await;
             self.limit.deadline = *lock(&self.control.deadline);
-            if let Some(endpoint) = endpoint {
-                endpoint.stop(self.limit.left(DRAIN)).await;
-            }
             return Ok(());
         }
         let mut backoff = RETRY_BACKOFF;
@@ -160,9 +181,45 @@ impl Supervisor<'_> {
         if self.started.is_none() && !self.control.stop.is_cancelled() {
             // The host keeps running, and decides what to do.
             self.outputs.fail(&failure);
+            self.close_endpoint().await;
             self.control.stop.cancelled().await;
         }
         Err(failure)
+    }
+
+    /// Opens the local endpoint, unless it is open or the node has no mirror. A node that has started over gets a new one, for its new key.
+    async fn open_endpoint(&mut self) -> Result<()> {
+        if self.endpoint.as_ref().is_none_or(|(_, node)| *node != self.security.node) {
+            self.close_endpoint().await;
+            let ports = self.outputs.open_endpoint(&self.config, self.security.dialer.tls.as_ref()).await?;
+            self.endpoint = ports.map(|ports| (ports, self.security.node));
+        }
+        Ok(())
+    }
+
+    async fn close_endpoint(&mut self) {
+        if let Some((ports, _)) = self.endpoint.take() {
+            ports.stop(self.limit.left(DRAIN)).await;
+        }
+    }
+
+    /// The node's address, unless it is configured.
+    fn detected_address(&self) -> Option<IpAddr> {
+        self.config.advertise_ip.filter(|_| self.detects_address)
+    }
+
+    /// Ends the role, so that the node starts again at its new address.
+    async fn move_to(&mut self, ip: IpAddr) -> RoleEnd {
+        if !self.control.is_supervised && self.started.is_none() {
+            return RoleEnd::Failed(Error::Failed(format!("the address of this machine has changed to {ip}: start the node again")));
+        }
+        tracing::warn!(before = ?self.config.advertise_ip, now = %ip, "the address of this machine has changed: restarting the node");
+        self.config.advertise_ip = Some(ip);
+        self.has_moved = true;
+        if let Some(port) = self.health_port.take() {
+            port.stop(Duration::ZERO).await;
+        }
+        RoleEnd::Changed
     }
 
     /// Opens the parts, runs the node in the role stored in its directory, and closes the parts.
@@ -192,7 +249,18 @@ impl Supervisor<'_> {
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
         }
-        parts.join(&config, &self.late).await?;
+        parts.open_port(&config).await?;
+        let moved = tokio::select! {
+            biased;
+            joined = parts.join(&self.late) => joined.map(|()| None)?,
+            ip = advertise::until_changed(self.detected_address(), self.has_moved, &node) => Some(ip),
+        };
+        if let Some(ip) = moved {
+            return Ok(self.move_to(ip).await);
+        }
+        if *node.departure.borrow() == Some(Departure::Copied) {
+            return self.depart(&node).await;
+        }
         outputs.connect(&config, &self.security, Some(&node))?;
         outputs.open_mirror(&config).await?;
         let prober = NodeProber::default();
@@ -236,14 +304,17 @@ impl Supervisor<'_> {
                 None => {}
             }
             parts.start_backups(&self.config, outputs).await?;
-            match parts.open_endpoint(&self.config, outputs).await {
-                Err(err) if self.started.is_some() && node.role() == Role::Client => return Err(err),
-                opened => node.log_failure("open the local etcd endpoint", opened),
+            if parts.server.is_none() || !endpoint::is_taken_by_server(&self.config) {
+                match self.open_endpoint().await {
+                    Err(err) if self.started.is_some() && (node.role() == Role::Client || parts.server.is_some()) => return Err(err),
+                    opened => node.log_failure("open the local etcd endpoint", opened),
+                }
             }
             outputs.publish(node.role(), parts.server.as_ref(), self.started, &control.stop);
             let is_server_down = node.role() == Role::Server && parts.server.is_none();
             let (mut departure, mut promoted) = (node.departure.subscribe(), node.driver.promoted());
             let pause = if is_server_down { backoff.next_delay_at(Instant::now()) } else { Duration::ZERO };
+            let mut moved = None;
             failure = tokio::select! {
                 biased;
                 () = control.stop.cancelled() => return Ok(RoleEnd::Stopped),
@@ -253,9 +324,16 @@ impl Supervisor<'_> {
                     return Ok(RoleEnd::Changed);
                 }
                 err = node.driver.failed(), if control.is_supervised => return Err(err),
-                err = parts.run_tasks(&self.config, prober, &outputs.report.replacement) => Some(err),
+                err = parts.run_tasks(&self.config, prober, &outputs.report.replacement, || outputs.uses_own_server()) => Some(err),
+                ip = advertise::until_changed(self.detected_address(), self.has_moved, node) => {
+                    moved = Some(ip);
+                    None
+                }
                 () = sleep(pause), if is_server_down => None,
             };
+            if let Some(ip) = moved {
+                return Ok(self.move_to(ip).await);
+            }
             if failure.is_none() {
                 failure = self.start_server(parts).await.err();
             }
@@ -264,12 +342,15 @@ impl Supervisor<'_> {
 
     /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or when a departure is
     /// recorded.
-    async fn start_server(&self, parts: &mut NodeParts) -> Result<()> {
+    async fn start_server(&mut self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
             if !parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record)) {
                 let _ = timeout(CERTIFICATE_WAIT, parts.wait_for_certificate(&self.config, &self.late)).await;
             }
             return Ok(());
+        }
+        if endpoint::is_taken_by_server(&self.config) {
+            self.close_endpoint().await;
         }
         let (cancel, mut departure) = (self.late.child_token(), parts.node.departure.subscribe());
         let timer = async {
@@ -308,24 +389,32 @@ impl Supervisor<'_> {
             self.control.stop.run_until_cancelled(timeout(EVICTION_WAIT, is_final)).await;
         }
         let departure = departure.borrow().unwrap_or(Departure::Replaced);
-        match departure {
-            Departure::Replaced => {
-                tracing::warn!("this node's server is no longer a member of the cluster: the node becomes a client");
-                node.driver.demote().await?;
-            }
-            Departure::Superseded(cluster) => {
-                tracing::warn!(
-                    cluster = format!("{cluster:032x}"),
-                    "this node's cluster was restored elsewhere: the node joins the restored one"
-                );
-                node.record.update_file(|file| file.successor = wire::id(cluster)).await?;
-            }
-            Departure::Evicted => {
-                node.record.update(|record| record.remove_node(node.me().node, std::time::SystemTime::now())).await?;
-                node.driver.evict().await?;
-                return Ok(RoleEnd::Failed(Error::Removed));
-            }
+        store_departure(node, departure).await?;
+        Ok(if changes_role && departure != Departure::Evicted { RoleEnd::Changed } else { RoleEnd::Failed(Error::Removed) })
+    }
+}
+
+/// Stores a departure, so that it takes effect when the directory is opened again.
+async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()> {
+    match departure {
+        Departure::Replaced => {
+            tracing::warn!("this node's server is no longer a member of the cluster: the node becomes a client");
+            node.driver.demote().await
         }
-        Ok(if changes_role { RoleEnd::Changed } else { RoleEnd::Failed(Error::Removed) })
+        Departure::Superseded(cluster) => {
+            tracing::warn!(
+                cluster = format!("{cluster:032x}"),
+                "this node's cluster was restored elsewhere: the node joins the restored one"
+            );
+            node.record.update_file(|file| file.successor = wire::id(cluster)).await
+        }
+        Departure::Copied => {
+            tracing::error!("this node's directory is a copy of another node's: it sets its data aside, and joins as a new node");
+            node.record.update_file(|file| file.copy_of = wire::id(node.me().node.0)).await
+        }
+        Departure::Evicted => {
+            node.record.update(|record| record.remove_node(node.me().node, std::time::SystemTime::now())).await?;
+            node.driver.evict().await
+        }
     }
 }

@@ -25,9 +25,11 @@
 //! removed again, along with any nodes promoted in the same change, and remains a client.
 //!
 //! # Automatic changes
-//! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once one of three or five
-//! servers has been silent for that long; `replacement.rs` has the rules. It also moves supervised servers to spread them over zones; see
-//! `placement.rs`.
+//! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once a server has been
+//! silent or missing for that long. In any case it promotes a node that appears on the machine of a silent server, and moves supervised
+//! servers to spread them over zones. `reconcile/reconciler.rs` has the rules.
+//!
+//! Growing raises the number of servers that the cluster keeps. Removing a live server lowers it, if that leaves one or three.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
@@ -70,7 +72,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::admin::Admin;
 pub use super::bootstrap::paxos::MembershipChange;
 use super::config::EmbedConfig;
-use super::context::NodeContext;
+use crate::embed::cluster::context::NodeContext;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::reason;
 

@@ -14,9 +14,9 @@ use super::config::EmbedConfig;
 use super::lifecycle::{self, Control, RunningNode};
 use super::membership::{HostChange, MembershipChange};
 use super::probe::Peer;
-use super::refusal::not_embedded;
 use crate::backup::{self, BackupInfo};
 use crate::client::{Client, Mirror};
+use crate::embed::cluster::refusal::not_embedded;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::util::sync::lock;
@@ -168,7 +168,7 @@ impl Node {
     /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
     /// | `mirror` | null if there is no mirror; otherwise its `source` (`copy`, `server` or `none`), `revision`, the local endpoint's `servedRevision`, `confirmedAt` in milliseconds since 1970, `fetches` (the number of full fetches), `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
-    /// | `warnings` | each with `id` and `message`: `older-cluster`, `backend-switched`, `server-failed`, `mirror-failed` |
+    /// | `warnings` | each with `id` and `message`; `docs/status-page.md` lists the ids |
     /// | `promoted` | whether this client becomes a server at its next start; formerly `enlisted` |
     /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
     /// | `servers` | as [`peers`](Self::peers) |

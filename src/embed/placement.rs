@@ -1,5 +1,4 @@
-//! Placement: which nodes should be servers, and which server should lead. The rules here are pure; [`steering`](super::steering) applies
-//! them.
+//! Placement: the ranking of nodes as servers, for the bootstrap and for the reconciler.
 //!
 //! Servers are spread over zones as evenly as the eligible nodes allow. A node without a zone ranks below a node in a zone with no server,
 //! and above a node in a zone that already has a server.

@@ -5,16 +5,15 @@
 //! | port | requests | results |
 //! |---|---|---|
 //! | client port of the servers | `store`: a linearizable read twice a second, a serializable read every two seconds | [availability](super::availability), latencies |
-//! | peer port of all nodes | `nodes`: an [exchange](super::exchange) of reports, every one to ten seconds | the servers and their addresses, foreign clusters, certificates, candidates to replace a dead server |
+//! | peer port of all nodes | `nodes`: an [exchange](crate::embed::exchange) of reports, every one to ten seconds | the servers and their addresses, foreign clusters, certificates, the entries of JOIN |
 //!
-//! Each prober is one task, with one connection to each address. The clients of a large cluster poll less often, and keep fewer connections
-//! ([`pace`](super::pace)).
+//! Each prober is one task, with one client for each address. The clients of a large cluster poll less often, and keep fewer connections
+//! ([`pace`](super::cluster::pace)).
 
-mod connection;
 pub(super) mod foreign;
 mod latency;
 pub(super) mod nodes;
-pub(super) mod rediscovery;
+mod server;
 pub(super) mod status;
 pub(super) mod store;
 

@@ -3,7 +3,7 @@
 //! ```text
 //! KV_TLS_CA, KV_TLS_CERT, KV_TLS_KEY     every port of the node is https; clients must present a certificate, and so must the node itself
 //! KV_PEER_TLS_CA, ..._CERT, ..._KEY      separate files for the peer port (bootstrap and replication); default: the files above
-//! KV_TOKEN, without these files          the cluster has its own CA; see `certificates`
+//! KV_TOKEN, without these files          the cluster has its own CA; see `cluster::certificates`
 //! KV_PLAINTEXT=true                      no certificates, on a trusted network
 //! none of them                           loopback only
 //!
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use super::bootstrap::client::{CONNECT_TIMEOUT, Dialer, is_tls};
 use super::bootstrap::paxos::{NodeId, NodeState, Role};
-use super::config::tls::{ETCD, NODES, PEERS};
+use super::config::tls::{ETCD, NODES, PEERS, older_tokens};
 use super::config::{Backend, EmbedConfig};
 use crate::channel::ChannelConnector;
 use crate::client::RemoteOptions;
@@ -96,7 +96,7 @@ impl Security {
             ca_setting: NODES.ca,
             tls_hint: HINT,
         };
-        let dialer = Dialer { token: config.token.clone(), previous_token: config.previous_token.clone(), connector, tls: None };
+        let dialer = Dialer { token: config.token.clone(), older_tokens: older_tokens(config), connector, tls: None };
         Ok(Security { dialer, acceptor, options, node: None })
     }
 

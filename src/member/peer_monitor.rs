@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::context::MemberContext;
 use super::leadership::peer_count;
 use crate::error::Error;
+use crate::peer::DUPLICATE;
 use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
@@ -42,14 +43,13 @@ pub(crate) const REMOVED: &str = "the member has been permanently removed from t
 /// Part of the message with which the peer port refuses a member whose data directory does not match the incarnation that it published.
 pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
 
-/// Whether a refusal says that member `id` has lost its data. The id is checked because the refusal may instead be about the refusing
-/// member.
-fn is_without_data(id: u64, refusal: &str) -> bool {
-    refusal.contains(OTHER_DATA) && refusal.starts_with(&format!("member {id:x} "))
+/// Whether a refusal gives this cause for member `id`. The id is checked because the refusal may instead be about the refusing member.
+fn has_cause(id: u64, cause: &str, refusal: &str) -> bool {
+    refusal.contains(cause) && refusal.starts_with(&format!("member {id:x} "))
 }
 
 /// The wall clock, as Unix time in milliseconds. `None` in a simulation, which must depend only on its seed.
-pub(super) fn wall_clock_ms() -> Option<i64> {
+pub(crate) fn wall_clock_ms() -> Option<i64> {
     #[cfg(feature = "simulation")]
     if crate::util::environment::is_simulated() {
         return None;
@@ -59,7 +59,7 @@ pub(super) fn wall_clock_ms() -> Option<i64> {
 
 /// A lower bound on how far another member's clock is ahead; negative if it is behind. The other member read its clock between `asked` and
 /// `answered`, so a slow response is never mistaken for drift.
-fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
+pub(crate) fn drift_ms(asked: i64, theirs: i64, answered: i64) -> i64 {
     // This member's clock may have been set back meanwhile.
     theirs.saturating_sub(theirs.clamp(asked.min(answered), asked.max(answered)))
 }
@@ -95,13 +95,16 @@ pub(super) async fn stop_removed(ctx: Arc<MemberContext>, grace: Duration) {
     ctx.fail(Error::Removed);
 }
 
-/// Stops this member if a peer's refusal says that this member was removed or has lost its data.
+/// Stops this member if a peer's refusal says that this member was removed, has lost its data, or is a copy.
 pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
     if reason == REMOVED {
         let has_applied = lock(&ctx.machine.members).is_removed(ctx.id());
         ctx.spawn(stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { NOTIFIED_GRACE }));
-    } else if is_without_data(ctx.id(), reason) {
+    } else if has_cause(ctx.id(), OTHER_DATA, reason) {
         // Stop immediately, because this member could otherwise vote, or be elected by members that lack the same entries.
+        ctx.fail(Error::Failed(reason.to_owned()));
+    } else if has_cause(ctx.id(), DUPLICATE, reason) && !ctx.leadership.has_leader() {
+        // The process that a leader talks to is the original, even if a restarted peer has met the copy first.
         ctx.fail(Error::Failed(reason.to_owned()));
     }
 }
@@ -205,8 +208,8 @@ mod tests {
     #[test]
     fn data_loss_refusal_stops_only_the_named_member() {
         let refusal = format!("member 1f (\"c\") {OTHER_DATA}, so it has lost the entries that it acknowledged");
-        assert!(is_without_data(0x1f, &refusal) && !is_without_data(0x1, &refusal) && !is_without_data(0x2a, &refusal));
-        assert!(!is_without_data(0x1f, REMOVED));
+        assert_eq!([0x1f, 0x1, 0x2a].map(|id| has_cause(id, OTHER_DATA, &refusal)), [true, false, false]);
+        assert!(!has_cause(0x1f, OTHER_DATA, REMOVED));
     }
 
     #[test]

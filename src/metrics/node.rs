@@ -8,9 +8,9 @@
 //!
 //! A server outside the embedded mode has none of these series. Unknown latencies are omitted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use prometheus_client::encoding::EncodeGaugeValue;
@@ -30,7 +30,7 @@ pub struct EndpointFigures {
     pub p99: Option<Duration>,
 }
 
-/// Statistics on the dead servers that this server replaced automatically while it was the leader. See `embed::replacement`.
+/// Statistics on the dead servers that this server replaced automatically while it was the leader. See `embed::reconcile`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplacementFigures {
     /// Replacements started, meaning that a client was promoted in a server's place.
@@ -59,6 +59,15 @@ impl WriteAccess {
     }
 }
 
+/// Returns the ids of a node's current warnings.
+pub(crate) struct WarningSource(pub Box<dyn Fn() -> BTreeSet<&'static str> + Send + Sync>);
+
+impl fmt::Debug for WarningSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("WarningSource")
+    }
+}
+
 /// The metrics of an embedded node.
 #[derive(Debug, Default)]
 pub struct NodeFigures {
@@ -67,6 +76,7 @@ pub struct NodeFigures {
     is_bootstrapping: Mutex<Option<bool>>,
     replacements: Mutex<Option<ReplacementFigures>>,
     endpoints: Mutex<BTreeMap<String, EndpointFigures>>,
+    warnings: Mutex<Option<Arc<WarningSource>>>,
 }
 
 impl NodeFigures {
@@ -89,6 +99,10 @@ impl NodeFigures {
         *lock(&self.is_bootstrapping) = Some(is_bootstrapping);
     }
 
+    pub(crate) fn set_warnings(&self, source: WarningSource) {
+        *lock(&self.warnings) = Some(Arc::new(source));
+    }
+
     /// Sets the statistics of automatic replacements.
     pub fn set_replacements(&self, figures: ReplacementFigures) {
         *lock(&self.replacements) = Some(figures);
@@ -104,6 +118,14 @@ impl NodeFigures {
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     if let Some(waiting) = *lock(&node.is_bootstrapping) {
         page.gauge("quorate_node_bootstrapping", "Whether this node is still waiting for other nodes to start", i64::from(waiting))?;
+    }
+    let source = lock(&node.warnings).clone();
+    if let Some(warnings) = source.map(|source| source.0()) {
+        page.gauge("quorate_node_warnings", "Conditions of this node or its cluster that need attention", warnings.len() as i64)?;
+        if !warnings.is_empty() {
+            let mut family = page.family("quorate_node_warning", "A warning in this node's health", MetricType::Gauge)?;
+            warnings.into_iter().try_for_each(|id| family.encode_family(&[("id", id)])?.encode_gauge(&1_i64))?;
+        }
     }
     let Some((read, write)) = *lock(&node.access) else { return Ok(()) };
     page.gauge("quorate_node_can_read", "Whether this node can read the store", i64::from(read))?;

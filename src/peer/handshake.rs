@@ -99,16 +99,19 @@ async fn upgrade(socket: Box<dyn ByteStream>, url: &Url) -> Result<Box<dyn ByteS
 }
 
 /// Responds to the hello of a member that dialed this member. `admit` decides whether the stream is accepted.
-pub(super) async fn accept<T>(
+pub(super) async fn accept<T, F: Future<Output = Result<T, Status>>>(
     mut socket: Box<dyn ByteStream>,
     local: &Local,
-    admit: impl FnOnce(&Hello) -> Result<T, Status>,
+    admit: impl FnOnce(Hello) -> F,
 ) -> Result<(T, Opened), Status> {
     let accepting = async {
         let mut decoder = Decoder::default();
         let hello = receive_hello(&mut socket, &mut decoder).await??;
-        let known_lane = Lane::try_from(hello.lane).map_err(|_| Status::unimplemented(format!("unknown lane {}", hello.lane)));
-        match known_lane.and_then(|_| admit(&hello)) {
+        let admitted = match Lane::try_from(hello.lane) {
+            Ok(_) => admit(hello).await,
+            Err(_) => Err(Status::unimplemented(format!("unknown lane {}", hello.lane))),
+        };
+        match admitted {
             Ok(admitted) => {
                 send(&mut socket, kind::HELLO, &local.hello(hello.from, hello.lane())).await?;
                 Ok((admitted, Opened { socket, decoder, hello }))

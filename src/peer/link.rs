@@ -20,12 +20,14 @@ use super::address::Addresses;
 use super::handshake::{self, DialError, Opened};
 use super::resolver::Resolver;
 use super::round_trips::RoundTrips;
-use super::{CallError, Local, Method, Request, stopping, unary};
+use super::{CallError, DUPLICATE, Local, Method, Request, stopping, unary};
 use crate::channel::peer::PeerChannel;
 use crate::config::Url;
 use crate::metrics::peers::PeerMetrics;
 use crate::proto::peer::MembersRequest;
-use crate::proto::stream::{Condition, Lane};
+use crate::proto::stream::{Condition, Hello, Lane};
+use crate::util::environment::{Fault, has_fault};
+use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
 mod stream;
@@ -56,6 +58,7 @@ pub(crate) struct Link {
     demand: Notify,
     /// Cancelled to stop the dialing task.
     unused: CancellationToken,
+    duplicates: LogLimiter,
 }
 
 #[derive(Default)]
@@ -116,6 +119,7 @@ impl Link {
             changed: watch::Sender::default(),
             demand: Notify::new(),
             unused: local.draining.child_token(),
+            duplicates: LogLimiter::default(),
             local,
         });
         let dialer = link.clone();
@@ -336,6 +340,34 @@ impl Link {
 
     // ---- Streams
 
+    /// Checks that the sender of a hello is the member's only process. If the link leads to another process, that one is called now: only a
+    /// response proves that the sender is a copy, and only a closed stream proves that the member has restarted.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` for a copy; `Unavailable` while neither is proven.
+    pub(super) async fn check_session(self: &Arc<Self>, hello: &Hello) -> Result<(), Status> {
+        let other = || lock(&self.state).stream(Lane::Control).filter(|stream| stream.hello.session != hello.session).cloned();
+        while let Some(stream) = other().filter(|_| !has_fault(Fault::CopiesAccepted)) {
+            let limit = self.local.ping_interval;
+            let route = Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) };
+            if let Ok(Ok(_)) = timeout(limit, route.call(Method::Members, MembersRequest::default(), limit)).await {
+                if let Some(unreported) = self.duplicates.admit() {
+                    let peer = format_args!("{:x}", self.id);
+                    tracing::warn!(%peer, unreported, "refused a second process of a member: its data directory was copied");
+                }
+                return Err(Status::failed_precondition(format!(
+                    "member {:x} {DUPLICATE}, so this data directory is a copy: delete it, and add a new member (etcdctl member add). \
+                     To move the member, stop the other process first",
+                    self.id
+                )));
+            }
+            if other().is_some_and(|current| Arc::ptr_eq(&current, &stream)) {
+                return Err(Status::unavailable(format!("the previous process of member {:x} may still be running", self.id)));
+            }
+        }
+        Ok(())
+    }
+
     /// Makes a new stream available for calls. The returned future runs the stream.
     pub(super) fn attach(self: &Arc<Self>, opened: Opened, is_outbound: bool) -> impl Future<Output = ()> + use<> {
         let stream = Stream::new(opened.hello, is_outbound);
@@ -481,10 +513,11 @@ impl Link {
         let url = self.url()?;
         let open = async |lane| {
             let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
-            self.local.handler().and_then(|handler| handler.admit(&opened.hello)).map_err(|refusal| {
-                // Report `Unavailable`, because the local member refused the remote member, not the reverse.
-                DialError::Failed(Status::unavailable(refusal.message()))
-            })?;
+            // Report `Unavailable`, because the local member refused the remote member, not the reverse.
+            let refused = |refusal: Status| DialError::Failed(Status::unavailable(refusal.message()));
+            let hello = opened.hello;
+            self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
+            self.check_session(&hello).await.map_err(refused)?;
             self.local.spawn(self.attach(opened, true));
             Ok(())
         };

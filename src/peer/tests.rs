@@ -227,6 +227,20 @@ async fn member_is_notified_when_no_longer_admitted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn second_process_is_refused_until_the_first_is_gone() {
+    let pair = pair();
+    let first = pair.transports[1].local.hello(0, Lane::Control);
+    let second = Hello { session: first.session.wrapping_add(1), ..first };
+    let check = async |hello| pair.links[0].check_session(&hello).await.map_err(|status| status.code());
+    assert_eq!(check(first).await, Ok(()));
+    assert_eq!(check(second).await, Err(Code::FailedPrecondition));
+    pair.is_cut.store(true, Ordering::Relaxed);
+    assert_eq!(check(second).await, Err(Code::Unavailable));
+    sleep(LIMIT).await;
+    assert_eq!(check(second).await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn bad_handshakes_end_without_a_link() {
     let transport = transport(1, &Member::default());
     let frame = |kind, message: &[u8]| {

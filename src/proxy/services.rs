@@ -134,6 +134,10 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
     router
 }
 
+fn revision(response: &RangeResponse) -> i64 {
+    response.header.map_or(0, |header| header.revision)
+}
+
 impl Proxy {
     fn caller(&self, call: &CallInfo) -> Client {
         self.client_for(&call.credentials())
@@ -155,13 +159,31 @@ impl Proxy {
     async fn range_locally(&self, client: &Client, request: &RangeRequest) -> Option<RangeResponse> {
         let mirror = self.mirror.as_ref().filter(|_| request.serializable)?;
         self.await_own_writes().await;
-        client.range_from(mirror, request).await
+        let shown = self.shown.load(Ordering::Relaxed);
+        let response = client.range_from(mirror, request).await.filter(|response| revision(response) >= shown || client.is_store_lost())?;
+        self.shown.fetch_max(revision(&response), Ordering::Relaxed);
+        Some(response)
     }
 
     async fn range(&self, client: Client, request: RangeRequest) -> Result<RangeResponse> {
         if let Some(response) = self.range_locally(&client, &request).await {
             return Ok(response);
         }
+        if !request.serializable || !self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request)) {
+            return self.forward_range(&client, request).await;
+        }
+        let shown = self.shown.load(Ordering::Relaxed);
+        let mut response = self.forward_range(&client, request.clone()).await?;
+        if revision(&response) < shown && !client.is_store_lost() {
+            // The server lags. If even a quorum is behind, the store was restored.
+            response = self.forward_range(&client, RangeRequest { serializable: false, ..request }).await?;
+            let _ = self.shown.compare_exchange(shown, revision(&response), Ordering::Relaxed, Ordering::Relaxed);
+        }
+        self.shown.fetch_max(revision(&response), Ordering::Relaxed);
+        Ok(response)
+    }
+
+    async fn forward_range(&self, client: &Client, request: RangeRequest) -> Result<RangeResponse> {
         let serializable = request.serializable && !self.orders_reads;
         client.range(RangeRequest { serializable, ..request }).await.map_err(|err| match err {
             // etcd's Go client would retry a read for seconds after `Unavailable`, instead of showing the error.
@@ -173,9 +195,10 @@ impl Proxy {
     }
 
     async fn range_stream(&self, client: Client, request: RangeRequest) -> Result<Responses<RawMessage>> {
+        let is_mirrored = request.serializable && self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request));
         let response = match self.range_locally(&client, &request).await {
             Some(response) => response,
-            None if self.has_namespace || self.orders_reads || client.is_store_lost() => self.range(client, request).await?,
+            None if is_mirrored || self.has_namespace || self.orders_reads || client.is_store_lost() => self.range(client, request).await?,
             None => {
                 let kind = if request.serializable { CallKind::LOCAL_READ } else { CallKind::READ };
                 return client.forward_stream(kind, "/etcdserverpb.KV/RangeStream", RawMessage::of(&request), &MetadataMap::new()).await;

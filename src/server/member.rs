@@ -121,8 +121,7 @@ impl OpenMember {
                     let (peers, identity) = tokio::join!(peers, Self::identify(config, IdScheme::Sha1, &connector, given_up));
                     peers.and(identity)?
                 }
-                Origin::Promoted(promotion) => join_promoted(config, promotion, &connector, given_up).await?,
-                _ => Self::identify(config, IdScheme::Sha256, &connector, given_up).await?,
+                origin => Self::identify_node(config, origin, &connector, given_up).await?,
             })?;
         }
         let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
@@ -207,6 +206,22 @@ impl OpenMember {
             return join_cluster(config, connector, given_up).await;
         }
         initial_identity(config, ids, connector).await
+    }
+
+    /// As [`identify`](Self::identify), for the member of an embedded node.
+    ///
+    /// # Errors
+    /// `Config`; `Removed` if its promotion was cancelled.
+    pub async fn identify_node(
+        config: &Config,
+        origin: &Origin,
+        connector: &ChannelConnector,
+        given_up: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Identity> {
+        match origin {
+            Origin::Promoted(promotion) => join_promoted(config, promotion, connector, given_up).await,
+            _ => Self::identify(config, IdScheme::Sha256, connector, given_up).await,
+        }
     }
 
     /// Connects the parts and starts them. Returns when the member can serve.

@@ -18,9 +18,10 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::{Cluster, STARTS_MAX};
+use super::{Cluster, PEER_PORT, STARTS_MAX};
 use crate::channel::ByteStream;
 use crate::channel::transport::{PeerTransport, SimulatedNetwork};
+use crate::config::Url;
 use crate::peer::Method;
 use crate::proto::peer::AppendRequest;
 use crate::util::sync::lock;
@@ -30,6 +31,9 @@ mod unary;
 
 /// The maximum time for which a chunk occupies its link before other connections get their turn.
 const CHUNK_MS: u64 = 10;
+
+/// The name whose records are [set](Net::set_records) for each host.
+pub const POOL: &str = "nodes.test";
 
 /// The conditions of one direction between two members.
 #[derive(Clone, Debug)]
@@ -79,6 +83,8 @@ struct NetworkState {
     /// Partitioned pairs, as (from, to).
     cut: BTreeSet<(usize, usize)>,
     hosts: BTreeMap<usize, HostNetwork>,
+    /// The hosts that each host finds under [`POOL`].
+    records: BTreeMap<usize, Vec<usize>>,
     /// The time until which each link is busy sending.
     busy: BTreeMap<(usize, usize), Instant>,
     calls: BTreeMap<String, u64>,
@@ -105,8 +111,8 @@ impl Path {
 
 impl Net {
     pub(super) fn new(rng: StdRng) -> Net {
-        let (links, cut, hosts, busy, calls) = Default::default();
-        let inner = NetworkState { rng, conditions: NetworkConditions::default(), links, cut, hosts, busy, calls };
+        let (links, cut, hosts, records, busy, calls) = Default::default();
+        let inner = NetworkState { rng, conditions: NetworkConditions::default(), links, cut, hosts, records, busy, calls };
         Net { inner: Mutex::new(inner), changed: Notify::new() }
     }
 
@@ -145,6 +151,17 @@ impl Net {
     pub fn set_host(&self, member: usize, host: HostNetwork) {
         lock(&self.inner).hosts.insert(member, host);
         self.changed.notify_waiters();
+    }
+
+    /// Sets the hosts that a host finds under [`POOL`].
+    pub fn set_records(&self, host: usize, records: Vec<usize>) {
+        lock(&self.inner).records.insert(host, records);
+    }
+
+    /// The addresses of a name or an IP address, as a host sees them.
+    fn resolve(&self, host: usize, name: &str) -> Vec<IpAddr> {
+        let records = lock(&self.inner).records.get(&host).filter(|_| name == POOL).cloned().unwrap_or_default();
+        records.into_iter().map(Cluster::ip).chain(name.parse().ok()).collect()
     }
 
     /// How many times each method was called.
@@ -232,16 +249,18 @@ impl SimulatedNetwork for Dialer {
     }
 
     fn lookup(&self, process: u64, name: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
-        let host = self.0.upgrade().map(|cluster| cluster.net.host(member_of(process))).unwrap_or_default();
-        let address = name.parse().ok().filter(|_| !host.lookups_fail);
+        let member = member_of(process);
+        let found = self.0.upgrade().map(|cluster| (cluster.net.host(member), cluster.net.resolve(member, name)));
+        let (host, addresses) = found.unwrap_or_default();
+        let addresses = Some(addresses).filter(|addresses| !addresses.is_empty() && !host.lookups_fail);
         Box::pin(async move {
             reach(Instant::now() + Duration::from_millis(host.lookup_ms)).await;
-            address.map(|address| vec![address]).ok_or_else(|| io::Error::other("the name server does not answer"))
+            addresses.ok_or_else(|| io::Error::other("the name server does not answer"))
         })
     }
 
     fn stream(&self, process: u64, addresses: &[IpAddr]) -> BoxFuture<'static, io::Result<Option<Box<dyn ByteStream>>>> {
-        let url = addresses.first().map_or_else(String::new, |address| format!("http://{address}:2380"));
+        let url = addresses.first().map_or_else(String::new, |address| format!("http://{address}:{PEER_PORT}"));
         let connecting = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(stream::connect(self.0.clone(), member_of(process), url)));
         async move { connecting.await? }.boxed()
     }
@@ -249,7 +268,8 @@ impl SimulatedNetwork for Dialer {
 
 /// Opens a TCP connection to a URL. Returns its path, and the start count of the accepting member.
 async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path, u64)> {
-    let to = (0..cluster.slot_count()).find(|member| Cluster::peer_url(*member) == url);
+    let address = url.parse::<Url>().ok().and_then(|url| cluster.net.resolve(from, url.host()).first().copied());
+    let to = (0..cluster.slot_count()).find(|member| Some(Cluster::ip(*member)) == address);
     let path = Path::dialed(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
     cluster.net.travel(path, 0).await;
     if cluster.is_powered_off(path.to) {
@@ -257,7 +277,7 @@ async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path,
         sleep(Duration::from_secs(10)).await;
         return Err(io::ErrorKind::TimedOut.into());
     }
-    let start = cluster.ready_member(path.to).map(|_| cluster.starts(path.to));
+    let start = cluster.is_listening(path.to).then(|| cluster.starts(path.to));
     cluster.net.travel(path.back(), 0).await;
     Ok((path, start.ok_or(io::ErrorKind::ConnectionRefused)?))
 }

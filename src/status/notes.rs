@@ -28,6 +28,15 @@ pub(crate) enum NodeWarning {
     /// The server of a supervised node has failed, and the node keeps running without it.
     ServerFailed(String),
     MirrorFailed(String),
+    /// A setting keeps the reading of an earlier release.
+    SettingMisread(String),
+    DuplicateNode(String),
+    ClockOffset(String),
+    JoinUnreachable(String),
+    /// The cluster tolerates fewer failures than it should.
+    NotRedundant(String),
+    /// A change of the servers is due or in progress.
+    ServersChanging(String),
 }
 
 impl NodeWarning {
@@ -38,6 +47,12 @@ impl NodeWarning {
             NodeWarning::BackendSwitched(text) => ("backend-switched", text),
             NodeWarning::ServerFailed(text) => ("server-failed", text),
             NodeWarning::MirrorFailed(text) => ("mirror-failed", text),
+            NodeWarning::SettingMisread(text) => ("setting-misread", text),
+            NodeWarning::DuplicateNode(text) => ("duplicate-node", text),
+            NodeWarning::ClockOffset(text) => ("clock-offset", text),
+            NodeWarning::JoinUnreachable(text) => ("join-unreachable", text),
+            NodeWarning::NotRedundant(text) => ("not-redundant", text),
+            NodeWarning::ServersChanging(text) => ("servers-changing", text),
         }
     }
 }

@@ -66,6 +66,27 @@ fn node_problem(found: &NodeWarning) -> Problem {
             let action = "The node uses the other servers, and retries. Remove the cause, or run `quorate node replace`.";
             warning(id, "This node's server does not run", detail, action)
         }
+        NodeWarning::SettingMisread(_) => {
+            warning(id, "A setting is not read as it was meant", detail, "Write the value as it is in use, or move the data.")
+        }
+        NodeWarning::DuplicateNode(_) => {
+            let action = "Stop the copy, and start it with an empty data directory (docs/embedding.md).";
+            warning(id, "Two processes have the id of one node", detail, action)
+        }
+        NodeWarning::ClockOffset(_) => {
+            warning(id, "A clock is wrong", detail, "Synchronize the clocks, such as with NTP. Certificates depend on them.")
+        }
+        NodeWarning::JoinUnreachable(_) => {
+            let action = "Set `JOIN` to nodes that exist, or to a DNS name with their addresses, and restart the nodes one at a time.";
+            warning(id, "JOIN leads to no node", detail, action)
+        }
+        NodeWarning::NotRedundant(_) => {
+            let action = "Restart no other node until this is resolved: `quorate node wait` waits for that.";
+            warning(id, "The cluster tolerates fewer failures than it should", detail, action)
+        }
+        NodeWarning::ServersChanging(_) => {
+            warning(id, "The servers are being changed", detail, "This completes automatically: `quorate node wait` waits for it.")
+        }
     }
 }
 
@@ -76,8 +97,10 @@ impl Status {
             Some(problem) => vec![problem],
             None => self.servers.iter().filter_map(|server| self.server_problem(server)).collect(),
         };
+        let has_server_problem = !problems.is_empty();
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
-        problems.extend(self.notes.warnings.iter().map(node_problem));
+        let is_effect = |found: &NodeWarning| matches!(found, NodeWarning::NotRedundant(_)) && has_server_problem;
+        problems.extend(self.notes.warnings.iter().filter(|found| !is_effect(found)).map(node_problem));
         if let Some(reason) = self.access.refusal.as_ref().filter(|_| problems.iter().all(|found| found.severity != Severity::Critical)) {
             let action = "An election finishes within seconds: refresh this page. If this persists, read the servers' logs, and check \
                           the free space on their disks and the network between them (docs/recovery.md).";

@@ -45,6 +45,14 @@ pub enum Fault {
     WasteIsKept,
     /// The log is kept for a lagging follower, however large it grows.
     UnboundedLog,
+    /// Nodes and members accept a second process with the id of a running one.
+    CopiesAccepted,
+    /// A bootstrap does not wait for the nodes at all records of a name.
+    SilentRecordsIgnored,
+    /// Missing servers are not promoted.
+    NoRefill,
+    /// A node reports redundancy, whatever the state of the servers.
+    BlindHealth,
 }
 
 /// A limit in bytes. A simulation divides it by the same factor as the log's segments, so that its small loads reach the limit.

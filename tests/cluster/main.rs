@@ -4,6 +4,7 @@
 mod backup;
 mod basics;
 mod common;
+mod copies;
 mod corruption;
 mod members;
 mod objects;

@@ -9,9 +9,11 @@
 //! `QUORATE_BIN` selects another binary.
 
 mod chaos;
+mod copies;
 mod fleet;
 mod life;
 mod loopback;
+mod machines;
 mod placement;
 mod roles;
 mod tls;

@@ -151,8 +151,8 @@ pub async fn aimed(cluster: Arc<Cluster>, fault: Fault, mut rng: StdRng, until: 
                 rest(&mut rng, 2000, 4000).await;
                 cluster.resume(leader);
             }
-            // The liveness phase injects the faults for these bugs.
-            Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped | Fault::WasteIsKept | Fault::UnboundedLog => {}
+            // The liveness phase or another scenario injects the faults for the other bugs.
+            _ => {}
         }
     }
 }

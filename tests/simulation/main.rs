@@ -12,6 +12,8 @@
 //! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one seed, with its trace in a file
 //! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim random_seeds # with a built-in bug, which must be found
 //! ```
+//! `nodes.rs` runs embedded nodes in the same way.
+//!
 //! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. Coverage is
 //! checked as well: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
 mod distance;
@@ -19,6 +21,7 @@ mod faults;
 mod joint;
 mod liveness;
 mod load;
+mod nodes;
 mod one_way;
 mod scenario;
 mod space;
@@ -27,11 +30,11 @@ mod verify;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use harness::setting;
-use quorate::sim::Fault;
+use quorate::sim::{Cluster, Fault};
 
 use scenario::Report;
 
@@ -99,13 +102,6 @@ thread_local! {
     static IS_EXPECTED: Cell<bool> = const { Cell::new(false) };
 }
 
-fn fault() -> Option<Fault> {
-    let name = std::env::var("QUORATE_SIM_FAULT").ok()?;
-    let all = BUILT_IN_BUGS.map(|(fault, _)| fault);
-    let found = all.into_iter().find(|fault| format!("{fault:?}") == name);
-    Some(found.unwrap_or_else(|| panic!("QUORATE_SIM_FAULT={name}: there are {all:?}")))
-}
-
 fn listen_for_panics() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {
@@ -127,28 +123,52 @@ fn run(seed: u64, fault: Option<Fault>, record_events: bool) -> Report {
 
 /// Like `run`, with faults that reveal the bug `aim`, whether or not it is built in.
 fn play(seed: u64, fault: Option<Fault>, aim: Option<Fault>, record_events: bool) -> Report {
+    simulate(seed, fault, |cluster| scenario::play(cluster, seed, aim, record_events))
+}
+
+/// Runs a scenario, and adds the panics of its tasks to its report.
+fn simulate<F: Future<Output = Report>>(seed: u64, fault: Option<Fault>, scenario: impl FnOnce(Arc<Cluster>) -> F) -> Report {
     listen_for_panics();
     PANICS.take();
     IS_EXPECTED.set(fault.is_some());
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
-    let mut report = quorate::sim::run(seed, fault, dir.path(), |cluster| scenario::play(cluster, seed, aim, record_events));
+    let mut report = quorate::sim::run(seed, fault, dir.path(), scenario);
     IS_EXPECTED.set(false);
     report.violations.extend(PANICS.take().into_iter().map(|panic| format!("a task has panicked: {panic}")));
     report
 }
 
-fn command(seed: u64, fault: Option<Fault>) -> String {
-    let fault = fault.map_or_else(String::new, |fault| format!("QUORATE_SIM_FAULT={fault:?} "));
-    format!("{fault}QUORATE_SIM_FROM={seed} QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=trace.txt cargo sim")
+/// A kind of simulation, which a test runs for many seeds.
+struct Suite {
+    /// The name of that test.
+    test: &'static str,
+    run: fn(u64, Option<Fault>, bool) -> Report,
+    failed_before: &'static [(u64, &'static str)],
+    required_events: &'static [&'static str],
+    built_in_bugs: &'static [(Fault, &'static str)],
 }
 
-fn text(seed: u64, fault: Option<Fault>, report: &Report) -> String {
-    let shown: String = report.violations.iter().take(5).map(|violation| format!("  {violation}\n")).collect();
-    format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {}", report.violations.len(), command(seed, fault))
+const MEMBERS: Suite =
+    Suite { test: "random_seeds", run, failed_before: FAILED_BEFORE, required_events: REQUIRED_EVENTS, built_in_bugs: &BUILT_IN_BUGS };
+
+impl Suite {
+    fn fault(&self) -> Option<Fault> {
+        let name = std::env::var("QUORATE_SIM_FAULT").ok()?;
+        let all: Vec<Fault> = self.built_in_bugs.iter().map(|(fault, _)| *fault).collect();
+        let found = all.iter().copied().find(|fault| format!("{fault:?}") == name);
+        Some(found.unwrap_or_else(|| panic!("QUORATE_SIM_FAULT={name}: there are {all:?}")))
+    }
+
+    fn describe(&self, seed: u64, fault: Option<Fault>, report: &Report) -> String {
+        let shown: String = report.violations.iter().take(5).map(|violation| format!("  {violation}\n")).collect();
+        let fault = fault.map_or_else(String::new, |fault| format!("QUORATE_SIM_FAULT={fault:?} "));
+        let command = format!("{fault}QUORATE_SIM_FROM={seed} QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=trace.txt cargo sim {}", self.test);
+        format!("seed {seed}: {} violations, starting with\n{shown}to reproduce: {command}", report.violations.len())
+    }
 }
 
 /// Runs seeds on all processors. Returns the reports of the seeds that failed, and the total counts of the events seen.
-fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Vec<String>, BTreeMap<String, u64>) {
+fn run_all(suite: &Suite, seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Vec<String>, BTreeMap<String, u64>) {
     let jobs = setting("QUORATE_SIM_JOBS").unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get() as u64));
     let (seeds, failed, sums) = (Mutex::new(seeds), Mutex::new(Vec::new()), Mutex::new(BTreeMap::new()));
     let (many, done) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -160,13 +180,13 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Ve
             scope.spawn(|| {
                 while !many.load(SeqCst) {
                     let Some(seed) = lock(&seeds).next() else { return };
-                    let report = run(seed, fault, false);
+                    let report = (suite.run)(seed, fault, false);
                     let count = done.fetch_add(1, SeqCst) + 1;
                     if count % 500 == 0 {
                         println!("{count} seeds, {} failed", lock(&failed).len());
                     }
                     if !report.violations.is_empty() {
-                        let text = text(seed, fault, &report);
+                        let text = suite.describe(seed, fault, &report);
                         println!("{text}");
                         lock(&failed).push(text);
                         many.store(lock(&failed).len() >= 20 || fault.is_some(), SeqCst);
@@ -183,14 +203,14 @@ fn run_all(seeds: impl Iterator<Item = u64> + Send, fault: Option<Fault>) -> (Ve
     (failed.into_inner().unwrap_or_default(), sums.into_inner().unwrap_or_default())
 }
 
-#[test]
-fn random_seeds_violate_no_invariant() {
-    let fault = fault();
+/// Runs the seeds that the environment selects.
+fn check_seeds(suite: &Suite) {
+    let fault = suite.fault();
     if let Ok(path) = std::env::var("QUORATE_SIM_TRACE") {
         let seed = setting("QUORATE_SIM_FROM").expect("QUORATE_SIM_TRACE is for one seed, QUORATE_SIM_FROM");
-        let report = run(seed, fault, true);
+        let report = (suite.run)(seed, fault, true);
         std::fs::write(&path, report.lines.join("\n")).expect("failed to write the trace");
-        assert!(report.violations.is_empty(), "{}", text(seed, fault, &report));
+        assert!(report.violations.is_empty(), "{}", suite.describe(seed, fault, &report));
         return;
     }
     let began = Instant::now();
@@ -200,15 +220,21 @@ fn random_seeds_violate_no_invariant() {
         Some(count) => Box::new(from..from + count),
         None => Box::new((from..).take_while(move |_| began.elapsed() < limit)),
     };
-    let before = FAILED_BEFORE.iter().map(|(seed, _)| *seed).filter(|_| fault.is_none());
+    let before = suite.failed_before.iter().map(|(seed, _)| *seed).filter(|_| fault.is_none());
     println!("new seeds from {from}");
-    let (failed, sums) = run_all(before.chain(seeds), fault);
-    let unseen: Vec<&str> = REQUIRED_EVENTS.iter().copied().filter(|event| sums.get(*event).is_none_or(|times| *times == 0)).collect();
+    let (failed, sums) = run_all(suite, before.chain(seeds), fault);
+    let unseen: Vec<&str> =
+        suite.required_events.iter().copied().filter(|event| sums.get(*event).is_none_or(|times| *times == 0)).collect();
     let seeds = sums.get("seeds").copied().unwrap_or(0);
     let sums: String = sums.iter().map(|(event, times)| format!("\n  {times} {event}")).collect();
     println!("in {:?}:{sums}", began.elapsed());
     assert!(failed.is_empty(), "{} seeds failed; the first: {}", failed.len(), failed.first().map_or("", String::as_str));
     assert!(fault.is_some() || seeds < COVERAGE_SEEDS || unseen.is_empty(), "{seeds} seeds have never seen {unseen:?}");
+}
+
+#[test]
+fn random_seeds_violate_no_invariant() {
+    check_seeds(&MEMBERS);
 }
 
 /// A broken checker would pass every run, so the checkers must find each built-in bug. The same run without the bug must pass.
@@ -230,12 +256,12 @@ fn checkers_find_built_in_bugs() {
 #[cfg_attr(not(tokio_unstable), ignore = "needs a tokio with a seedable RNG: cargo sim")]
 fn same_seed_gives_same_run() {
     let mut lines = 0;
-    for seed in 1..=6 {
-        let [once, again] = [(); 2].map(|()| run(seed, None, true));
+    for (suite, seed) in (1..=6).map(|seed| (&MEMBERS, seed)).chain((1..=2).map(|seed| (&nodes::NODES, seed))) {
+        let [once, again] = [(); 2].map(|()| (suite.run)(seed, None, true));
         if once.trace != again.trace {
             let differ = once.lines.iter().zip(&again.lines).position(|(a, b)| a != b).unwrap_or(0);
             let around = |lines: &[String]| lines.iter().skip(differ.saturating_sub(5)).take(8).cloned().collect::<Vec<_>>().join("\n");
-            panic!("seed {seed}, line {differ}:\n{}\n---\n{}", around(&once.lines), around(&again.lines));
+            panic!("{}, seed {seed}, line {differ}:\n{}\n---\n{}", suite.test, around(&once.lines), around(&again.lines));
         }
         lines += once.trace.1;
     }

@@ -56,6 +56,7 @@ async fn execute(command: NodeCommand, config: &EmbedConfig) -> Result<String, E
             admin.rotate_ca().await.map(|()| "the nodes move to a new CA within a minute; then write new credentials".into())
         }
         NodeCommand::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
+        NodeCommand::Wait(timeout) => admin.wait_until_redundant(timeout).await.map(|()| "the cluster has all its servers".into()),
         _ => Err(unsupported()),
     }
 }

@@ -34,12 +34,18 @@ pub(crate) struct Router {
     pub(in crate::client) timers: Timers,
     /// Whether a member that has stopped will be started again.
     restarts_member: bool,
+    /// The router for the callers of the node's local endpoint. It follows this one, and its remote calls are forwarded ones.
+    forwarding: Option<Arc<Router>>,
 }
 
+#[derive(Clone)]
 pub(in crate::client) struct Route {
     pub member: Option<InProcess>,
     uses_member: bool,
+    /// The other servers.
     pub remote: RemoteBackend,
+    /// This node's server over a socket, and then the others: for forwarded calls that have no in-process form. `None` with an external etcd.
+    own_first: Option<RemoteBackend>,
     pub replaced: CancellationToken,
 }
 
@@ -48,24 +54,52 @@ impl Route {
     pub fn local(&self) -> Option<&InProcess> {
         self.member.as_ref().filter(|_| self.uses_member)
     }
+
+    /// The backend for encoded calls.
+    pub fn encoded(&self) -> &RemoteBackend {
+        self.own_first.as_ref().filter(|_| self.uses_member).unwrap_or(&self.remote)
+    }
+
+    /// Whether the store consists of embedded nodes, and so has no users.
+    pub fn is_embedded(&self) -> bool {
+        self.own_first.is_some()
+    }
+
+    fn forwarded(&self) -> Route {
+        let own_first = self.own_first.as_ref().map(|remote| remote.on_behalf_of(None));
+        Route { remote: self.remote.on_behalf_of(None), own_first, ..self.clone() }
+    }
 }
 
 impl Router {
     /// Routes calls to a remote client, whose runtime also runs the timers. Returns `None` for any other client.
     pub fn new(remote: &Client, restarts_member: bool) -> Option<Arc<Router>> {
         let ClientBackend::Remote(remote) = &remote.backend else { return None };
-        let route = Route { member: None, uses_member: false, remote: remote.clone(), replaced: CancellationToken::new() };
-        Some(Arc::new(Router { route: RwLock::new(Arc::new(route)), timers: remote.timers.clone(), restarts_member }))
+        let route = Route { member: None, uses_member: false, remote: remote.clone(), own_first: None, replaced: CancellationToken::new() };
+        let router = |route, forwarding| {
+            Arc::new(Router { route: RwLock::new(Arc::new(route)), timers: remote.timers.clone(), restarts_member, forwarding })
+        };
+        let forwarding = router(route.forwarded(), None);
+        Some(router(route, Some(forwarding)))
+    }
+
+    /// The router for calls on behalf of a proxy's caller.
+    pub(in crate::client) fn forwarding(self: &Arc<Self>) -> Arc<Router> {
+        self.forwarding.as_ref().unwrap_or(self).clone()
     }
 
     pub fn client(self: &Arc<Self>) -> Client {
         Client { backend: ClientBackend::Routed(self.clone()), namespace: None, gate: None }
     }
 
-    /// Replaces the remote client.
-    pub fn set_remote(&self, client: &Client) {
-        let ClientBackend::Remote(remote) = &client.backend else { return };
-        self.replace(|route| route.remote = remote.clone());
+    /// Replaces the remote clients: that of the other servers, and that of all servers with this node's first.
+    pub fn set_remote(&self, others: &Client, own_first: Option<&Client>) {
+        let remote = |client: &Client| if let ClientBackend::Remote(remote) = &client.backend { Some(remote.clone()) } else { None };
+        let Some(others) = remote(others) else { return };
+        self.replace(|route| {
+            route.remote = others;
+            route.own_first = own_first.and_then(remote);
+        });
     }
 
     /// Sets the in-process client, and whether calls go to it.
@@ -85,10 +119,11 @@ impl Router {
 
     fn replace(&self, change: impl FnOnce(&mut Route)) {
         let mut current = write(&self.route);
-        let Route { member, uses_member, remote, .. } = &**current;
-        let mut next =
-            Route { member: member.clone(), uses_member: *uses_member, remote: remote.clone(), replaced: CancellationToken::new() };
+        let mut next = Route { replaced: CancellationToken::new(), ..Route::clone(&current) };
         change(&mut next);
+        if let Some(forwarding) = &self.forwarding {
+            *write(&forwarding.route) = Arc::new(next.forwarded());
+        }
         std::mem::replace(&mut *current, Arc::new(next)).replaced.cancel();
     }
 

@@ -18,10 +18,8 @@ use std::sync::{Arc, Mutex};
 use http::HeaderValue;
 use tonic::{Code, Status};
 
-use super::failure::{CallFailure, classify};
 use super::options::Secret;
 use super::with_leader;
-use crate::channel::error_chain;
 use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
@@ -64,16 +62,6 @@ enum UserToken {
 /// The version of the token that a call was made with.
 #[derive(Clone, Copy)]
 pub(crate) struct TokenVersion(u64);
-
-/// The effect of a failed call on its connection.
-pub(crate) enum ConnectionFault {
-    /// The connection works: the member responded.
-    None,
-    /// The token was rejected, and is discarded. The call may succeed with a new token.
-    Token,
-    /// The connection is broken, for this reason.
-    Broken(String),
-}
 
 impl Credentials {
     pub fn new(name: &str, password: &Secret) -> Credentials {
@@ -119,12 +107,9 @@ impl AuthChannel {
         true
     }
 
-    /// Determines what a failed call means for this connection.
-    pub fn classify(&self, version: TokenVersion, status: &Status) -> ConnectionFault {
-        match classify(status) {
-            CallFailure::Unauthorized(err) if self.invalidate_token(version, &err) => ConnectionFault::Token,
-            _ => std::error::Error::source(status).map_or(ConnectionFault::None, |source| ConnectionFault::Broken(error_chain(source))),
-        }
+    /// Whether a call can be made without a login.
+    pub fn is_authenticated(&self) -> bool {
+        self.credentials.0.as_ref().is_none_or(|user| user.version().is_some())
     }
 
     /// Requests a token if the client needs one and does not have one yet.

@@ -61,6 +61,17 @@ impl Connections {
         Ok(Connections { configured, state, connecting, connector, connect_timeout: options.connect_timeout })
     }
 
+    /// Separate connections to one endpoint, with the same certificates and login.
+    pub fn to_one(&self, url: Url, tcp_timeout: Duration, connect_timeout: Duration) -> Connections {
+        Connections {
+            configured: tokio::sync::watch::channel(vec![url]).1,
+            state: Mutex::default(),
+            connecting: tokio::sync::Mutex::new(()),
+            connector: self.connector.clone().limited(tcp_timeout, connect_timeout),
+            connect_timeout,
+        }
+    }
+
     /// All endpoints, the configured ones first.
     pub fn endpoints(&self) -> Vec<Url> {
         let mut urls = self.configured.borrow().clone();

@@ -11,6 +11,7 @@ use super::token::{Kind, Token};
 use super::wire;
 use crate::channel::ChannelConnector;
 use crate::channel::peer::PeerChannel;
+use crate::member::{drift_ms, wall_clock_ms};
 use crate::proto::founding::Envelope;
 use crate::proto::founding::founding_client::FoundingClient;
 use crate::proto::node::Extension;
@@ -46,8 +47,8 @@ pub(crate) fn is_tls(url: &str) -> bool {
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub token: Token,
-    /// The token that other nodes may still have during a rotation.
-    pub previous_token: Token,
+    /// The tokens that other nodes may still have, during a rotation or an upgrade.
+    pub older_tokens: Vec<Token>,
     pub connector: ChannelConnector,
     /// Set if the cluster has its own CA.
     pub tls: Option<NodeTls>,
@@ -58,7 +59,7 @@ impl Dialer {
     pub fn client(&self, url: String) -> NodeClient {
         let seen = Arc::default();
         let channel = self.channel(&seen);
-        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, uses_previous_token: false }
+        NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, older_token: None }
     }
 
     fn channel(&self, seen: &Arc<Mutex<Option<NodeIdentity>>>) -> PeerChannel {
@@ -83,8 +84,7 @@ impl Dialer {
 
     /// Returns the token to use for verifying a request and sealing its response.
     pub fn token_of(&self, request: &Envelope) -> &Token {
-        let is_previous = self.previous_token.is_set() && self.previous_token.verify(Kind::Request, request).is_ok();
-        if is_previous { &self.previous_token } else { &self.token }
+        self.older_tokens.iter().find(|older| older.verify(Kind::Request, request).is_ok()).unwrap_or(&self.token)
     }
 }
 
@@ -92,6 +92,8 @@ impl Dialer {
 pub(crate) struct Reply {
     pub response: NodeResponse,
     pub extension: Extension,
+    /// A lower bound on how far the node's clock is ahead of this one; negative if it is behind.
+    pub clock_offset_ms: i64,
 }
 
 /// A client of one node. Clones share the connection, if there is one.
@@ -103,7 +105,8 @@ pub(crate) struct NodeClient {
     /// The identity from the last TLS handshake, and whether it applies to the current connection.
     seen: Arc<Mutex<Option<NodeIdentity>>>,
     is_identified: bool,
-    uses_previous_token: bool,
+    /// The index of the older token that seals the requests, unless the current token does.
+    older_token: Option<usize>,
 }
 
 impl NodeClient {
@@ -138,20 +141,24 @@ impl NodeClient {
         extension: Extension,
     ) -> Result<Reply, Status> {
         let extension = Extension { key: self.dialer.key(), ..extension };
-        match self.call(limit, to, request, &extension).await {
-            Err(status) if status.code() == Code::Unauthenticated && self.dialer.previous_token.is_set() => {
-                self.uses_previous_token = !self.uses_previous_token;
-                self.call(limit, to, request, &extension).await
+        let older_tokens = self.dialer.older_tokens.len();
+        for _ in 0..older_tokens {
+            match self.call(limit, to, request, &extension).await {
+                Err(status) if status.code() == Code::Unauthenticated => {
+                    self.older_token = Some(self.older_token.map_or(0, |index| index + 1)).filter(|next| *next < older_tokens);
+                }
+                reply => return reply,
             }
-            reply => reply,
         }
+        self.call(limit, to, request, &extension).await
     }
 
     async fn call(&mut self, limit: Duration, to: Option<NodeId>, request: &NodeRequest, extension: &Extension) -> Result<Reply, Status> {
         self.connect().await?;
-        let token = if self.uses_previous_token { &self.dialer.previous_token } else { &self.dialer.token };
+        let token = self.older_token.and_then(|index| self.dialer.older_tokens.get(index)).unwrap_or(&self.dialer.token);
         let envelope = wire::request(token, to, request, extension);
         let sent = envelope.clone();
+        let asked = wall_clock_ms();
         let response = self.channel.call(limit, |transport| async move {
             FoundingClient::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX).say(sent).await
         });
@@ -165,7 +172,9 @@ impl NodeClient {
             // over TLS.
             self.channel = self.dialer.channel(&self.seen);
         }
-        Ok(Reply { response, extension })
+        let clocks = asked.zip(extension.report.as_ref().and_then(|report| report.clock_ms)).zip(wall_clock_ms());
+        let clock_offset_ms = clocks.map_or(0, |((asked, theirs), answered)| drift_ms(asked, theirs, answered));
+        Ok(Reply { response, extension, clock_offset_ms })
     }
 
     async fn connect(&mut self) -> Result<(), Status> {

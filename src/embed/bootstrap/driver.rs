@@ -7,6 +7,7 @@
 //!
 //! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -20,10 +21,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::client::{Dialer, NodeClient, Reply};
+use super::entries::JoinEntries;
 use super::paxos::{ClusterView, Effect, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role};
+use super::records::{self, Records};
 use super::report::{conflict, waiting_for};
 use super::saver::Saver;
 use crate::error::{Error, Result};
+use crate::proto::node::SeenRecords;
+use crate::util::environment;
 use crate::util::sync::lock;
 
 /// The time between two ticks of Paxos.
@@ -46,6 +51,8 @@ pub(crate) enum BootstrapProgress {
     Waiting(String),
     Bound(Role, ClusterView),
     Removed,
+    /// Another node at an entry of the list runs on a copy of this directory, and keeps the id.
+    Copied,
     /// The driver has failed.
     Failed(Error),
 }
@@ -79,22 +86,37 @@ pub(crate) struct Driver {
     pub promotion: Option<PromotionGrant>,
     /// This node's identity and addresses, as sent to other nodes.
     pub me: NodeInfo,
+    /// Random for each start. It distinguishes this node from a copy.
+    pub session: u64,
+    /// The DNS records of `JOIN`.
+    pub records: watch::Receiver<Records>,
+    /// The records that this node reports to others while it belongs to no cluster.
+    pub seen: watch::Receiver<SeenRecords>,
     stop: CancellationToken,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Driver {
-    /// Starts the driver on the current runtime.
-    pub fn start(paxos: PaxosNode, saver: Saver, dialer: &Dialer) -> Driver {
+    /// Starts the driver on the current runtime. `join` is the configured list, which may differ from the list in effect. With `is_auto`,
+    /// the number of servers follows from the number of machines.
+    pub fn start(paxos: PaxosNode, join: &[String], is_auto: bool, saver: Saver, dialer: &Dialer) -> Driver {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
             .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
         let (progress_sender, progress) = watch::channel(first);
         let (promoted_sender, promoted) = watch::channel(false);
         let (me, promotion) = (paxos.me().clone(), paxos.promotion().cloned());
-        let entry = |entry: &String| JoinEntry { client: dialer.client(dialer.url(entry)), who: None, pending: 0, error: None };
+        let names: BTreeSet<String> = join.iter().chain(&paxos.list().entries).cloned().collect();
+        let (records_sender, records) = watch::channel(Records::default());
+        let (seen_sender, seen) = watch::channel(SeenRecords::default());
+        let session = environment::random();
         let core = Core {
-            entries: paxos.list().entries.iter().map(entry).collect(),
+            entries: Vec::new(),
+            join: JoinEntries::new(paxos.list(), is_auto),
+            records: records.clone(),
+            seen: seen_sender,
+            dialer: dialer.clone(),
+            session,
             paxos,
             saver,
             progress: progress_sender,
@@ -105,13 +127,16 @@ impl Driver {
         };
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
-        let task = tokio::spawn(async move {
+        let searching = progress.clone();
+        let is_searching = move || matches!(*searching.borrow(), BootstrapProgress::Waiting(_));
+        let task = tokio::spawn(environment::owned(async move {
             tokio::select! {
                 () = stopped => {}
+                never = records::follow(&names, &records_sender, is_searching) => match never {},
                 () = core.run(queue) => {}
             }
-        });
-        Driver { inputs, progress, promoted, promotion, me, stop, task: Mutex::new(Some(task)) }
+        }));
+        Driver { inputs, progress, promoted, promotion, me, session, records, seen, stop, task: Mutex::new(Some(task)) }
     }
 
     /// Whether the node has been promoted since it started, and so becomes a server at its next start.
@@ -210,6 +235,8 @@ impl Drop for Driver {
 
 /// An entry of the list.
 struct JoinEntry {
+    /// `host:port`.
+    address: String,
     client: NodeClient,
     /// The node that last responded at this address.
     who: Option<NodeId>,
@@ -218,8 +245,8 @@ struct JoinEntry {
     error: Option<String>,
 }
 
-/// The outcome of a request to the entry with this index, and the client with its connection.
-type EntryResponse = (usize, NodeClient, Result<Reply, Status>);
+/// The outcome of a request to the entry with this address, and the client with its connection.
+type EntryResponse = (String, NodeClient, Result<Reply, Status>);
 
 /// The task that owns the [`PaxosNode`].
 struct Core {
@@ -227,7 +254,13 @@ struct Core {
     saver: Saver,
     progress: watch::Sender<BootstrapProgress>,
     promoted: watch::Sender<bool>,
+    /// The entries of the list in effect, in its order.
     entries: Vec<JoinEntry>,
+    join: JoinEntries,
+    records: watch::Receiver<Records>,
+    seen: watch::Sender<SeenRecords>,
+    dialer: Dialer,
+    session: u64,
     requests: FuturesUnordered<BoxFuture<'static, EntryResponse>>,
     /// The last log message about missing nodes, and its time.
     logged: String,
@@ -253,6 +286,7 @@ impl Core {
                 },
                 Some(response) = self.requests.next() => self.handle_response(response).await,
                 _ = ticks.tick() => {
+                    self.update_entries();
                     let effects = self.paxos.tick();
                     self.report();
                     if self.paxos.bound().is_some() {
@@ -293,6 +327,28 @@ impl Core {
         self.carry_out(effects, None).await
     }
 
+    /// Applies the current records to the list, while the node belongs to no cluster.
+    fn update_entries(&mut self) {
+        if !matches!(self.paxos.state(), NodeState::Unbound(_)) {
+            return;
+        }
+        if self.records.has_changed().unwrap_or(false) || self.seen.borrow().addresses.is_empty() {
+            self.seen.send_replace(self.join.seen(&self.records.borrow_and_update(), records::is_of_this_machine));
+        }
+        let (addresses, open) = self.join.current(&self.seen.borrow());
+        let mut before = std::mem::take(&mut self.entries);
+        for address in &addresses {
+            self.entries.push(match before.iter().position(|entry| entry.address == *address) {
+                Some(at) => before.swap_remove(at),
+                None => {
+                    let client = self.dialer.client(self.dialer.url(address));
+                    JoinEntry { address: address.clone(), client, who: None, pending: 0, error: None }
+                }
+            });
+        }
+        self.paxos.set_entries(addresses, open);
+    }
+
     /// Sends a request to an entry. All requests except `Hello` are addressed to a specific node, whose ID `Hello` discovers.
     fn send(&mut self, at: usize, request: NodeRequest) {
         let Some(entry) = self.entries.get_mut(at) else { return };
@@ -301,38 +357,57 @@ impl Core {
         if entry.pending >= most || !is_hello && entry.who.is_none() {
             return;
         }
+        // Dialing a name whose records are not known yet could mistake a whole pool for one machine.
+        if let Some(obstacle) = self.records.borrow().obstacle(&entry.address) {
+            entry.error = Some(obstacle);
+            return;
+        }
         entry.pending += 1;
-        let (mut client, who) = (entry.client.clone(), entry.who);
+        let mut client = entry.client.clone();
+        let who = entry.who;
+        let address = entry.address.clone();
         self.requests.push(
             async move {
                 let response = client.request(who, &request).await;
-                (at, client, response)
+                (address, client, response)
             }
             .boxed(),
         );
     }
 
-    async fn handle_response(&mut self, (at, client, response): EntryResponse) -> Result<()> {
-        let Some(entry) = self.entries.get_mut(at) else { return Ok(()) };
-        (entry.client, entry.pending) = (client, entry.pending - 1);
-        match response {
-            Ok(Reply { response, extension }) => {
-                self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
-                (entry.who, entry.error) = (Some(response.who()), None);
-                if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
-                    self.paxos.set_read_only(at, known.decision.cluster, !report.older_clusters.is_empty());
-                }
-                let effects = self.paxos.handle_response(at, response);
-                self.carry_out(effects, None).await
-            }
+    async fn handle_response(&mut self, (address, client, response): EntryResponse) -> Result<()> {
+        let Some(entry) = self.entries.iter_mut().find(|entry| entry.address == address) else { return Ok(()) };
+        entry.client = client;
+        entry.pending = entry.pending.saturating_sub(1);
+        let Reply { response, extension, .. } = match response {
+            Ok(reply) => reply,
             Err(status) => {
-                if status.code() == Code::FailedPrecondition {
-                    entry.who = None;
-                }
+                entry.who.take_if(|_| status.code() == Code::FailedPrecondition);
                 entry.error = Some(status.message().to_owned());
-                Ok(())
+                self.join.note(&address, None);
+                return Ok(());
             }
+        };
+        let session = extension.report.as_ref().map_or(0, |report| report.session);
+        if response.who() == self.paxos.me().node && session != self.session {
+            entry.error = Some("it runs on a copy of this node's directory".into());
+            if self.paxos.bound().is_none() && (session < self.session || matches!(response, NodeResponse::Bound { .. })) {
+                self.progress.send_replace(BootstrapProgress::Copied);
+            }
+            return Ok(());
         }
+        entry.who = Some(response.who());
+        entry.error = None;
+        // The records in a promise must count before the promise does.
+        self.join.note(&address, Some(extension.records.unwrap_or_default()));
+        self.update_entries();
+        let Some(at) = self.entries.iter().position(|entry| entry.address == address) else { return Ok(()) };
+        self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
+        if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
+            self.paxos.set_read_only(at, known.decision.cluster, !report.older_clusters.is_empty());
+        }
+        let effects = self.paxos.handle_response(at, response);
+        self.carry_out(effects, None).await
     }
 
     /// Executes effects in order, and stops at a failed save.

@@ -29,12 +29,16 @@ use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
 use crate::storage::files::{DirLock, list_with_prefix, lock_dir, make_dir, read_existing, remove_tree, sync_dir, write_whole};
 use crate::tls::{self, NodeKey};
+use crate::util::environment;
 
 /// The directory of a server's data, below the node's directory.
 pub(crate) const SERVER: &str = "server";
 
 /// The directory of a client's mirror.
 pub(crate) const MIRROR: &str = "mirror";
+
+/// The file that records a start with an external etcd.
+pub(crate) const ETCD_MARKER: &str = "external-etcd";
 
 /// The file with the node's private key.
 pub(crate) const KEY: &str = "node.key";
@@ -87,7 +91,7 @@ impl NodeDir {
         };
         options.wal_dir.as_deref().map(keep_staged).transpose()?;
         if let Some(aside) = keep_staged(path)? {
-            tracing::warn!(path = %aside.display(), "this node is no longer a server, or has left its cluster: its data was set aside");
+            tracing::warn!(path = %aside.display(), "this node is no longer a server, has left its cluster, or was a copy: its data was set aside");
         }
         Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state))
     }
@@ -156,7 +160,8 @@ pub(crate) fn create_id(path: &Path, with_key: bool) -> Result<NodeId> {
     if with_key {
         return Ok(NodeId(create_key(path)?.derived_id()));
     }
-    Ok(NodeId(std::iter::repeat_with(rand::random).find(|id| !tls::is_derived(*id)).unwrap_or_default()))
+    let random = || u128::from(environment::random()) << 64 | u128::from(environment::random());
+    Ok(NodeId(std::iter::repeat_with(random).find(|id| !tls::is_derived(*id)).unwrap_or_default()))
 }
 
 fn create(path: &Path, record: &RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
@@ -178,7 +183,7 @@ fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> 
         }
         // Releases up to 0.1.1 left a replaced server without a view of its cluster.
         NodeState::Removed { .. } => return start_over(path, node, &state, file, options),
-        _ if is_superseded => return start_over(path, node, &state, file, options),
+        _ if is_superseded || from_id(&file.copy_of) == Some(node.0) => return start_over(path, node, &state, file, options),
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
         NodeState::Enlisted { grant, .. } => {
             matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
@@ -191,7 +196,7 @@ fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> 
     Ok((node, state))
 }
 
-/// Sets all data aside, and reinitializes the directory for a new node that may join a cluster but not bootstrap one.
+/// Sets all data aside, and reinitializes the directory for a new node. If the old one had a cluster, it may not bootstrap another.
 fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     stage(path, node, &[SERVER, KEY], options)?;
     let staging = path.join(STAGING);
@@ -199,7 +204,8 @@ fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, op
         record_file::write(&staging, &RecordFile { record: file.record, ..RecordFile::default() })?;
         state_file::write(&staging, node, state)?;
     }
-    create(path, &RecordFile { has_joined: true, successor: file.successor, ..RecordFile::default() }, options)
+    let has_joined = file.has_joined || !matches!(state, NodeState::Unbound(_));
+    create(path, &RecordFile { has_joined, successor: file.successor, copy_of: file.copy_of, ..RecordFile::default() }, options)
 }
 
 /// Moves the server's log and the named entries of the node's directory into the staging directories next to them. Idempotent.
@@ -300,6 +306,21 @@ mod tests {
         record.remove_node(leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old"), SystemTime::now());
         record_file::write(root.path(), &RecordFile { record: Some(record), ..RecordFile::default() }).unwrap();
         assert!(matches!(NodeDir::open(root.path(), &options), Err(Error::Removed)) && root.path().join(SERVER).exists());
+    }
+
+    #[test]
+    fn copy_starts_over_once() {
+        let options = DirOptions::default();
+        for (state, has_joined) in [(bound(Role::Server), true), (NodeState::Unbound(Unbound::default()), false)] {
+            let root = tempfile::tempdir().unwrap();
+            let original = leave(root.path(), &options, &state, "old");
+            record_file::write(root.path(), &RecordFile { copy_of: id(original.0), ..RecordFile::default() }).unwrap();
+            let nodes = [(); 2].map(|()| NodeDir::open(root.path(), &options).unwrap().0.node());
+            assert_ne!(nodes[0], original);
+            assert_eq!(nodes[0], nodes[1]);
+            assert_eq!(record_file::read(root.path()).unwrap().unwrap().has_joined, has_joined);
+            assert_eq!(marks_aside(root.path(), SERVER), ["old"]);
+        }
     }
 
     #[test]

@@ -28,6 +28,7 @@
 //! | `message` | requests and responses |
 //! | `acceptor`, `proposer` | the two roles of Paxos |
 //! | `join` | joining a cluster that exists |
+//! | `open_list` | quorums when the entries are DNS records |
 //! | `policy` | when a node may take part in a bootstrap, and which nodes it prefers as servers |
 //! | `promotion` | promoting a client of the cluster to a server |
 //!
@@ -35,11 +36,12 @@
 //! [`handle_response`]: PaxosNode::handle_response
 //! [`tick`]: PaxosNode::tick
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 mod acceptor;
 mod join;
 mod message;
+mod open_list;
 mod policy;
 mod promotion;
 mod proposer;
@@ -48,6 +50,7 @@ mod types;
 pub use self::join::JOIN_TICKS;
 use self::join::KnownClusters;
 pub use self::message::{NodeRequest, NodeResponse};
+pub(crate) use self::open_list::OpenList;
 use self::policy::BootstrapPolicy;
 use self::proposer::ClusterProposal;
 pub use self::proposer::{ATTEMPT_TICKS, RANK_TICKS};
@@ -96,9 +99,9 @@ pub struct PaxosNode {
     state: NodeState,
     /// The entry of the list that points to this node, identified by receiving this node's own response from it.
     own: Option<usize>,
-    /// Set if this node's own response came from two entries, which means that both addresses point to this node or that its directory was
-    /// copied. The node must not propose in that case.
-    own_twice: bool,
+    /// The further entries from which this node's own response came. Unless the list is open, the node must not propose if there are any.
+    own_again: BTreeSet<usize>,
+    open: Option<OpenList>,
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
     policy: BootstrapPolicy,
@@ -138,7 +141,8 @@ impl PaxosNode {
             list,
             state,
             own: None,
-            own_twice: false,
+            own_again: BTreeSet::new(),
+            open: None,
             entries: BTreeMap::new(),
             clusters: KnownClusters::default(),
             policy: BootstrapPolicy::default(),
@@ -191,12 +195,13 @@ impl PaxosNode {
 
     /// How many nodes must be ready before any node proposes.
     pub fn needed(&self) -> usize {
-        self.list.quorum.max(self.list.servers)
+        let required = || (0..self.list.entries.len()).filter(|at| !self.is_optional(*at)).count();
+        self.open.as_ref().map_or(self.list.quorum, |_| required()).max(self.list.servers)
     }
 
     /// Whether two entries of the list point to this node.
     pub fn is_twice(&self) -> bool {
-        self.own_twice
+        self.open.is_none() && !self.own_again.is_empty()
     }
 
     /// The state that the outcome can depend on. The omitted fields affect only when a step is tried, and the exhaustive model tries every
@@ -232,15 +237,16 @@ impl PaxosNode {
 
     fn take(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
         if response.who() == self.me.node {
-            self.own_twice |= self.own.is_some_and(|own| own != at);
-            self.own = Some(at);
+            if *self.own.get_or_insert(at) != at {
+                self.own_again.insert(at);
+            }
             self.entries.remove(&at);
             self.clusters.answered(at, self.now, false);
             return Vec::new();
         }
         self.clusters.answered(at, self.now, !matches!(response, NodeResponse::Unbound { .. } | NodeResponse::Removed { .. }));
         match response {
-            NodeResponse::Bound { known, .. } => return self.found_cluster(at, known),
+            NodeResponse::Bound { known, .. } => return self.discovered_cluster(at, known),
             NodeResponse::Unbound { who, list, listed, servers } => {
                 let status = if list == self.list.id {
                     EntryStatus::Ready(who)

@@ -1,4 +1,4 @@
-//! The file in a node's directory that holds its copy of the [cluster record](crate::embed::record).
+//! The file in a node's directory that holds its copy of the [cluster record](crate::embed::cluster::record).
 //!
 //! ```text
 //! cluster-record = RecordFile of proto/quorate/node.proto | CRC-32C of these bytes, big-endian

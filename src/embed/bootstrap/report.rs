@@ -15,8 +15,9 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     }
     let list = paxos.list();
     let (mut ready, mut missing) = (0, Vec::new());
-    for ((entry, status), error) in list.entries.iter().zip(paxos.standings()).zip(errors) {
+    for (at, ((entry, status), error)) in list.entries.iter().zip(paxos.standings()).zip(errors).enumerate() {
         missing.push(match status {
+            EntryStatus::Silent if paxos.is_optional(at) => continue,
             EntryStatus::Own | EntryStatus::Ready(_) => {
                 ready += 1;
                 continue;
@@ -44,6 +45,8 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     let eligible = (0..list.entries.len()).filter(|at| paxos.is_eligible(*at)).count();
     if paxos.is_forbidden() {
         text = "no node of an existing cluster has answered, and this node may not bootstrap one (KV_BOOTSTRAP is false, or it has left a cluster)".into();
+    } else if list.entries.len() < list.servers {
+        text += &format!(", but JOIN resolves to only {} of them", list.entries.len());
     } else if eligible < list.servers {
         text += &format!(", but only {eligible} of the listed nodes may be servers (KV_ELIGIBLE), and {} are needed", list.servers);
     } else if paxos.is_listening() {
@@ -54,7 +57,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     }
     let at = &paxos.me().peer_url;
     if paxos.is_twice() {
-        text += "; two entries of JOIN lead to this node, or to a copy of its directory, so it does not propose a cluster";
+        text += "; two entries of JOIN lead to this node, so it does not propose a cluster";
     } else if paxos.is_listed() == Some(false) {
         text += &format!("; this node itself, {at}, was not reached at any entry of JOIN: it can join a cluster, but not bootstrap one");
     }

@@ -21,7 +21,8 @@ pub(crate) struct Saver(mpsc::Sender<Write>);
 /// The writer thread. It keeps the directory locked until it exits, which happens when it is stopped or all savers are dropped.
 pub(crate) struct SaverThread {
     saver: Saver,
-    thread: JoinHandle<()>,
+    /// `None` in a simulation, where a task does the writes.
+    thread: Option<JoinHandle<()>>,
     /// No value is ever sent. The channel closes when the thread has dropped the directory.
     ended: oneshot::Receiver<()>,
 }
@@ -32,6 +33,16 @@ impl Saver {
     pub fn start(dir: Arc<NodeDir>) -> Result<(Saver, SaverThread)> {
         let (writes, mut queue) = mpsc::channel::<Write>(WRITES_MAX);
         let (alive, ended) = oneshot::channel();
+        #[cfg(feature = "simulation")]
+        if crate::util::environment::is_simulated() {
+            tokio::spawn(crate::util::environment::owned(async move {
+                while let Some(Some(write)) = queue.recv().await {
+                    write(&dir);
+                }
+                drop((dir, alive));
+            }));
+            return Ok((Saver(writes.clone()), SaverThread { saver: Saver(writes), thread: None, ended }));
+        }
         let run = move || {
             while let Some(Some(write)) = queue.blocking_recv() {
                 write(&dir);
@@ -41,7 +52,7 @@ impl Saver {
         };
         let thread = std::thread::Builder::new().name("quorate-embed-save".into()).spawn(run);
         let thread = thread.map_err(|err| Error::io("start the thread that writes", "the node's state", err))?;
-        Ok((Saver(writes.clone()), SaverThread { saver: Saver(writes), thread, ended }))
+        Ok((Saver(writes.clone()), SaverThread { saver: Saver(writes), thread: Some(thread), ended }))
     }
 
     /// Runs a write on the thread, and returns its result.
@@ -59,7 +70,7 @@ impl SaverThread {
     pub async fn stop(self) {
         let _ = self.saver.0.send(None).await;
         let _ = self.ended.await;
-        if self.thread.join().is_err() {
+        if self.thread.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the thread that writes the node's state has panicked");
         }
     }

@@ -13,25 +13,39 @@ use crate::proto::founding::Envelope;
 
 /// The secret that all nodes of a platform share. It is never printed.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Token(Vec<u8>);
+pub struct Token {
+    secret: Vec<u8>,
+    /// The secret that earlier releases read from the same setting; empty if it is the same.
+    former: Vec<u8>,
+}
 
 impl Token {
     /// Creates a token; an empty secret means no token.
     pub fn new(secret: impl Into<Vec<u8>>) -> Token {
-        Token(secret.into())
+        Token { secret: secret.into(), former: Vec::new() }
+    }
+
+    /// Records the secret that earlier releases read from the same setting.
+    pub(crate) fn set_former(&mut self, former: &[u8]) {
+        self.former = if former == self.secret { Vec::new() } else { former.to_vec() };
+    }
+
+    /// The token of the nodes that run an earlier release with the same setting. It is not set if that is this token.
+    pub(crate) fn former(&self) -> Token {
+        Token::new(self.former.clone())
     }
 
     /// Whether a token is set.
     pub fn is_set(&self) -> bool {
-        !self.0.is_empty()
+        !self.secret.is_empty()
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.secret.len()
     }
 
     fn mac(&self, kind: Kind, envelope: &Envelope) -> Option<Hmac<Sha256>> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.0).ok().filter(|_| self.is_set())?;
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret).ok().filter(|_| self.is_set())?;
         mac.update(&envelope.version.to_be_bytes());
         mac.update(&[kind as u8]);
         for part in [&envelope.to, &envelope.nonce, &envelope.body] {

@@ -1,6 +1,6 @@
 //! Addresses: `host:port` of a node as an operator writes it, and its normalized form.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use crate::config::without_user;
 
@@ -25,6 +25,11 @@ pub(super) fn name(text: &str) -> Result<String, String> {
     let is_name = |host: &String| !host.contains(':') && host.rsplit('.').next().is_some_and(|last| last.parse::<u32>().is_err());
     let host = host_and_port(text, 0).ok().filter(|(_, port)| *port == 0).map(|(host, _)| host);
     host.filter(is_name).ok_or_else(|| "it must be an IP address or a DNS name, without a port".into())
+}
+
+/// Whether a normalized address may stand for several machines, because it is a DNS name.
+pub(super) fn may_name_several(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_err() && !is_loopback(address)
 }
 
 /// Whether an address, with or without a port, is on loopback.

@@ -1,4 +1,7 @@
 //! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
+//!
+//! A value means what was typed: it is read [without](unquoted) the characters around it, and without YAML's conversions. Releases up to
+//! 0.1.3 kept both. Where a node's data or its cluster depends on that former reading, [`Former`] says how it still applies.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -7,7 +10,8 @@ use std::time::Duration;
 use super::host::{self, host_and_port, port, split_scheme};
 use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode};
 use crate::client::Secret;
-use crate::config::{BackupConfig, Url, mirror_prefixes, parse_duration, parse_url, without_user};
+use crate::config::value::{entries, mirror_prefixes, switch, unquoted};
+use crate::config::{BackupConfig, Url, parse_duration, parse_url, without_user};
 use crate::embed::bootstrap::token::Token;
 use crate::embed::bootstrap::wire::is_name;
 use crate::error::{Error, Result};
@@ -21,6 +25,9 @@ const ETCD_PORT: u16 = 2379;
 /// Maximum size of a token file. A larger file is rejected, because it is probably the wrong file.
 const TOKEN_BYTES_MAX: u64 = 4096;
 
+/// The byte order mark of the files that Windows PowerShell writes.
+const UTF_16_MARK: [u8; 2] = [0xff, 0xfe];
+
 /// The shortest certificate lifetime that a file or the environment may set. A node must have time for several attempts to renew.
 const CERT_LIFETIME_MIN: Duration = Duration::from_secs(60);
 
@@ -32,14 +39,35 @@ struct Setting {
     name: &'static str,
     alias: Option<&'static str>,
     read: fn(&mut EmbedConfig, &str) -> Read<()>,
+    former: Former,
+}
+
+/// The effect of a value's former reading, if that differs from the value as it was typed.
+#[derive(Clone, Copy)]
+enum Former {
+    Ignored,
+    /// The former reading applies if it names a file that exists.
+    Path,
+    /// The former reading applies, because stored keys depend on it.
+    Kept,
+    /// The former reading is accepted from other nodes.
+    Token(fn(&mut EmbedConfig) -> &mut Token),
+    /// Surrounding characters are a part of the value, but YAML's conversions do not apply.
+    Verbatim,
+}
+
+impl Setting {
+    const fn with_former(self, former: Former) -> Setting {
+        Setting { former, ..self }
+    }
 }
 
 const fn setting(name: &'static str, read: fn(&mut EmbedConfig, &str) -> Read<()>) -> Setting {
-    Setting { name, alias: None, read }
+    Setting { name, alias: None, read, former: Former::Ignored }
 }
 
 const fn alias(name: &'static str, alias: &'static str, read: fn(&mut EmbedConfig, &str) -> Read<()>) -> Setting {
-    Setting { name, alias: Some(alias), read }
+    Setting { name, alias: Some(alias), read, former: Former::Ignored }
 }
 
 /// Settings whose value is never shown.
@@ -65,12 +93,12 @@ const SETTINGS: &[Setting] = &[
         };
         Ok(())
     }),
-    setting("KV_BOOTSTRAP", |config, text| put(&mut config.bootstrap, boolean(text))),
-    setting("KV_BOOTSTRAP_DELAY", |config, text| put(&mut config.bootstrap_delay, parse_duration(text.trim()))),
-    setting("KV_ZONE", |config, text| put(&mut config.zone, Ok(text.trim().into()))),
-    setting("KV_ELIGIBLE", |config, text| put(&mut config.eligible, boolean(text))),
+    setting("KV_BOOTSTRAP", |config, text| put(&mut config.bootstrap, switch(text))),
+    setting("KV_BOOTSTRAP_DELAY", |config, text| put(&mut config.bootstrap_delay, parse_duration(text))),
+    setting("KV_ZONE", |config, text| put(&mut config.zone, Ok(text.into()))),
+    setting("KV_ELIGIBLE", |config, text| put(&mut config.eligible, switch(text))),
     setting("KV_LEADER_PRIORITY", |config, text| {
-        put(&mut config.leader_priority, text.trim().parse().map_err(|_| "it must be a number, 0 or more".into()))
+        put(&mut config.leader_priority, text.parse().map_err(|_| "it must be a number, 0 or more".into()))
     }),
     setting("ADVERTISE_IP", |config, text| {
         (config.advertise_ip, config.advertise_name) = match ip(text) {
@@ -83,19 +111,22 @@ const SETTINGS: &[Setting] = &[
     setting("KV_CLIENT_PORT", |config, text| put(&mut config.client_port, port(text))),
     setting("KV_PEER_PORT", |config, text| put(&mut config.peer_port, port(text))),
     setting("HOSTNAME", |config, text| put(&mut config.hostname, Ok(text.into()))),
-    setting("KV_DATA_DIR", |config, text| put(&mut config.data_dir, Ok(text.into()))),
-    setting("KV_WAL_DIR", |config, text| put(&mut config.wal_dir, Ok(Some(text.into())))),
-    setting("KV_TOKEN", |config, text| put(&mut config.token, token(text.as_bytes()))),
-    setting("KV_TOKEN_FILE", |config, text| put(&mut config.token, token_file(Path::new(text)))),
-    setting("KV_PREVIOUS_TOKEN", |config, text| put(&mut config.previous_token, token(text.as_bytes()))),
-    setting("KV_PREVIOUS_TOKEN_FILE", |config, text| put(&mut config.previous_token, token_file(Path::new(text)))),
+    setting("KV_DATA_DIR", |config, text| put(&mut config.data_dir, Ok(text.into()))).with_former(Former::Path),
+    setting("KV_WAL_DIR", |config, text| put(&mut config.wal_dir, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_TOKEN", |config, text| put(&mut config.token, token(text.as_bytes())))
+        .with_former(Former::Token(|config| &mut config.token)),
+    setting("KV_TOKEN_FILE", |config, text| put(&mut config.token, token_file(Path::new(text)))).with_former(Former::Path),
+    setting("KV_PREVIOUS_TOKEN", |config, text| put(&mut config.previous_token, token(text.as_bytes())))
+        .with_former(Former::Token(|config| &mut config.previous_token)),
+    setting("KV_PREVIOUS_TOKEN_FILE", |config, text| put(&mut config.previous_token, token_file(Path::new(text))))
+        .with_former(Former::Path),
     setting("KV_TLS_MODE", |config, text| put(&mut config.tls_mode, match keyword(text).as_str() {
         "auto" => Ok(TlsMode::Auto),
         "prepare" => Ok(TlsMode::Prepare),
         "required" => Ok(TlsMode::Required),
         _ => Err("it must be auto, prepare or required".into()),
     })),
-    setting("KV_CERT_LIFETIME", |config, text| put(&mut config.cert_lifetime, match parse_duration(text.trim())? {
+    setting("KV_CERT_LIFETIME", |config, text| put(&mut config.cert_lifetime, match parse_duration(text)? {
         lifetime if lifetime < CERT_LIFETIME_MIN => Err("it must be 1m or more".into()),
         lifetime => Ok(lifetime),
     })),
@@ -103,22 +134,25 @@ const SETTINGS: &[Setting] = &[
     setting("KV_PROMOTE_TIMEOUT", |config, text| put(&mut config.promote_timeout, parse_duration(text))),
     setting("KV_ENLIST_TIMEOUT", |config, text| put(&mut config.enlist_timeout, parse_duration(text))),
     setting("KV_REPLACE_AFTER", |config, text| put(&mut config.replace_after, replace_after(text))),
-    setting("KV_TLS_CA", |config, text| put(&mut config.tls.ca, Ok(Some(text.into())))),
-    setting("KV_TLS_CERT", |config, text| put(&mut config.tls.cert, Ok(Some(text.into())))),
-    setting("KV_TLS_KEY", |config, text| put(&mut config.tls.key, Ok(Some(text.into())))),
-    setting("KV_PEER_TLS_CA", |config, text| put(&mut config.peer_tls.ca, Ok(Some(text.into())))),
-    setting("KV_PEER_TLS_CERT", |config, text| put(&mut config.peer_tls.cert, Ok(Some(text.into())))),
-    setting("KV_PEER_TLS_KEY", |config, text| put(&mut config.peer_tls.key, Ok(Some(text.into())))),
-    setting("KV_PLAINTEXT", |config, text| put(&mut config.plaintext, boolean(text))),
-    alias("TLS_ETCD_CA", "ETCD_TLS_CLIENT_CA", |config, text| put(&mut config.etcd_tls.ca, Ok(Some(text.into())))),
-    alias("TLS_ETCD_CLIENT_CERT", "ETCD_TLS_CLIENT_CERT", |config, text| put(&mut config.etcd_tls.cert, Ok(Some(text.into())))),
-    alias("TLS_ETCD_CLIENT_KEY", "ETCD_TLS_CLIENT_KEY", |config, text| put(&mut config.etcd_tls.key, Ok(Some(text.into())))),
-    setting("ETCD_USERNAME", |config, text| put(&mut config.username, Ok(text.into()))),
-    setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))),
-    setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))),
+    setting("KV_TLS_CA", |config, text| put(&mut config.tls.ca, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_TLS_CERT", |config, text| put(&mut config.tls.cert, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_TLS_KEY", |config, text| put(&mut config.tls.key, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_PEER_TLS_CA", |config, text| put(&mut config.peer_tls.ca, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_PEER_TLS_CERT", |config, text| put(&mut config.peer_tls.cert, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_PEER_TLS_KEY", |config, text| put(&mut config.peer_tls.key, Ok(Some(text.into())))).with_former(Former::Path),
+    setting("KV_PLAINTEXT", |config, text| put(&mut config.plaintext, switch(text))),
+    alias("TLS_ETCD_CA", "ETCD_TLS_CLIENT_CA", |config, text| put(&mut config.etcd_tls.ca, Ok(Some(text.into()))))
+        .with_former(Former::Path),
+    alias("TLS_ETCD_CLIENT_CERT", "ETCD_TLS_CLIENT_CERT", |config, text| put(&mut config.etcd_tls.cert, Ok(Some(text.into()))))
+        .with_former(Former::Path),
+    alias("TLS_ETCD_CLIENT_KEY", "ETCD_TLS_CLIENT_KEY", |config, text| put(&mut config.etcd_tls.key, Ok(Some(text.into()))))
+        .with_former(Former::Path),
+    setting("ETCD_USERNAME", |config, text| put(&mut config.username, Ok(text.into()))).with_former(Former::Verbatim),
+    setting("ETCD_PASSWORD", |config, text| put(&mut config.password, Ok(Secret::new(text)))).with_former(Former::Verbatim),
+    setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))).with_former(Former::Kept),
     setting("KV_MIRROR", |config, text| put(&mut config.mirror, Ok(mirror_prefixes(text)))),
     setting("KV_MIRROR_MAX_BYTES", |config, text| {
-        put(&mut config.mirror_max_bytes, text.trim().parse().map_err(|_| "it must be a number of bytes".into()))
+        put(&mut config.mirror_max_bytes, text.parse().map_err(|_| "it must be a number of bytes".into()))
     }),
     setting("KV_THREADS", |config, text| {
         put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 derives it from the CPU count".into()))
@@ -127,7 +161,7 @@ const SETTINGS: &[Setting] = &[
         put(&mut config.server.quota_backend_bytes, text.parse().map_err(|_| "it must be a number of bytes; -1 for no quota".into()))
     }),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
-    setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))),
+    setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))).with_former(Former::Path),
     setting("KV_BACKUP_SCHEDULE", |config, text| put(&mut backup(config).schedule, Ok(Some(text.into())))),
     setting("KV_BACKUP_KEEP", |config, text| {
         put(&mut backup(config).keep, text.parse().map_err(|_| "it must be a number of backups; 0 keeps all".into()))
@@ -141,24 +175,10 @@ fn put<T>(field: &mut T, value: Read<T>) -> Read<()> {
 }
 
 fn keyword(text: &str) -> String {
-    text.trim().to_ascii_lowercase()
-}
-
-fn boolean(text: &str) -> Read<bool> {
-    match keyword(text).as_str() {
-        "true" | "t" | "1" | "yes" | "on" => Ok(true),
-        "false" | "f" | "0" | "no" | "off" => Ok(false),
-        _ => Err("it must be true or false".into()),
-    }
-}
-
-/// Splits a list at commas and whitespace, and skips empty entries, so that lists generated by templates are accepted.
-fn entries(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| c == ',' || c.is_whitespace()).filter(|entry| !entry.is_empty())
+    text.to_ascii_lowercase()
 }
 
 fn ip(text: &str) -> Read<IpAddr> {
-    let text = text.trim();
     text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text).parse().map_err(|_| "it must be an IP address".into())
 }
 
@@ -192,17 +212,17 @@ impl EmbedConfig {
     }
 
     fn with_vars(self, vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
-        let mut vars: Vec<(String, String)> = vars.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        let mut vars: Vec<(String, String)> = vars.into_iter().filter(|(name, value)| is_set(name, value)).collect();
         // Aliases first, so that a setting's own name wins.
         vars.sort_by_key(|(name, _)| find(name).is_some_and(|setting| setting.name == name));
         let mut config = self;
         if let Some((_, path)) = vars.iter().find(|(name, _)| name == CONFIG_FILE) {
-            config.read_file(Path::new(path))?;
+            config.read_file(Path::new(if Path::new(path).exists() { path.as_str() } else { unquoted(path) }))?;
         }
         check_tokens(vars.iter().map(|(name, _)| name.as_str()))?;
         for (name, value) in &vars {
             if let Some(setting) = find(name) {
-                config.set(setting, name, value)?;
+                config.set(setting, name, value, value)?;
             }
         }
         config.validate()?;
@@ -239,29 +259,49 @@ impl EmbedConfig {
     #[cfg(feature = "cli")]
     fn read_text(&mut self, text: &str) -> Result<()> {
         let (mut seen, mut given) = (std::collections::BTreeSet::new(), Vec::new());
-        for (key, value) in crate::cli::plain_entries(text)? {
+        for crate::cli::PlainEntry { key, typed, converted } in crate::cli::plain_entries(text)? {
             let name = key.to_ascii_uppercase().replace('-', "_");
             let Some(setting) = find(&name) else { return Err(Error::Config(format!("there is no setting {key:?}"))) };
             if !seen.insert(setting.name) {
                 return Err(Error::Config(format!("{key} is set twice")));
             }
-            if let Some(value) = value.filter(|value| !value.is_empty()) {
+            if is_set(setting.name, &typed) {
                 given.push(setting.name);
-                self.set(setting, &key, &value)?;
+                self.set(setting, &key, &typed, &converted)?;
             }
         }
         check_tokens(given.into_iter())
     }
 
-    /// Applies one setting. `spelled` is its name as the operator wrote it.
-    fn set(&mut self, setting: &Setting, spelled: &str, value: &str) -> Result<()> {
-        (setting.read)(self, value).map_err(|hint| {
+    /// Applies one setting. `spelled` is its name as the operator wrote it, and `former` is the value as earlier releases read it.
+    fn set(&mut self, setting: &Setting, spelled: &str, typed: &str, former: &str) -> Result<()> {
+        let meant = if matches!(setting.former, Former::Verbatim) { typed } else { unquoted(typed) };
+        let remedy = match setting.former {
+            Former::Path if former != meant && Path::new(former).exists() => Some("stop the node, and rename the file"),
+            Former::Kept if former != meant => Some("keys are stored with that prefix; to change it, copy them to the new one"),
+            _ => None,
+        };
+        let value = if remedy.is_some() { former } else { meant };
+        self.misread.retain(|(name, _)| *name != setting.name);
+        self.misread.extend(remedy.map(|remedy| (setting.name, format!("{spelled} is read as {former:?}, not as {meant:?}: {remedy}"))));
+        // A number such as `1e9` is valid only after YAML's conversion.
+        let read = (setting.read)(self, value).or_else(|hint| if former == typed { Err(hint) } else { (setting.read)(self, former) });
+        read.map_err(|hint| {
             Error::Config(match SECRETS.contains(&setting.name) {
                 true => format!("{spelled} cannot be used; {hint}"),
                 false => format!("{spelled} is {:?}; {hint}", without_user(value)),
             })
-        })
+        })?;
+        if let Former::Token(token) = setting.former {
+            token(self).set_former(former.as_bytes().trim_ascii());
+        }
+        Ok(())
     }
+}
+
+/// Whether a value counts as set. An empty line of a file with CRLF endings does not, unless the missing value would be a secret.
+fn is_set(name: &str, value: &str) -> bool {
+    !value.is_empty() && (!unquoted(value).is_empty() || SECRETS.contains(&name) || Path::new(value).exists())
 }
 
 fn backup(config: &mut EmbedConfig) -> &mut BackupConfig {
@@ -308,7 +348,13 @@ fn token_file(path: &Path) -> Read<Token> {
     if bytes.len() as u64 > TOKEN_BYTES_MAX {
         return Err(format!("it is larger than {TOKEN_BYTES_MAX} bytes"));
     }
-    token(&bytes)
+    let text = match bytes.strip_prefix(&UTF_16_MARK) {
+        Some(units) => String::from_utf16(&units.as_chunks().0.iter().map(|unit| u16::from_le_bytes(*unit)).collect::<Vec<_>>()).ok(),
+        None => String::from_utf8(bytes.clone()).ok(),
+    };
+    let mut token = token(text.as_deref().map_or(&bytes[..], |text| unquoted(text).as_bytes()))?;
+    token.set_former(bytes.trim_ascii());
+    Ok(token)
 }
 
 /// Trims surrounding whitespace, because editors end a file with a newline, and a file and a variable must yield the same secret.

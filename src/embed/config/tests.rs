@@ -24,7 +24,7 @@ fn errors_name_the_invalid_setting() {
         (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.256")], "ADVERTISE_IP is \"10.0.0.256\""),
         (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "node:5707")], "it must be an IP address or a DNS name, without a port"),
         (&[("JOIN", "127.0.0.1"), ("KV_LISTEN_IP", "0.0.0.0")], "the nodes would use plain text"),
-        (&[("JOIN", "a,b,c,d"), here, ("KV_SERVERS", "5")], "KV_SERVERS is 5, but JOIN has 4 entries"),
+        (&[("JOIN", "10.0.0.1,10.0.0.2,10.0.0.3,10.0.0.4"), here, ("KV_SERVERS", "5")], "KV_SERVERS is 5, but JOIN has 4 entries"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_ZONE", "a\nb")], "KV_ZONE is"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_LEADER_PRIORITY", "-1")], "KV_LEADER_PRIORITY is \"-1\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_CERT_LIFETIME", "59s")], "KV_CERT_LIFETIME is \"59s\"; it must be 1m or more"),
@@ -32,7 +32,7 @@ fn errors_name_the_invalid_setting() {
         (&[("JOIN", "10.0.0.1"), here, ("KV_TLS_MODE", "prepare")], "KV_TLS_MODE is set, and KV_TOKEN is not"),
         (&[("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "0.0.0.0")], "ADVERTISE_IP is 0.0.0.0"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_SERVERS", "2")], "KV_SERVERS is \"2\""),
-        (&[("JOIN", "10.0.0.1,b"), here, ("KV_SERVERS", "3")], "KV_SERVERS is 3, but JOIN has 2 entries"),
+        (&[("JOIN", "10.0.0.1,10.0.0.2"), here, ("KV_SERVERS", "3")], "KV_SERVERS is 3, but JOIN has 2 entries"),
         (&[("KV_BACKEND", "consul")], "KV_BACKEND is \"consul\""),
         (&[("KV_BACKEND", "etcd")], "KV_ADDR is not set"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_ADDR", "e")], "KV_ADDR is set, but KV_BACKEND is embedded"),
@@ -55,7 +55,6 @@ fn errors_name_the_invalid_setting() {
         (&[("JOIN", "10.0.0.1"), here, ("KV_PEER_PORT", "70000")], "KV_PEER_PORT is \"70000\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_PEER_PORT", "5706")], "KV_CLIENT_PORT and KV_PEER_PORT are both 5706"),
         (&[("JOIN", "10.0.0.1"), here, ("HOSTNAME", "a=b")], "HOSTNAME is \"a=b\""),
-        (&[("JOIN", "10.0.0.1"), here, ("HOSTNAME", " a")], "HOSTNAME is \" a\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_START_TIMEOUT", "5")], "KV_START_TIMEOUT is \"5\""),
         (&[("JOIN", "10.0.0.1"), here, ("KV_START_TIMEOUT", "0s")], "KV_START_TIMEOUT is 0s"),
         (&[("JOIN", "10.0.0.1"), here, ("KV_HEALTH_PORT", "5706")], "KV_HEALTH_PORT is 5706, the same as"),
@@ -229,6 +228,74 @@ fn valid_settings_are_parsed() {
     let path = dir.path().join("token");
     std::fs::write(&path, " hunter2\n").unwrap();
     assert!(token("KV_TOKEN", "hunter2 ") == token("KV_TOKEN_FILE", path.to_str().unwrap()));
+}
+
+#[test]
+fn characters_around_a_value_are_ignored() {
+    let clean = [
+        ("JOIN", "127.0.0.1,127.0.0.2"),
+        ("HOSTNAME", "a"),
+        ("KV_DATA_DIR", "/nowhere/data"),
+        ("KV_ZONE", "z"),
+        ("KV_PEER_PORT", "7"),
+        ("KV_ELIGIBLE", "false"),
+        ("KV_MIRROR", "a/,b/"),
+        ("KV_REPLACE_AFTER", "90"),
+        ("KV_HEALTH_PORT", ""),
+    ];
+    for (before, after) in [("", " "), ("", "\r"), ("\u{feff}", "\r\n"), ("\"", "\""), (" '", "'\r")] {
+        let typed = EmbedConfig::from_vars(clean.map(|(name, value)| (name.to_owned(), format!("{before}{value}{after}"))));
+        assert_eq!(typed.unwrap(), from(&clean).unwrap(), "{before:?} {after:?}");
+    }
+}
+
+#[test]
+fn data_stays_where_an_earlier_release_put_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let misread = format!("{}/data\r", dir.path().display());
+    std::fs::create_dir(&misread).unwrap();
+    std::fs::create_dir(misread.trim()).unwrap();
+    let config = from(&[("JOIN", "127.0.0.1"), ("KV_DATA_DIR", &misread), ("ETCD_NAMESPACE", "app/\r")]).unwrap();
+    assert_eq!(config.data_dir, PathBuf::from(misread));
+    assert_eq!(config.namespace, "app/\r");
+    assert_eq!(config.misread.iter().map(|(name, _)| *name).collect::<Vec<_>>(), ["KV_DATA_DIR", "ETCD_NAMESPACE"]);
+}
+
+#[test]
+fn token_file_of_any_editor_gives_the_same_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("token");
+    let utf_16: Vec<u8> = "\u{feff}hunter2\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [&b"\xef\xbb\xbfhunter2\r\n"[..], b"\"hunter2\"\n", &utf_16] {
+        std::fs::write(&path, bytes).unwrap();
+        let config = from(&[("JOIN", "127.0.0.1"), ("KV_TOKEN_FILE", path.to_str().unwrap())]).unwrap();
+        let mut expected = Token::new("hunter2");
+        expected.set_former(bytes.trim_ascii());
+        assert_eq!(config.token, expected);
+        assert_eq!(tls::older_tokens(&config), [Token::new(bytes.trim_ascii())]);
+    }
+}
+
+#[cfg(feature = "cli")]
+#[test]
+fn file_values_are_not_converted() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("kv.yml");
+    let read = |entry: &str| {
+        std::fs::write(&path, format!("\u{feff}join: 127.0.0.1\r\nkv-servers:\r\n{entry}\r\n")).unwrap();
+        EmbedConfig::from_file(&path).unwrap()
+    };
+    for zone in ["01", "1.10", "no", "0x1f", "1e3"] {
+        assert_eq!(read(&format!("kv-zone: {zone}")).zone, zone);
+    }
+    assert_eq!(read("kv-mirror: [01, no, a/]").mirror, ["01", "no", "a/"]);
+    // These forms of a number or a boolean are accepted only in a file.
+    assert_eq!(read("kv-quota-bytes: 1e9").server.quota_backend_bytes, 1_000_000_000);
+    assert!(!read("kv-eligible: n").eligible);
+    let digits = "73918264550192837465019283746501";
+    let mut expected = Token::new(digits);
+    expected.set_former(digits.parse::<f64>().unwrap().to_string().as_bytes());
+    assert_eq!(read(&format!("kv-token: {digits}")).token, expected);
 }
 
 /// Validation must happen before a cluster is bootstrapped with the settings.

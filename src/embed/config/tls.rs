@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::{Backend, EmbedConfig, TlsMode, invalid};
+use super::{Backend, EmbedConfig, TlsMode, Token, invalid};
 use crate::client::TlsFiles;
 use crate::config::TransportSecurity;
 use crate::config::tls::FileNames;
@@ -135,6 +135,14 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         return invalid("KV_CERT_LIFETIME is 0s; a certificate needs some lifetime, such as 168h");
     }
     Ok(())
+}
+
+/// The tokens that are accepted beside the current one: the previous token, and the readings of both by earlier releases. A reading that is
+/// too short for TLS cannot be in use by a cluster with TLS.
+pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
+    let bytes_min = if config.uses_own_ca() && config.is_tls() { TOKEN_BYTES_MIN } else { 1 };
+    let tokens = [config.token.former(), config.previous_token.clone(), config.previous_token.former()];
+    tokens.into_iter().filter(|token| token.len() >= bytes_min).collect()
 }
 
 /// The TLS settings of the client port and the peer port of the node's server. The node sets only the files; the other settings come from

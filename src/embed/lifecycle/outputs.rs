@@ -10,16 +10,16 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::Started;
-use crate::client::{AuthConnector, Client, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeShutdown};
+use crate::client::{Client, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeShutdown};
 use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
 use crate::embed::bootstrap::node_dir::MIRROR;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Role};
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::config::{Backend, EmbedConfig};
-use crate::embed::context::NodeContext;
-use crate::embed::endpoint;
 use crate::embed::health::Report;
-use crate::embed::member::raft_cluster_id;
+use crate::embed::lifecycle::endpoint;
 use crate::embed::membership::{HostRequest, REQUESTS_MAX};
 use crate::embed::probe::Peer;
 use crate::embed::probe::foreign::ForeignCluster;
@@ -27,7 +27,7 @@ use crate::embed::probe::store::{AvailabilityPublisher, ProbeHistory, ProbeTarge
 use crate::embed::security::Security;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-use crate::proxy::ProxyPorts;
+use crate::proxy::{Proxy, ProxyPorts};
 use crate::server::Server;
 use crate::tls::NodeTls;
 use crate::util::sync::lock;
@@ -60,9 +60,11 @@ pub(super) struct Outputs {
     failed: watch::Sender<Option<Error>>,
     requests: mpsc::Sender<HostRequest>,
     /// The client URLs of all servers. `others` omits this node's own server, and `other_urls` is `others` parsed.
+    /// `own_first_urls` has this node's URL before those.
     endpoints: watch::Sender<Vec<String>>,
     others: watch::Sender<Vec<String>>,
     other_urls: watch::Sender<Vec<Url>>,
+    own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
     /// The node and the cluster for which the router's remote client was created.
     connected_as: Mutex<Option<(Option<NodeId>, Option<u64>)>>,
@@ -94,6 +96,7 @@ impl Outputs {
             endpoints: watch::Sender::default(),
             others: watch::Sender::default(),
             other_urls: watch::Sender::default(),
+            own_first_urls: watch::Sender::default(),
             router: OnceLock::new(),
             connected_as: Mutex::default(),
             targets: watch::Sender::default(),
@@ -118,19 +121,22 @@ impl Outputs {
             RemoteOptions { cluster: known.as_ref().and_then(|known| raft_cluster_id(&known.decision)), ..security.options.clone() };
         let identity = Some((security.node, options.cluster));
         if *lock(&self.connected_as) != identity {
-            let remote = Client::remote_with_shutdown(self.other_urls.subscribe(), options.clone(), self.runtime_end.clone())?;
-            match self.router.get() {
-                Some(router) => router.set_remote(&remote),
-                None => drop(Router::new(&remote, self.is_supervised).map(|router| self.router.set(router))),
+            let client =
+                |urls: &watch::Sender<_>| Client::remote_with_shutdown(urls.subscribe(), options.clone(), self.runtime_end.clone());
+            let remote = client(&self.other_urls)?;
+            let own_first = node.map(|_| client(&self.own_first_urls)).transpose()?;
+            if self.router.get().is_none() {
+                Router::new(&remote, self.is_supervised).map(|router| self.router.set(router));
             }
+            self.router.get().inspect(|router| router.set_remote(&remote, own_first.as_ref()));
             *lock(&self.connected_as) = identity;
         }
         let router = self.router.get().cloned().ok_or(Error::Stopped)?;
         self.report.set(|facts| (facts.cluster, facts.router) = (known.map(|known| known.decision.cluster), Some(router.clone())));
-        let (connector, endpoints) = (AuthConnector::new(&options)?, self.others.subscribe());
+        let endpoints = self.others.subscribe();
         // The first probe waits for the start of the server, unless the host is already using the client.
         let is_paused = self.role.receiver_count() == 0;
-        self.targets.send_replace(Some(ProbeTargets { local: None, node: node.cloned(), endpoints, connector, router, is_paused }));
+        self.targets.send_replace(Some(ProbeTargets { local: None, node: node.cloned(), endpoints, router, is_paused }));
         Ok(())
     }
 
@@ -166,7 +172,13 @@ impl Outputs {
     /// As [`endpoint::open`].
     pub async fn open_endpoint(&self, config: &EmbedConfig, own_ca: Option<&NodeTls>) -> Result<Option<ProxyPorts>> {
         let Some(mirror) = self.publisher.gate.mirror.get() else { return Ok(None) };
-        endpoint::open(config, own_ca, self.store()?.gated(self.publisher.gate.clone()), mirror.clone()).await.map(Some)
+        let proxy = Proxy::new(self.store()?.gated(self.publisher.gate.clone()), Some(mirror.clone()));
+        endpoint::open(config, own_ca, proxy.with_node_pages(self.report.paths(), self.report.clone())).await.map(Some)
+    }
+
+    /// Whether the node's client uses the server in this process.
+    pub fn uses_own_server(&self) -> bool {
+        self.router.get().is_some_and(|router| router.uses_member())
     }
 
     /// Saves the mirror for the last time.
@@ -233,6 +245,7 @@ impl Outputs {
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
         self.router.get().inspect(|router| router.set_member(local.as_ref(), is_used));
         metrics.counters.node.set_bootstrapping(false);
+        self.report.export_warnings(&metrics);
         *lock(&self.publisher.counters) = metrics.counters.clone();
         self.report.set(|facts| {
             facts.checks = server.map(|server| server.member().clone() as _);
@@ -262,19 +275,18 @@ impl Outputs {
     }
 
     fn set_endpoints(&self, urls: Vec<String>, own: Option<&NodeInfo>) {
-        if *self.endpoints.borrow() == urls {
-            return;
-        }
-        if !self.endpoints.borrow().is_empty() {
+        if !self.endpoints.borrow().is_empty() && *self.endpoints.borrow() != urls {
             tracing::info!(servers = ?urls, "the servers have changed");
         }
         let mut others: Vec<String> = urls.iter().filter(|url| own.is_none_or(|own| own.client_url != **url)).cloned().collect();
         // The client tries the URLs in order, so rotate them by node id to spread the nodes over the servers.
         let first = own.map_or(0, |own| own.node.0 as usize) % others.len().max(1);
         others.rotate_left(first);
+        let own_first = own.map(|own| &own.client_url).into_iter().chain(&others);
+        self.own_first_urls.send_replace(own_first.filter_map(|url| url.parse().ok()).collect());
         self.other_urls.send_replace(others.iter().filter_map(|url| url.parse().ok()).collect());
         self.others.send_replace(others);
-        self.endpoints.send_replace(urls);
+        self.endpoints.send_if_modified(|current| std::mem::replace(current, urls) != *current);
     }
 
     /// Probes the current targets, and publishes the availability.

@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
 
+use super::advertise;
 use super::outputs::Outputs;
 use super::shutdown::{DRAIN, ShutdownLimit, stop_server};
 use crate::api::peer::bootstrap_router;
@@ -27,22 +28,21 @@ use crate::embed::bootstrap::paxos::{ClusterView, JoinList, NodeInfo, NodeState,
 use crate::embed::bootstrap::record_file;
 use crate::embed::bootstrap::saver::{Saver, SaverThread};
 use crate::embed::bootstrap::wire::from_id;
+use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::member::{member_id, promotion, raft_cluster_id, server_config};
+use crate::embed::cluster::record::{CREATED_BEFORE_RECORDS, RecordStore};
 use crate::embed::config::EmbedConfig;
-use crate::embed::context::NodeContext;
+use crate::embed::exchange;
 use crate::embed::health::Report;
-use crate::embed::member::{member_id, promotion, raft_cluster_id, server_config};
+use crate::embed::membership;
 use crate::embed::probe::nodes::NodeProber;
-use crate::embed::record::{CREATED_BEFORE_RECORDS, RecordStore};
-use crate::embed::replacement::{self, ReplacementStatus};
+use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
 use crate::embed::security::{Security, check_transport};
-use crate::embed::steering;
-use crate::embed::{advertise, exchange, membership};
 use crate::error::{Error, Result};
+use crate::member::wall_clock_ms;
 use crate::metrics::Metrics;
 use crate::proto::node::Origin as ClusterOrigin;
-use crate::proxy::ProxyPorts;
 use crate::server::{NodeHooks, Origin, Server};
-use crate::status::unix_ms;
 use crate::tls::{self, Acceptor};
 
 /// How often a starting node checks whether it has its certificate.
@@ -55,8 +55,6 @@ pub(super) struct NodeParts {
     pub node: Arc<NodeContext>,
     pub server: Option<Server>,
     bootstrap_port: Option<Serving>,
-    /// The local etcd endpoint, while no server has the client port.
-    endpoint: Option<ProxyPorts>,
     acceptor: Option<Acceptor>,
     backups: Option<Arc<NodeBackups>>,
     /// Whether the directory was last used by a release that predates cluster records.
@@ -86,7 +84,7 @@ impl NodeParts {
             tracing::warn!("neither KV_TLS_CA nor KV_TOKEN is set: the messages of bootstrap are not authenticated");
         }
         let list = JoinList::new(config.join.clone(), config.founders());
-        warn_of_changes(&state, &list);
+        warn_of_changed_list(&state, &list);
         let file = record_file::read(dir.path())?;
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let file = file.unwrap_or_default();
@@ -99,34 +97,28 @@ impl NodeParts {
         }
         let dir = Arc::new(dir);
         let (saver, thread) = Saver::start(dir.clone())?;
-        let (driver, record) = (Driver::start(paxos, saver.clone(), &security.dialer), RecordStore::new(file, saver));
+        let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), saver.clone(), &security.dialer);
+        let record = RecordStore::new(file, saver);
         let node = Arc::new(NodeContext::new(config, is_supervised, is_drained, driver, security.dialer.clone(), record));
         node.apply_record();
         let acceptor = security.acceptor.clone();
-        Ok(NodeParts {
-            node,
-            server: None,
-            bootstrap_port: None,
-            endpoint: None,
-            acceptor,
-            backups: None,
-            lacks_record,
-            saver: thread,
-            dir,
-        })
+        Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, saver: thread, dir })
     }
 
-    /// Opens the peer port, and waits until the node belongs to a cluster or `late` is cancelled.
-    pub async fn join(&mut self, config: &EmbedConfig, late: &CancellationToken) -> Result<()> {
-        self.open_port(config).await?;
+    /// Waits until the node belongs to a cluster or `late` is cancelled. If the node is a copy, a departure is
+    /// recorded instead.
+    pub async fn join(&self, late: &CancellationToken) -> Result<()> {
         let node = &self.node;
-        let (role, known) = bound(&node.driver, late).await?;
+        let Some((role, known)) = bound(&node.driver, late).await? else {
+            node.depart(Departure::Copied);
+            return Ok(());
+        };
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
             node.set_member_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
-        let created_ms = if is_founder && !self.lacks_record { unix_ms(SystemTime::now()) } else { CREATED_BEFORE_RECORDS };
+        let created_ms = wall_clock_ms().filter(|_| is_founder && !self.lacks_record).map_or(CREATED_BEFORE_RECORDS, i64::unsigned_abs);
         let updated = node.record.update(|record| match role {
             Role::Client => *record = record.public(),
             Role::Server => {
@@ -142,11 +134,12 @@ impl NodeParts {
         });
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
+        node.check_identity().await;
         Ok(())
     }
 
     /// Serves other nodes' messages at the peer port, until the server takes it over.
-    async fn open_port(&mut self, config: &EmbedConfig) -> Result<()> {
+    pub async fn open_port(&mut self, config: &EmbedConfig) -> Result<()> {
         if self.bootstrap_port.is_some() {
             return Ok(());
         }
@@ -166,14 +159,6 @@ impl NodeParts {
         Ok(())
     }
 
-    /// Opens the local etcd endpoint, unless a server runs or the node has no mirror.
-    pub async fn open_endpoint(&mut self, config: &EmbedConfig, outputs: &Outputs) -> Result<()> {
-        if self.server.is_none() && self.endpoint.is_none() {
-            self.endpoint = outputs.open_endpoint(config, self.node.dialer.tls.as_ref()).await?;
-        }
-        Ok(())
-    }
-
     /// Waits until the node has the certificate that it needs for its role, or `cancel` is cancelled. Returns whether the node has the
     /// certificate.
     pub async fn wait_for_certificate(&self, config: &EmbedConfig, cancel: &CancellationToken) -> bool {
@@ -185,45 +170,55 @@ impl NodeParts {
         true
     }
 
-    /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
+    /// The configuration of the node's server, and the source of its identity.
     ///
     /// # Errors
-    /// `Removed` if the node is no longer a member; `Unavailable` after the cancellation; any error of a server's start.
-    pub async fn start_server(&mut self, config: &EmbedConfig, report: &Arc<Report>, cancel: &CancellationToken) -> Result<()> {
+    /// `Removed` if the node is no longer a member; `Format` if the server's data does not fit the node.
+    pub fn server_settings(&self, config: &EmbedConfig) -> Result<(Config, Origin)> {
         let node = &self.node;
-        let (known, grant) = (node.known().ok_or(Error::Stopped)?, node.driver.promotion.as_ref());
+        let known = node.known().ok_or(Error::Stopped)?;
+        let grant = node.driver.promotion.as_ref();
         // A grant with another cluster's ID did not come from a server of this cluster.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
         if is_foreign || node.member_id() == UNKNOWN_MEMBER && !node.is_server(node.me().node) {
             return Err(Error::Removed);
         }
         let member = server_config(config, &self.dir, node.me(), grant, &known)?;
+        let own = config.peer_url()?;
+        Ok((member, grant.map_or(Origin::Founder, |grant| Origin::Promoted(promotion(config, grant, &known, &own)))))
+    }
+
+    /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
+    ///
+    /// # Errors
+    /// `Removed` if the node is no longer a member; `Unavailable` after the cancellation; any error of a server's start.
+    pub async fn start_server(&mut self, config: &EmbedConfig, report: &Arc<Report>, cancel: &CancellationToken) -> Result<()> {
+        let (member, origin) = self.server_settings(config)?;
         let late = |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout));
         if !self.wait_for_certificate(config, cancel).await {
             return Err(late("the cluster's CA"));
         }
-        let (report, tls) = (Arc::downgrade(report), node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?);
+        let report = Arc::downgrade(report);
+        let tls = self.node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?;
         let notes = Arc::new(move || report.upgrade().map(|report| report.notes()).unwrap_or_default());
-        let hooks = NodeHooks { handler: exchange::handler(node), tls, notes, interceptor: config.interceptor.clone() };
-        let own = config.peer_url()?;
-        let origin = grant.map_or(Origin::Founder, |grant| Origin::Promoted(promotion(config, grant, &known, &own)));
+        let hooks = NodeHooks { handler: exchange::handler(&self.node), tls, notes, interceptor: config.interceptor.clone() };
         if let Some(port) = self.bootstrap_port.take() {
             port.stop(DRAIN).await;
         }
-        if let Some(endpoint) = self.endpoint.take() {
-            endpoint.stop(DRAIN).await;
+        match Server::start_with(member, Some(hooks), cancel.clone(), origin).await {
+            Err(Error::Stopped) if cancel.is_cancelled() => Err(late("its state")),
+            started => started.map(|server| self.set_server(config, server)),
         }
-        let server = match Server::start_with(member, Some(hooks), cancel.clone(), origin).await {
-            Err(Error::Stopped) if cancel.is_cancelled() => return Err(late("its state")),
-            started => started?,
-        };
+    }
+
+    /// Makes a server that has started this node's.
+    pub fn set_server(&mut self, config: &EmbedConfig, server: Server) {
         server.member().membership.set_promotion_timeout(config.promotion_limit());
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
-        node.set_member(server.member());
+        self.node.set_member(server.member());
         self.server = Some(server);
-        Ok(())
     }
 
     /// Closes a failed server, and reopens the peer port so that the node keeps responding to other nodes.
@@ -253,8 +248,15 @@ impl NodeParts {
         Ok(())
     }
 
-    /// Runs the tasks of the backups and the server. Returns only if the server stops on its own, with the error that stopped it.
-    pub async fn run_tasks(&self, config: &EmbedConfig, prober: &NodeProber, replacement: &ReplacementStatus) -> Error {
+    /// Runs the tasks of the backups and the server. Returns only if the server stops on its own, with the error that stopped it. `is_used`
+    /// says whether the node's client uses the server.
+    pub async fn run_tasks(
+        &self,
+        config: &EmbedConfig,
+        prober: &NodeProber,
+        status: &ReplacementStatus,
+        is_used: impl Fn() -> bool + Sync,
+    ) -> Error {
         let watch_backups = async {
             if let Some(backups) = &self.backups {
                 backups.watch().await;
@@ -262,15 +264,13 @@ impl NodeParts {
             pending().await
         };
         let Some(server) = &self.server else { return watch_backups.await };
-        let (node, member) = (&*self.node, server.member());
+        let node = &*self.node;
+        let cluster = ServerCluster { server, node, config, prober, status, is_used: &is_used };
         let tasks = async {
             tokio::join!(
                 membership::sync::run(server, &node.driver),
                 membership::requests::serve(server, node, config.peer_port),
-                membership::promote::run(server, node),
-                replacement::run(server, node, config, prober, replacement),
-                steering::move_servers(member, node, config.replace_after),
-                steering::follow_priorities(member, node, config.leader_priority),
+                cluster.reconcile(),
             );
             pending().await
         };
@@ -296,9 +296,6 @@ impl NodeParts {
         if let Some(port) = self.bootstrap_port {
             port.stop(limit.left(DRAIN)).await;
         }
-        if let Some(endpoint) = self.endpoint {
-            endpoint.stop(limit.left(DRAIN)).await;
-        }
         self.node.driver.stop().await;
         self.saver.stop().await;
         result
@@ -312,8 +309,8 @@ async fn close_backups(backups: Option<Arc<NodeBackups>>, limit: Duration) -> bo
     tokio::time::timeout(limit, backups.close()).await.is_ok() || !was_running
 }
 
-/// Waits until the node belongs to a cluster, or `late` is cancelled.
-async fn bound(driver: &Driver, late: &CancellationToken) -> Result<(Role, ClusterView)> {
+/// Waits until the node belongs to a cluster, or `late` is cancelled. Returns `None` if the node is a copy.
+async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role, ClusterView)>> {
     let mut progress = driver.progress();
     let is_over = |progress: &BootstrapProgress| !matches!(progress, BootstrapProgress::Waiting(_));
     let over = tokio::select! {
@@ -322,7 +319,8 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<(Role, Clust
         () = late.cancelled() => Ok(driver.progress().borrow().clone()),
     };
     match over {
-        Ok(BootstrapProgress::Bound(role, known)) => Ok((role, known)),
+        Ok(BootstrapProgress::Bound(role, known)) => Ok(Some((role, known))),
+        Ok(BootstrapProgress::Copied) => Ok(None),
         Ok(BootstrapProgress::Removed) => Err(Error::Removed),
         Ok(BootstrapProgress::Failed(err)) => Err(err),
         Ok(BootstrapProgress::Waiting(why)) => Err(Error::Founding(why)),
@@ -330,18 +328,15 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<(Role, Clust
     }
 }
 
-/// Warns when the configuration differs from what the node has agreed to before.
-fn warn_of_changes(state: &NodeState, list: &JoinList) {
-    match state {
-        NodeState::Unbound(unbound) if unbound.accepted.is_some() && unbound.list != list.id => tracing::warn!(
+/// Warns if the node has agreed to a cluster under another list.
+fn warn_of_changed_list(state: &NodeState, list: &JoinList) {
+    if let NodeState::Unbound(unbound) = state
+        && unbound.accepted.is_some()
+        && unbound.list != list.id
+    {
+        tracing::warn!(
             accepted = ?unbound.entries, configured = ?list.entries,
             "this node has accepted a cluster with a different JOIN list, and keeps that list until it belongs to a cluster"
-        ),
-        NodeState::Bound { role: Role::Server, known } if known.servers.len() != list.servers => tracing::warn!(
-            servers = known.servers.len(),
-            configured = list.servers,
-            "KV_SERVERS or JOIN implies a different number of servers than the cluster has; use `quorate node` to change it"
-        ),
-        _ => {}
+        );
     }
 }

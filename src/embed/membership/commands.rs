@@ -9,12 +9,12 @@ use super::{MembershipChange, execute_or_forward};
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Refusal, Role};
 use crate::embed::bootstrap::wire;
-use crate::embed::certificates;
-use crate::embed::context::NodeContext;
+use crate::embed::cluster::certificates;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::record::ACTIVATION_DELAY;
+use crate::embed::cluster::refusal::{NO_CLIENT, NO_OWN_CA, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, refusal};
+use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
-use crate::embed::record::ACTIVATION_DELAY;
-use crate::embed::refusal::{NO_CLIENT, NO_OWN_CA, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, refusal};
-use crate::embed::roster::Contact;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::founding::OrderFailure;
@@ -24,6 +24,9 @@ use crate::tls::{NodeIdentity, Subject};
 
 /// The lifetime of an operator's certificate.
 const CREDENTIALS_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// A server whose clock is further than this from all others' issues no credentials.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
 
 /// How long a change of the record may take to reach a majority of the servers, and how often that is checked.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,7 +59,8 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
 /// All members, and all other nodes that this server has heard from.
 fn list(node: &NodeContext) -> Vec<ListedNode> {
     let (Some(member), Some(known)) = (node.member(), node.known()) else { return Vec::new() };
-    let own = Contact { who: node.me().clone(), report: node.report(), last: Instant::now(), since: Instant::now() };
+    let now = Instant::now();
+    let own = Contact { who: node.me().clone(), report: node.report(), last: now, since: now, clock_offset_ms: 0 };
     let listed = |contact: Contact| ListedNode {
         who: Some(wire::node_to(&contact.who)),
         last_contact_ms_ago: Some(contact.last.elapsed().as_millis() as u64),
@@ -68,6 +72,8 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         // A member that was added by hand has no node.
         let of = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
         let contact = if of == own.who.node { Some(own.clone()) } else { node.roster.get(of) };
+        // A node that was rolled back runs another member, or none. It says nothing about this voter.
+        let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
         let silent = || {
             let url = info.member.peer_urls.first().cloned().unwrap_or_default();
             let unknown = NodeInfo { node: of, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
@@ -117,6 +123,10 @@ fn no_own_ca() -> Error {
 }
 
 fn credentials(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
+    let others = node.member_nodes().len().saturating_sub(1);
+    if others > 1 && node.clock_offsets(CLOCK_OFFSET_MAX).len() >= others {
+        return Err(ineligible(reason::NOT_READY, "this server's clock differs from the others', so its certificates would not be valid"));
+    }
     // An id that is not derived from its key could be another node's.
     let identity = identity.filter(|identity| crate::tls::is_derived(identity.node)).ok_or_else(no_own_ca)?;
     let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };

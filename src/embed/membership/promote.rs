@@ -1,38 +1,20 @@
-//! Informs nodes of their promotion, until each node has saved its promotion.
-
-use std::collections::BTreeSet;
-use std::time::Duration;
+//! Informs nodes of their promotion.
 
 use futures_util::future::join_all;
 
 use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse, PromotionGrant};
-use crate::embed::context::NodeContext;
-use crate::embed::member::promoted_node;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::member::promoted_node;
 use crate::member::MemberInfo;
 use crate::server::Server;
 
-/// How often the leader retries nodes that have not responded.
-const INTERVAL: Duration = Duration::from_secs(1);
-
-/// Informs promoted nodes while this server leads, until the future is dropped.
-pub(in crate::embed) async fn run(server: &Server, node: &NodeContext) {
-    let mut informed = BTreeSet::new();
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        if server.member().leadership.is_leader() {
-            inform(server, node, &mut informed).await;
-        } else {
-            informed.clear();
-        }
-    }
-}
-
-/// Informs each promoted node that has not run as a member yet, and is not in `informed`.
-pub(super) async fn inform(server: &Server, node: &NodeContext, informed: &mut BTreeSet<u64>) {
+/// Informs the nodes of the selected members, if those are promoted and have not run yet. Returns the members whose node has stored its
+/// promotion.
+pub(in crate::embed) async fn inform(server: &Server, node: &NodeContext, is_selected: impl Fn(u64) -> bool) -> Vec<u64> {
     let (since, members) = server.member().membership.members();
-    let Some(known) = node.known() else { return };
-    informed.retain(|id| members.contains_key(id));
-    let waits = |(id, listed): &(&u64, &MemberInfo)| listed.is_being_promoted() && !listed.published && !informed.contains(id);
+    let mut informed = Vec::new();
+    let Some(known) = node.known() else { return informed };
+    let waits = |(id, listed): &(&u64, &MemberInfo)| listed.is_being_promoted() && !listed.published && is_selected(**id);
     let requests = members.iter().filter(waits).filter_map(|(&id, listed)| {
         let promoted = promoted_node(listed)?;
         // The node may have moved since its promotion.
@@ -46,10 +28,11 @@ pub(super) async fn inform(server: &Server, node: &NodeContext, informed: &mut B
         match response {
             Ok(NodeResponse::Enlisted { .. }) => {
                 tracing::info!(%member, "a node was promoted, and has to be restarted unless it is supervised");
-                informed.insert(id);
+                informed.push(id);
             }
             Ok(response) => tracing::warn!(%member, ?response, "a node refused its promotion"),
             Err(status) => tracing::debug!(%member, error = status.message(), "failed to inform a node of its promotion"),
         }
     }
+    informed
 }

@@ -9,11 +9,11 @@ use super::commands::change_record;
 use super::{MembershipChange, promote};
 use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, host_port};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeResponse, NodeStanding};
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::refusal::{AMBIGUOUS, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE};
+use crate::embed::cluster::roster::Contact;
 use crate::embed::config::address;
-use crate::embed::context::NodeContext;
 use crate::embed::probe::nodes::PeerAnswer;
-use crate::embed::refusal::{AMBIGUOUS, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE};
-use crate::embed::roster::Contact;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
@@ -90,6 +90,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         return Err(ineligible(reason::NOT_READY, "a server cannot remove itself; send the request to another server"));
     }
     let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
+    let was_alive = id == server.member_id() || server.member().transport().get(id).is_some_and(|link| link.is_connected());
     match server.member().membership.remove(id).await {
         Err(Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted)) => {
             return Err(ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left")));
@@ -101,7 +102,12 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         }
         other => other?,
     }
-    if server.member().membership.members().1.values().filter(|listed| listed.votes).count() == 2 {
+    let (as_of, remaining) = server.member().membership.members();
+    let voters = remaining.values().filter(|listed| listed.votes).count();
+    if members.get(&id).is_some_and(|listed| listed.votes) {
+        node.merge_server_target(node.server_setting.after_removal(was_alive, voters, as_of)).await;
+    }
+    if voters == 2 {
         tracing::warn!("two servers are left, and neither may fail: promote another node");
     }
     match removed {
@@ -143,7 +149,7 @@ async fn promote_nodes(
     }
     server.member().membership.add_servers(promotion(new, replaces, even_alive)).await?;
     // The leader will later inform any node that does not answer now.
-    promote::inform(server, node, &mut Default::default()).await;
+    promote::inform(server, node, |_| true).await;
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
-use crate::embed::member::{founder_id, nodes_of};
+use crate::embed::cluster::member::{founder_id, nodes_of};
 use crate::server::Server;
 
 /// How often the membership is checked for changes.

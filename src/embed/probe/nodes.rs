@@ -1,11 +1,11 @@
 //! Polls the other nodes' peer ports for their identity and their cluster's servers.
 //!
 //! Every node runs this prober. Each poll is an [exchange](crate::embed::exchange), so it also announces the node and its cluster. The last
-//! answer of each address is kept in a [`PeerTable`], which yields the [foreign clusters](super::foreign), and the nodes that can
-//! [replace](crate::embed::replacement) a dead server.
+//! answer of each address is kept in a [`PeerTable`], which yields the [foreign clusters](super::foreign), and the state of
+//! the entries of JOIN.
 //!
 //! # Schedule
-//! The addresses are the entries of JOIN, the servers, and every address that a node of the cluster has reported. Each is polled every ten
+//! The addresses are the entries of JOIN and their DNS records, the servers, and every address that a node of the cluster has reported. Each is polled every ten
 //! seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node at one of those addresses learns
 //! of the cluster before it bootstraps another. A client follows one server, which it polls more often, for as long as that server answers.
 //! A client that reaches no server, and a server that knows no leader, poll all addresses every second:
@@ -15,7 +15,7 @@
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
-//! The clients of a large cluster [stretch](crate::embed::pace) these intervals.
+//! The clients of a large cluster [stretch](crate::embed::cluster::pace) these intervals.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
@@ -32,9 +32,9 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::foreign::{ForeignCluster, ForeignClusterLog};
 use crate::embed::bootstrap::client::{NodeClient, REQUEST_TIMEOUT, Reply};
 use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, NodeResponse, NodeStanding, Role};
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::pace::Slowdown;
 use crate::embed::config::EmbedConfig;
-use crate::embed::context::NodeContext;
-use crate::embed::pace::Slowdown;
 use crate::util::sync::lock;
 
 /// How often the schedule is checked.
@@ -49,19 +49,12 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The poll interval for nodes that may replace a dead server.
-const CANDIDATE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Maximum age of an answer on which a decision is based. An address that stops answering is noticed within [`CANDIDATE_INTERVAL`] and the
-/// request timeouts.
-const ANSWER_AGE_MAX: Duration = Duration::from_secs(15);
-
 /// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`], so that a restarted
 /// leader has heard of it in time, even if a message is lost. This constant is the lower bound on the announcement interval.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many candidates for a replacement, and servers
-/// at old and new addresses.
+/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many records, and servers at
+/// old and new addresses.
 pub(in crate::embed) const ADDRESSES_MAX: usize = 3 * JOIN_MAX + 32;
 
 /// The outcome of a request.
@@ -76,8 +69,6 @@ struct ProbeSchedule {
     is_leaderless: bool,
     /// On a server: the entries of JOIN, and the other servers. On a client that has just started: the servers that it has not reached.
     frequent: BTreeSet<String>,
-    /// The nodes that may replace a dead server.
-    candidates: BTreeSet<String>,
     /// The upper bound on a client's poll intervals, if the client may have to replace a server.
     interval_max: Option<Duration>,
     slowdown: Slowdown,
@@ -92,7 +83,6 @@ impl ProbeSchedule {
             Some(followed) if followed == url => slowdown.follow_interval(FOLLOW_INTERVAL).min(self.interval_max.unwrap_or(Duration::MAX)),
             None if self.is_leaderless => SEARCH_INTERVAL,
             _ if self.frequent.contains(url) => SEARCH_INTERVAL,
-            _ if self.candidates.contains(url) => CANDIDATE_INTERVAL,
             _ => slowdown.stretch(INTERVAL).min(self.interval_max.unwrap_or(Duration::MAX)),
         }
     }
@@ -110,7 +100,7 @@ struct PeerEntry {
     announced: Slowdown,
     /// The number of nodes that a server has reported.
     nodes: u32,
-    answer: Option<(Instant, PeerAnswer)>,
+    answer: Option<PeerAnswer>,
     /// The time since which the address has answered every request.
     alive_since: Option<Instant>,
     /// The peer URLs at which the node has recently heard from servers.
@@ -131,7 +121,7 @@ impl PeerTable {
     /// All nodes that have answered that they belong to a cluster, except this one.
     fn presented(&self, own: NodeId) -> impl Iterator<Item = Presented<'_>> {
         self.0.iter().filter_map(move |(address, entry)| match &entry.answer {
-            Some((_, Ok(NodeResponse::Present { who, standing, known, .. }))) if who.node != own => Some(Presented {
+            Some(Ok(NodeResponse::Present { who, standing, known, .. })) if who.node != own => Some(Presented {
                 address,
                 who,
                 is_server: *standing == NodeStanding::Server,
@@ -153,6 +143,16 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
+    /// Whether the cluster can be reached, but at none of these URLs.
+    fn is_vacant(&self, urls: &[String], cluster: u128, own: &NodeInfo) -> bool {
+        let is_vacant = |url: &String| match self.0.get(url).and_then(|entry| entry.answer.as_ref()) {
+            Some(Ok(NodeResponse::Present { known, .. })) => known.decision.cluster != cluster,
+            answer => answer.is_some(),
+        };
+        let is_reachable = self.of_cluster(cluster, own.node).next().is_some() || self.0.keys().all(|url| urls.contains(url));
+        is_reachable && urls.iter().all(is_vacant)
+    }
+
     /// The server that a client follows: the one that has answered for the longest. In a large cluster the clients instead spread over all
     /// servers that answer.
     fn followed(&self, known: &ClusterView, own: NodeId) -> Option<String> {
@@ -171,7 +171,7 @@ impl PeerTable {
     }
 
     /// The addresses to poll.
-    fn addresses(&self, join: &[String], known: &ClusterView, own: &NodeInfo, candidates: &BTreeSet<String>) -> BTreeSet<String> {
+    fn addresses(&self, join: &[String], known: &ClusterView, own: &NodeInfo, frequent: &BTreeSet<String>) -> BTreeSet<String> {
         // A listed node that answers is not polled again at its own URL, unless it is a server.
         let named = self.of_cluster(known.decision.cluster, own.node).flat_map(|one| {
             let nodes = one.is_server.then_some(one.who).into_iter().chain(&one.known.servers);
@@ -179,7 +179,7 @@ impl PeerTable {
         });
         let servers = known.servers.iter().map(|server| &server.peer_url).chain(named);
         let mut addresses = BTreeSet::new();
-        for url in join.iter().chain(candidates).chain(servers).filter(|url| **url != own.peer_url) {
+        for url in join.iter().chain(frequent).chain(servers).filter(|url| **url != own.peer_url) {
             if addresses.len() < ADDRESSES_MAX {
                 addresses.insert(url.clone());
             }
@@ -196,7 +196,7 @@ impl PeerTable {
                 !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
             if is_due {
                 // A server of an earlier release reports no node count, and expects polls at the full rate.
-                let is_server = matches!(entry.answer, Some((_, Ok(NodeResponse::Present { standing: NodeStanding::Server, .. }))));
+                let is_server = matches!(entry.answer, Some(Ok(NodeResponse::Present { standing: NodeStanding::Server, .. })));
                 let announced = if is_server && entry.nodes == 0 { Slowdown::default() } else { schedule.slowdown };
                 (entry.asked, entry.is_pending, entry.announced) = (Some(now), true, announced);
             }
@@ -213,7 +213,7 @@ impl PeerTable {
         let answer = reply.map(|reply| reply.response);
         entry.is_pending = false;
         entry.alive_since = answer.is_ok().then(|| entry.alive_since.unwrap_or(now));
-        entry.answer = Some((now, answer));
+        entry.answer = Some(answer);
     }
 }
 
@@ -221,25 +221,18 @@ impl PeerTable {
 #[derive(Default)]
 pub(in crate::embed) struct NodeProber {
     table: Mutex<PeerTable>,
-    /// The nodes that may replace a dead server.
-    candidates: Mutex<BTreeSet<String>>,
 }
 
 impl NodeProber {
-    /// Returns the last responses of these addresses once all are available; until then they are polled. An empty list stops the polling.
-    pub fn ask(&self, addresses: &[String]) -> Option<Vec<PeerAnswer>> {
-        *lock(&self.candidates) = addresses.iter().cloned().collect();
+    /// The last answer of each of these URLs that has been polled.
+    pub fn answers(&self, urls: &[String]) -> Vec<(String, PeerAnswer)> {
         let table = lock(&self.table);
-        let answer = |url: &String| match &table.0.get(url)?.answer {
-            Some((at, answer)) if at.elapsed() < ANSWER_AGE_MAX => Some(answer.clone()),
-            _ => None,
-        };
-        addresses.iter().map(answer).collect()
+        urls.iter().filter_map(|url| Some((url.clone(), table.0.get(url)?.answer.clone()?))).collect()
     }
 
     /// Probes until the future is dropped.
     pub async fn run(&self, node: &NodeContext, config: &EmbedConfig, foreign_clusters: &watch::Sender<Vec<ForeignCluster>>) {
-        let (me, join) = (node.me(), config.join_urls());
+        let me = node.me();
         let mut clients: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
         let (mut log, began) = (ForeignClusterLog::default(), Instant::now());
@@ -266,7 +259,9 @@ impl NodeProber {
                 let mut table = lock(&self.table);
                 node.set_slowdown(table.slowdown());
                 let schedule = self.schedule(node, config, &known, &table, began.elapsed());
-                let addresses = table.addresses(&join, &known, me, &(&schedule.candidates | &schedule.frequent));
+                let join = node.join_urls();
+                node.set_join_vacant(table.is_vacant(&join, cluster, me));
+                let addresses = table.addresses(&join, &known, me, &schedule.frequent);
                 let kept = schedule.followed.as_ref().filter(|_| schedule.slowdown.is_sparse());
                 clients.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
                 (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
@@ -298,12 +293,12 @@ impl NodeProber {
             let followed = table.followed(known, node.me().node).filter(|_| node.has_fresh_certificate());
             let unaware = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
             let frequent = unaware.map(|server| server.peer_url.clone()).collect();
-            return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, slowdown, ..ProbeSchedule::default() };
+            return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, slowdown };
         }
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
         let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
-        let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(config.join_urls()).collect();
-        ProbeSchedule { followed: None, is_leaderless, frequent, candidates: lock(&self.candidates).clone(), ..ProbeSchedule::default() }
+        let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(node.join_urls()).collect();
+        ProbeSchedule { followed: None, is_leaderless, frequent, ..ProbeSchedule::default() }
     }
 }
 
@@ -346,14 +341,14 @@ mod tests {
                 let now = self.start + Duration::from_secs(self.seconds);
                 let followed = self.table.followed(&self.known, me.node);
                 let schedule = ProbeSchedule { followed, is_leaderless: true, ..ProbeSchedule::default() };
-                let addresses = self.table.addresses(&join, &self.known, &me, &schedule.candidates);
+                let addresses = self.table.addresses(&join, &self.known, &me, &schedule.frequent);
                 for url in self.table.due(addresses, now, &schedule) {
                     *asked.entry(url.clone()).or_default() += 1;
                     let response = answer(&url).map(|(node, known)| {
                         let is_server = known.servers.iter().any(|server| server.node.0 == node);
                         let standing = if is_server { NodeStanding::Server } else { NodeStanding::Client };
                         let response = NodeResponse::Present { who: node_info(node), standing, known, ticket: 0 };
-                        Reply { response, extension: Default::default() }
+                        Reply { response, extension: Default::default(), clock_offset_ms: 0 }
                     });
                     self.table.note(&url, response.ok_or_else(|| "it is silent".to_owned()), now);
                 }
@@ -405,6 +400,17 @@ mod tests {
         }
         let foreign = client.table.foreign_clusters(7, NodeId(4));
         assert_eq!(foreign, [ForeignCluster { address: at(2), cluster: 8 }]);
+    }
+
+    #[test]
+    fn join_is_vacant_only_while_the_cluster_is_reached_elsewhere() {
+        let ours = view(7, &[7, 8, 9], 0);
+        let is_vacant = |answering: &[u128]| {
+            let mut client = Client::new(ours.clone());
+            client.run(1, |url| answering.iter().find(|node| at(**node) == url).map(|node| (*node, ours.clone())));
+            client.table.is_vacant(&[at(1), at(2)], 7, &node_info(4))
+        };
+        assert_eq!([is_vacant(&[7]), is_vacant(&[7, 2]), is_vacant(&[])], [true, false, false]);
     }
 
     /// A server that is searching for the other servers also polls the addresses at which other nodes of its cluster have seen them.

@@ -1,4 +1,4 @@
-//! A client node's data for the [status page](crate::status). It queries the servers over the prober's connections, using only etcd's API.
+//! A client node's data for the [status page](crate::status). It queries the servers through the prober's clients, using only etcd's API.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use super::connection::StoreConnection;
+use super::server::ServerProbe;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::status::history::{History, Timed, Totals};
 use crate::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
@@ -16,7 +16,7 @@ use crate::util::sync::lock;
 #[derive(Default)]
 pub(in crate::embed) struct ClientStatus {
     pub history: History,
-    connections: Mutex<Vec<Arc<StoreConnection>>>,
+    connections: Mutex<Vec<Arc<ServerProbe>>>,
     probes: Mutex<Timed>,
     /// The last member list received, which provides the names when no server responds.
     members: Mutex<Vec<Member>>,
@@ -24,7 +24,7 @@ pub(in crate::embed) struct ClientStatus {
 
 impl ClientStatus {
     /// Records the current servers, and how long a probe took if it succeeded.
-    pub(super) fn probed(&self, connections: &[Arc<StoreConnection>], took: Option<Duration>) {
+    pub(super) fn probed(&self, connections: &[Arc<ServerProbe>], took: Option<Duration>) {
         connections.clone_into(&mut lock(&self.connections));
         let mut probes = lock(&self.probes);
         if let Some(took) = took {

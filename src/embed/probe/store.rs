@@ -5,7 +5,7 @@
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
 //! ```
 //!
-//! The clients of a large cluster [stretch](crate::embed::pace) both intervals while the store is healthy.
+//! The clients of a large cluster [stretch](crate::embed::cluster::pace) both intervals while the store is healthy.
 //!
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
@@ -19,14 +19,13 @@ use futures_util::future::{BoxFuture, Fuse, FusedFuture, OptionFuture, join, joi
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
-use super::connection::{ProbeFailure, ReadAnswer, StoreConnection, read_request};
 use super::latency::{Latencies, Peer, ServerTable};
+use super::server::{ProbeFailure, ReadAnswer, ServerProbe, read_request};
 use super::status::ClientStatus;
-use crate::client::{AuthConnector, Client, Gate, Router};
+use crate::client::{Client, Gate, Router};
 use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, RECOVERED, Tracker};
-use crate::embed::bootstrap::client::CONNECT_TIMEOUT;
-use crate::embed::context::NodeContext;
-use crate::embed::pace::Slowdown;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::pace::Slowdown;
 use crate::member::Member;
 use crate::metrics::Counters;
 use crate::metrics::node::EndpointFigures;
@@ -108,7 +107,6 @@ pub(in crate::embed) struct ProbeTargets {
     pub node: Option<Arc<NodeContext>>,
     /// The endpoints of the other servers.
     pub endpoints: watch::Receiver<Vec<String>>,
-    pub connector: AuthConnector,
     pub router: Arc<Router>,
     /// Set until the node's first start is complete.
     pub is_paused: bool,
@@ -131,7 +129,7 @@ impl Default for ProbeHistory {
 /// Probes the servers' client ports, and publishes the availability and the latencies.
 pub(in crate::embed) struct StoreProber {
     targets: ProbeTargets,
-    connections: Vec<Arc<StoreConnection>>,
+    connections: Vec<Arc<ServerProbe>>,
     probes: u32,
     /// The number of consecutive probes that found the server in this process healthy.
     well_for: u32,
@@ -143,17 +141,8 @@ pub(in crate::embed) struct StoreProber {
 
 impl StoreProber {
     pub fn new(targets: ProbeTargets) -> StoreProber {
-        // The TCP handshake quickly shows whether a server is up; TLS and the login may take longer.
-        let connector = targets.connector.limited(FIRST_TIMEOUT + OTHERS_TIMEOUT, CONNECT_TIMEOUT);
         let well_for = u32::from(targets.router.uses_member());
-        StoreProber {
-            targets: ProbeTargets { connector, ..targets },
-            connections: Vec::new(),
-            probes: 0,
-            well_for,
-            last: None,
-            alarms: None,
-        }
+        StoreProber { targets, connections: Vec::new(), probes: 0, well_for, last: None, alarms: None }
     }
 
     /// Probes until the future is dropped.
@@ -237,11 +226,11 @@ impl StoreProber {
     }
 
     /// Connections to the other servers, in the order of their endpoints. Connections to former servers are closed.
-    fn connect(&mut self) -> Vec<Arc<StoreConnection>> {
+    fn connect(&mut self) -> Vec<Arc<ServerProbe>> {
         let before = std::mem::take(&mut self.connections);
         let connection = |endpoint: &String| {
             let known = before.iter().find(|connection| connection.endpoint == *endpoint).cloned();
-            known.unwrap_or_else(|| Arc::new(StoreConnection::new(endpoint.clone(), self.targets.connector.clone())))
+            known.unwrap_or_else(|| Arc::new(ServerProbe::new(endpoint.clone(), self.targets.router.client())))
         };
         self.connections = self.targets.endpoints.borrow().iter().map(connection).collect();
         self.connections.clone()
@@ -336,7 +325,7 @@ async fn probe_local(client: Client) -> ProbeOutcome {
 }
 
 /// Asks the first server, and the others as well if it fails or takes long.
-async fn probe_servers(servers: Vec<Arc<StoreConnection>>, with_alarms: bool) -> ProbeOutcome {
+async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool) -> ProbeOutcome {
     let Some((first, others)) = servers.split_first() else {
         return ProbeOutcome::failed("no server is known".into());
     };

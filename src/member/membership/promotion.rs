@@ -151,7 +151,10 @@ impl MembershipView {
         let mut group = 0;
         for Enlisted { peer_urls, node } in new {
             let urls = checked_urls(peer_urls)?;
-            if let Some((&id, _)) = members.iter().find(|(_, member)| member.node == *node) {
+            // A node that was rolled back to a client may take the place of its own dead member.
+            if let Some((&id, _)) =
+                members.iter().find(|(id, member)| member.node == *node && (!replaces.contains(id) || self.is_active(**id)))
+            {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
             }
             // The address of a dead server may have been reused by another node, or by the same machine with a new disk.
@@ -450,6 +453,17 @@ mod tests {
         let last = without_joint(&joint).unwrap();
         assert_eq!(*last.get_joint_config(), vec![[1, 2, 90].into()]);
         assert!(last.get_node(&3).is_none() && last.get_node(&90).is_some());
+    }
+
+    #[test]
+    fn node_replaces_its_own_member_only_if_that_is_dead() {
+        for (status, outcome) in [(DOWN, None), (UP, Some(reason::ALREADY_MEMBER))] {
+            let mut view = view(3, &[(3, status)]);
+            let mut members = view.nodes();
+            members.entry(3).and_modify(|member| member.node = node(9));
+            view.membership = Membership::new(vec![view.voters()], members).unwrap();
+            assert_eq!(refused(&view, &Enlist { even_alive: true, ..servers(&[9], &[3]) }).as_deref(), outcome);
+        }
     }
 
     /// A promotion starts only if it can complete, and is abandoned once it cannot.

@@ -31,6 +31,10 @@ pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) ->
     let cluster = cluster.upgrade().ok_or(io::ErrorKind::NotConnected)?;
     let dialer_terminated = cluster.termination_token(from).ok_or(io::ErrorKind::NotConnected)?;
     let (path, start) = super::connect(&cluster, from, &url).await?;
+    if !cluster.is_running(path.to) && cluster.is_listening(path.to) {
+        // A node without a member does not upgrade connections.
+        return Ok(None);
+    }
     let (ready, process, terminated) =
         cluster.ready_member(path.to).filter(|_| cluster.starts(path.to) == start).ok_or(io::ErrorKind::ConnectionReset)?;
     if cluster.net.host(from).is_unary_only || cluster.net.host(path.to).is_unary_only {

@@ -9,12 +9,16 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::{Cluster, Path, observe_call};
 use crate::api::peer;
 use crate::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
 use crate::peer::{MESSAGE_BYTES_MAX, Method};
+
+const NODE_PATH: &str = "/quorate.founding.Founding/Say";
 
 /// A connection from one member to one process of another member. It does not survive a restart of that member.
 struct Connection {
@@ -43,11 +47,23 @@ impl SimulatedConnection for Connection {
     }
 }
 
+/// Passes a call to the node or the member on a host. Returns its task, and the token that is cancelled when its process terminates.
+fn dispatch(cluster: &Cluster, to: usize, call: SimulatedCall) -> Option<(JoinHandle<Result<Bytes, Status>>, CancellationToken)> {
+    if call.path == NODE_PATH {
+        let (node, process, terminated) = cluster.open_node(to)?;
+        return Some((tokio::spawn(process.enter(node.serve(call.message))), terminated));
+    }
+    let (ready, process, terminated) = cluster.ready_member(to)?;
+    Some((tokio::spawn(process.enter(async move { peer::serve(&ready.member, call).await })), terminated))
+}
+
 /// Transports a call to the other member, and its response back.
 async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedCall, mut reply: oneshot::Sender<Result<Bytes, Status>>) {
     let Path { from, to, .. } = path;
     let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
-    let sum = |bytes: &[u8]| crc32c::crc32c(bytes);
+    let is_for_node = call.path == NODE_PATH;
+    // The messages of nodes contain nonces, which do not depend on the seed.
+    let sum = |bytes: &[u8]| if is_for_node { 0 } else { crc32c::crc32c(bytes) };
     cluster.note(&format!("{from}->{to} {method} {:x}", sum(&call.message)));
     if let Some(method) = Method::from_path(&call.path) {
         observe_call(&cluster, from, method, &call.message);
@@ -63,9 +79,11 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         if !arrives {
             return Err(broken());
         }
-        let (ready, process, terminated) = cluster.ready_member(to).filter(|_| cluster.starts(to) == start).ok_or_else(broken)?;
+        if cluster.starts(to) != start || !cluster.is_listening(to) {
+            return Err(broken());
+        }
+        let (mut handled, terminated) = dispatch(&cluster, to, call).ok_or_else(|| Status::unimplemented("unknown service"))?;
         cluster.note(&format!("{from}->{to} {method} arrives"));
-        let mut handled = tokio::spawn(process.enter(async move { peer::serve(&ready.member, call).await }));
         let given_up = async {
             reply.closed().await;
             // Half of the time, the cancellation is sent to the receiver, and may arrive before the handler has finished.

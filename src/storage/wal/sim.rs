@@ -199,19 +199,6 @@ impl SimDisk {
         self.inner().refuses_overwrites = refuses;
     }
 
-    pub fn is_off(&self) -> bool {
-        self.inner().off
-    }
-
-    pub fn power_on(&self) {
-        let mut inner = self.inner();
-        (inner.off, inner.cut_in, inner.fail_sync_in, inner.fail_write_in) = (false, None, None, None);
-    }
-}
-
-/// Methods that only the log's tests use.
-#[cfg(test)]
-impl SimDisk {
     /// An independent copy, with everything durable.
     pub fn copy(&self) -> Arc<Self> {
         let mut inner = self.inner().clone();
@@ -225,6 +212,19 @@ impl SimDisk {
         Arc::new(Self { shared: Arc::new((Mutex::new(inner), Condvar::new())) })
     }
 
+    pub fn is_off(&self) -> bool {
+        self.inner().off
+    }
+
+    pub fn power_on(&self) {
+        let mut inner = self.inner();
+        (inner.off, inner.cut_in, inner.fail_sync_in, inner.fail_write_in) = (false, None, None, None);
+    }
+}
+
+/// Methods that only the log's tests use.
+#[cfg(test)]
+impl SimDisk {
     /// Cuts the power; only synced data survives.
     pub fn cut_losing_all(&self) {
         let mut inner = self.inner();

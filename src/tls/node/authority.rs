@@ -75,8 +75,11 @@ fn params(common_name: &str, hosts: Vec<String>, now: SystemTime, lifetime: Dura
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
-    let now = date_time_ymd(1970, 1, 1) + now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    (params.not_before, params.not_after) = (now - BACKDATE, now + lifetime.min(UNLIMITED));
+    let epoch = date_time_ymd(1970, 1, 1);
+    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    // A board without a battery boots in 1970, and rustls rejects any earlier time.
+    params.not_before = epoch + now.saturating_sub(BACKDATE);
+    params.not_after = epoch + now + lifetime.min(UNLIMITED);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     Ok(params)
 }

@@ -25,7 +25,7 @@ pub async fn healths(fleet: &Fleet, nodes: &[usize]) -> Vec<Value> {
 pub fn summary(healths: &[Value]) -> String {
     let one =
         |health: &Value| ["role", "zone", "access", "route", "cluster", "reason"].map(|key| health[key].as_str().unwrap_or("-")).join(" ");
-    healths.iter().map(|health| format!("\n  {}", one(health))).collect()
+    healths.iter().map(|health| format!("\n  {} {}", one(health), health["warnings"])).collect()
 }
 
 /// Waits until the health of these nodes satisfies a condition, and returns their health reports.
@@ -48,6 +48,25 @@ pub async fn until_writable(fleet: &Fleet, nodes: &[usize]) -> String {
 
 pub async fn until_role(fleet: &Fleet, nodes: &[usize], role: &str) {
     until_health(fleet, nodes, role, |all| all.iter().all(|health| health["role"] == role && health["access"] == "read-write")).await;
+}
+
+pub fn has_warning(health: &Value, id: &str) -> bool {
+    health["warnings"].as_array().is_some_and(|warnings| warnings.iter().any(|warning| warning["id"] == id))
+}
+
+/// Waits as a rolling operation does between two steps.
+pub fn wait_until_redundant(fleet: &Fleet) {
+    fleet.command(&["wait", "--timeout", &format!("{}s", TIMEOUT.as_secs())]).unwrap();
+}
+
+/// Waits until these nodes have different ids and no warnings, and three of them are servers. Returns their health reports.
+pub async fn until_settled(fleet: &Fleet, nodes: &[usize]) -> Vec<Value> {
+    until_health(fleet, nodes, "three servers, distinct ids, and no warnings", |all| {
+        let ids: BTreeSet<_> = all.iter().map(|health| health["node"].as_str()).collect();
+        let is_well = |health: &Value| health["access"] == "read-write" && health["warnings"] == serde_json::json!([]);
+        ids.len() == all.len() && all.iter().all(is_well) && all.iter().filter(|health| health["route"] == "local").count() == 3
+    })
+    .await
 }
 
 pub async fn until_logged(fleet: &Fleet, nodes: &[usize], text: &str) {

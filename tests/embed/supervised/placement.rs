@@ -1,10 +1,12 @@
-//! Tests of server placement: zones, eligibility, five-server clusters, and leader priority.
+//! Tests of server placement: zones, eligibility, the number of servers, and leader priority.
 
 use std::time::Duration;
 
-use harness::eventually;
 use harness::nodes::{get, put, stop_all};
-use quorate::embed::Role;
+use harness::{eventually, until};
+use quorate::Error;
+use quorate::embed::admin::Admin;
+use quorate::embed::{Node, Role};
 
 use crate::supervised::loopback::{TIMEOUT, address, configs, restart, supervise, until_listed, until_servers};
 
@@ -78,4 +80,36 @@ async fn leadership_follows_priorities() {
     restart(&mut nodes, 0, &configs[0]).await;
     until_leads(&configs, "n0").await;
     stop_all(nodes).await;
+}
+
+/// A dead server that is removed leaves a gap, whereas the removal of two live servers is a shrink.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn missing_server_is_reported_and_promoted_unless_the_cluster_was_shrunk() {
+    let (_dir, mut configs) = configs(6, 3).await;
+    let replace_after = Duration::from_secs(5);
+    configs.iter_mut().for_each(|config| config.replace_after = Some(replace_after));
+    let admin = Admin::new(&configs[0]).unwrap();
+    let mut nodes = supervise(&configs[..3]).await;
+    admin.wait_until_redundant(TIMEOUT).await.unwrap();
+    nodes.pop().unwrap().shutdown().await.unwrap();
+    let refusal = admin.wait_until_redundant(Duration::from_secs(4)).await.unwrap_err().to_string();
+    assert!(refusal.contains("server n2"), "{refusal}");
+    eventually("n2 is removed", TIMEOUT, async || nodes[0].remove("n2").await).await;
+    let is_reported = |node: &Node| node.health_json()["warnings"].to_string().contains("the cluster has 2 of 3 servers");
+    until("both servers report the gap", async || nodes.iter().all(is_reported)).await;
+
+    nodes.extend(supervise(&configs[3..4]).await);
+    until_servers(&configs[0], &["n0", "n1", "n3"]).await;
+    admin.wait_until_redundant(TIMEOUT).await.unwrap();
+    for name in ["n3", "n1"] {
+        eventually("a live server is removed", TIMEOUT, async || nodes[0].remove(name).await).await;
+    }
+    nodes.extend(supervise(&configs[4..]).await);
+    tokio::time::sleep(replace_after + Duration::from_secs(2)).await;
+    admin.wait_until_redundant(TIMEOUT).await.unwrap();
+    assert_eq!([0, 3, 4].map(|at| nodes[at].role()), [Role::Server, Role::Client, Role::Client]);
+    for node in nodes {
+        assert!(matches!(node.shutdown().await, Ok(()) | Err(Error::Removed)));
+    }
 }

@@ -92,7 +92,7 @@ async fn node_with_a_broken_server_keeps_serving() {
     assert!(health["role"] == "server" && health["route"] == "remote" && health["warnings"][0]["id"] == "server-failed", "{health}");
     eventually("n0 is replaced", TIMEOUT, async || broken.replace("n0", &address(&configs[3])).await).await;
     until_role(&broken, Role::Client).await;
-    assert_eq!(broken.health_json()["warnings"], serde_json::json!([]));
+    until("the warnings are gone", async || broken.health_json()["warnings"] == serde_json::json!([])).await;
     assert_eq!(get(broken.client(), "key").await.as_deref(), Some("meanwhile"));
     nodes.push(broken);
     stop_all(nodes).await;
@@ -146,6 +146,12 @@ async fn nodes_rejoin_a_restored_cluster_if_allowed() {
         assert_eq!(get(node.client(), "key").await.as_deref(), Some("in the backup"));
     }
     assert_eq!(copies_aside(&configs[1]), 1);
+
+    // The restored cluster has one of three servers, until it may promote clients.
+    until("the missing servers are reported", async || nodes[0].health_json()["warnings"].to_string().contains("1 of 3 servers")).await;
+    configs[0].replace_after = Some(std::time::Duration::from_secs(2));
+    restart(&mut nodes, 0, &configs[0]).await;
+    until_servers(&configs[0], &["n0", "n1", "n2"]).await;
     stop_all(nodes).await;
 }
 

@@ -10,16 +10,18 @@ use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::admin::Admin;
 use quorate::embed::{Access, EmbedConfig, Token};
 
-use crate::supervised::fleet::{Observer, command, fleet, healths, list, until_health, until_logged, until_writable};
+use crate::supervised::fleet::{Observer, command, fleet, list, until_health, until_logged, until_settled, until_writable};
 use crate::supervised::loopback::{TIMEOUT, configs, restart, supervise};
 
-/// A new client with the credentials in `dir`.
-fn operator(config: &EmbedConfig, dir: &Path) -> Client {
-    let mut options = RemoteOptions::default();
+/// The options of a client with the credentials in `dir`.
+pub fn credentials(dir: &Path) -> RemoteOptions {
     let mut files = TlsFiles::default();
     [files.ca, files.cert, files.key] = ["ca.crt", "client.crt", "client.key"].map(|name| Some(dir.join(name)));
-    options.tls = files;
-    Client::remote(vec![config.client_url().unwrap()], options).unwrap()
+    RemoteOptions::default().with_tls(files)
+}
+
+fn operator(config: &EmbedConfig, dir: &Path) -> Client {
+    Client::remote(vec![config.client_url().unwrap()], credentials(dir)).unwrap()
 }
 
 async fn write_credentials(config: &EmbedConfig, dir: &Path) -> String {
@@ -176,6 +178,6 @@ async fn released_nodes_upgrade_and_gain_zones_and_tls() {
     let spread = async || Some(fleet.get_json(3, "/status.json").await).filter(|status| status["criticalZones"] == serde_json::json!([]));
     eventually("no zone is critical", TIMEOUT, async || spread().await.ok_or("one is")).await;
     assert_eq!(until_writable(&fleet, &all).await, cluster);
-    assert!(healths(&fleet, &all).await.iter().all(|health| health["warnings"] == serde_json::json!([])));
+    until_settled(&fleet, &all).await;
     assert_eq!(get(Observer::join(&fleet).node.client(), "key").await.as_deref(), Some("from the release"));
 }

@@ -86,6 +86,14 @@ impl Client {
         Ok(response.kvs.first().map(|pair| pair.decode().expect("the member sends a valid pair").value))
     }
 
+    /// A serializable read of one value. Also returns the revision of the response.
+    pub async fn get_serializable(&self, key: &str) -> Result<(Option<Bytes>, i64), Status> {
+        let request = RangeRequest { key: key.to_owned().into(), serializable: true, ..Default::default() };
+        let response = call(REQUEST_TIMEOUT, KvClient::new(self.channel()).range(request)).await?;
+        let value = response.kvs.first().map(|pair| pair.decode().expect("the member sends a valid pair").value);
+        Ok((value, response.header.map_or(0, |header| header.revision)))
+    }
+
     pub async fn compact(&self, revision: i64) -> Result<(), Status> {
         call(REQUEST_TIMEOUT, KvClient::new(self.channel()).compact(CompactionRequest { revision, physical: false })).await.map(drop)
     }

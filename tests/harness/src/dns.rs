@@ -1,7 +1,8 @@
-//! A name server for the members' peer names, which can be slow or fail.
+//! A name server for the members' peer names and for a pool of nodes. It can be slow or fail.
 //!
 //! It listens on loopback in each member's network namespace. Bind mounts in the member's mount namespace make it the only resolver.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
@@ -12,6 +13,9 @@ use crate::network::member_ip;
 
 /// The longest sleep before a listener checks whether the server was dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The name with a record for each node of a fleet.
+pub(crate) const POOL: &str = "nodes.cluster.test";
 
 const HEADER_LENGTH: usize = 12;
 const TYPE_A: [u8; 2] = [0, 1];
@@ -30,7 +34,12 @@ pub enum Dns {
 }
 
 pub(crate) struct NameServer {
-    behaviour: Arc<Mutex<Dns>>,
+    zone: Arc<Mutex<Zone>>,
+}
+
+struct Zone {
+    behaviour: Dns,
+    records: BTreeMap<String, Vec<Ipv4Addr>>,
 }
 
 impl NameServer {
@@ -43,17 +52,22 @@ impl NameServer {
                 host.exec("mount", [Path::new("--bind"), &source, &target]);
             }
         }
-        let behaviour = Arc::new(Mutex::new(Dns::Working));
+        let records = (0..hosts.len()).map(|member| (peer_name(member), vec![member_ip(member)])).collect();
+        let zone = Arc::new(Mutex::new(Zone { behaviour: Dns::Working, records }));
         for host in hosts {
             let socket = host.run(|| UdpSocket::bind((Ipv4Addr::LOCALHOST, 53))).expect("port 53 is free in a new namespace");
-            let (behaviour, members) = (Arc::downgrade(&behaviour), hosts.len());
-            std::thread::spawn(move || serve(Arc::new(socket), &behaviour, members));
+            let zone = Arc::downgrade(&zone);
+            std::thread::spawn(move || serve(Arc::new(socket), &zone));
         }
-        NameServer { behaviour }
+        NameServer { zone }
     }
 
     pub fn set(&self, behaviour: Dns) {
-        *self.behaviour.lock().unwrap() = behaviour;
+        self.zone.lock().unwrap().behaviour = behaviour;
+    }
+
+    pub fn set_pool(&self, addresses: Vec<Ipv4Addr>) {
+        self.zone.lock().unwrap().records.insert(POOL.into(), addresses);
     }
 }
 
@@ -61,13 +75,14 @@ pub(crate) fn peer_name(member: usize) -> String {
     format!("m{member}.cluster.test")
 }
 
-fn serve(socket: Arc<UdpSocket>, behaviour: &Weak<Mutex<Dns>>, members: usize) {
+fn serve(socket: Arc<UdpSocket>, zone: &Weak<Mutex<Zone>>) {
     socket.set_read_timeout(Some(IDLE_TIMEOUT)).expect("the timeout is not zero");
     let mut query = [0; 512];
-    while let Some(behaviour) = behaviour.upgrade() {
+    while let Some(zone) = zone.upgrade() {
         let Ok((length, client)) = socket.recv_from(&mut query) else { continue };
-        let behaviour = *behaviour.lock().unwrap();
-        let Some(response) = respond(&query[..length], behaviour, members) else { continue };
+        let zone = zone.lock().unwrap();
+        let behaviour = zone.behaviour;
+        let Some(response) = respond(&query[..length], &zone) else { continue };
         let socket = socket.clone();
         // One thread per response, so that delays do not add up.
         std::thread::spawn(move || {
@@ -80,7 +95,7 @@ fn serve(socket: Arc<UdpSocket>, behaviour: &Weak<Mutex<Dns>>, members: usize) {
 }
 
 /// The response to a query with one question (RFC 1035, section 4.1), or `None` if the query is malformed.
-fn respond(query: &[u8], behaviour: Dns, members: usize) -> Option<Vec<u8>> {
+fn respond(query: &[u8], zone: &Zone) -> Option<Vec<u8>> {
     let (mut labels, mut offset) = (Vec::new(), HEADER_LENGTH);
     while let length @ 1.. = usize::from(*query.get(offset)?) {
         labels.push(std::str::from_utf8(query.get(offset + 1..offset + 1 + length)?).ok()?);
@@ -90,15 +105,15 @@ fn respond(query: &[u8], behaviour: Dns, members: usize) -> Option<Vec<u8>> {
     let question = query.get(HEADER_LENGTH..offset + 5)?;
     let wants_ipv4 = query[offset + 1..offset + 3] == TYPE_A;
     let name = labels.join(".");
-    let (code, address) = match (behaviour, (0..members).find(|&member| peer_name(member) == name)) {
-        (Dns::Failing, _) => (SERVER_FAILURE, None),
-        (_, None) => (NAME_ERROR, None),
-        (_, Some(member)) => (NO_ERROR, wants_ipv4.then(|| member_ip(member))),
+    let (code, addresses): (u8, &[Ipv4Addr]) = match (zone.behaviour, zone.records.get(&name)) {
+        (Dns::Failing, _) => (SERVER_FAILURE, &[]),
+        (_, None) => (NAME_ERROR, &[]),
+        (_, Some(addresses)) => (NO_ERROR, if wants_ipv4 { addresses } else { &[] }),
     };
     // The query's ID; the flags of an authoritative response; the counts of the four sections.
-    let mut response = vec![query[0], query[1], 0x85, 0x80 | code, 0, 1, 0, u8::from(address.is_some()), 0, 0, 0, 0];
+    let mut response = vec![query[0], query[1], 0x85, 0x80 | code, 0, 1, 0, addresses.len() as u8, 0, 0, 0, 0];
     response.extend(question);
-    if let Some(address) = address {
+    for address in addresses {
         // A pointer to the question's name, type A, class IN, a TTL of 0, and the address's length.
         response.extend([0xc0, HEADER_LENGTH as u8, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4]);
         response.extend(address.octets());

@@ -9,14 +9,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use quorate::embed::config::PEER_PORT;
+use quorate::embed::config::{CLIENT_PORT, PEER_PORT};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::client::http_get;
+use crate::dns::{NameServer, POOL};
 use crate::host::Host;
-use crate::network::member_ip;
-use crate::{Network, Process, eventually};
+use crate::network::{self, member_ip};
+use crate::{Client, Network, Process, eventually, http1};
 
 const HEALTH_PORT: u16 = 5708;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,6 +32,9 @@ struct Node {
     variables: Variables,
 }
 
+/// A copy of a node's directory.
+pub struct Image(TempDir);
+
 /// Nodes `n0`, `n1` and so on, identified by their index. After a panic their directories and logs are kept.
 pub struct Fleet {
     /// Declared first, so that the processes are killed before their environment is dropped.
@@ -38,7 +42,10 @@ pub struct Fleet {
     binary: PathBuf,
     variables: Variables,
     hosts: Vec<Host>,
+    /// The address of each host.
+    addresses: Vec<Ipv4Addr>,
     network: Network,
+    name_server: Option<NameServer>,
     dir: TempDir,
 }
 
@@ -49,7 +56,9 @@ impl Fleet {
         let hosts: Vec<Host> = (0..=count).map(|_| Host::isolated()).collect();
         let nodes = (0..count).map(|host| Node { process: None, binary: binary.clone(), host, variables: Variables::new() }).collect();
         let dir = tempfile::Builder::new().prefix("fleet-").tempdir_in(parent_dir).expect("the parent directory is writable");
-        let mut fleet = Fleet { nodes, binary, variables: Variables::new(), network: Network::connect(&hosts), hosts, dir };
+        let addresses = (0..=count).map(member_ip).collect();
+        let network = Network::connect(&hosts);
+        let mut fleet = Fleet { nodes, binary, variables: Variables::new(), hosts, addresses, network, name_server: None, dir };
         fleet.set_all("JOIN", &(0..listed).map(|host| member_ip(host).to_string()).collect::<Vec<_>>().join(","));
         fleet
     }
@@ -71,6 +80,13 @@ impl Fleet {
 
     pub fn set_binary(&mut self, node: usize, binary: impl Into<PathBuf>) {
         self.nodes[node].binary = binary.into();
+    }
+
+    /// Makes `JOIN` one DNS name, and the current addresses of these nodes its records. The records change at once.
+    pub fn publish(&mut self, nodes: &[usize]) {
+        self.set_all("JOIN", POOL);
+        let records = nodes.iter().map(|node| self.address(*node)).collect();
+        self.name_server.get_or_insert_with(|| NameServer::start(&self.hosts, self.dir.path())).set_pool(records);
     }
 
     /// Gives each of these stopped nodes the address of the next one, and the last node the address of the first.
@@ -129,6 +145,26 @@ impl Fleet {
         nodes.iter().for_each(|node| std::fs::remove_dir_all(self.dir(*node)).expect("the node has a directory"));
     }
 
+    /// Copies a node's directory, like a snapshot of its disk. The node may be running.
+    pub fn take_image(&mut self, node: usize) -> Image {
+        let image = Image(tempfile::tempdir_in(self.dir.path()).expect("the fleet's directory is writable"));
+        let dir = self.dir(node);
+        let copy = || self.hosts[0].exec("cp", [Path::new("-aT"), Path::new("--sparse=always"), &dir, image.0.path()]);
+        match &mut self.nodes[node].process {
+            Some(process) => process.while_paused(copy),
+            None => copy(),
+        }
+        image
+    }
+
+    /// Kills a node, and replaces its directory.
+    pub fn install(&mut self, node: usize, image: &Image) {
+        self.kill(&[node]);
+        let dir = self.dir(node);
+        self.hosts[0].exec("rm", [Path::new("-rf"), &dir]);
+        self.hosts[0].exec("cp", [Path::new("-aT"), Path::new("--sparse=always"), image.0.path(), &dir]);
+    }
+
     pub fn dir(&self, node: usize) -> PathBuf {
         self.dir.path().join(format!("n{node}"))
     }
@@ -145,7 +181,13 @@ impl Fleet {
     // ---- The network
 
     pub fn address(&self, node: usize) -> Ipv4Addr {
-        member_ip(self.nodes[node].host)
+        self.addresses[self.nodes[node].host]
+    }
+
+    /// Changes the address of a node's host, while the node may be running.
+    pub fn renumber(&mut self, node: usize) {
+        let host = self.nodes[node].host;
+        self.addresses[host] = network::renumber(&self.hosts[host], self.addresses[host]);
     }
 
     /// Drops all packets between the two groups.
@@ -168,10 +210,19 @@ impl Fleet {
 
     // ---- The operator
 
-    /// The JSON at a path of the node's health port; null if the node does not answer.
+    /// The response at a path of the node's health port, if the node answers.
+    pub async fn get(&self, node: usize, path: &str) -> Option<http1::Response> {
+        http_get(&self.hosts[self.nodes[node].host], (self.address(node), HEALTH_PORT).into(), path).await.ok()
+    }
+
+    /// As [`get`](Self::get), as JSON; null if the node does not answer.
     pub async fn get_json(&self, node: usize, path: &str) -> Value {
-        let response = http_get(&self.hosts[self.nodes[node].host], (self.address(node), HEALTH_PORT).into(), path).await;
-        response.ok().and_then(|response| serde_json::from_str(&response.body).ok()).unwrap_or_default()
+        self.get(node, path).await.and_then(|response| serde_json::from_str(&response.body).ok()).unwrap_or_default()
+    }
+
+    /// A plain-text client of the local endpoint on the node's host.
+    pub fn local_endpoint(&self, node: usize) -> Client {
+        Client::new(self.hosts[self.nodes[node].host].clone(), (Ipv4Addr::LOCALHOST, CLIENT_PORT).into())
     }
 
     pub async fn health(&self, node: usize) -> Value {
@@ -188,14 +239,31 @@ impl Fleet {
         self.hosts[self.nodes.len()].run(job)
     }
 
+    /// As [`as_operator`](Self::as_operator), on a node's current host.
+    pub fn beside<T: Send + 'static>(&self, node: usize, job: impl FnOnce() -> T + Send + 'static) -> T {
+        self.hosts[self.nodes[node].host].run(job)
+    }
+
     /// Runs `quorate node`, and returns its output.
     ///
     /// # Errors
     /// Returns the command's error output if it fails.
     pub fn command(&self, args: &[&str]) -> Result<String, String> {
+        self.command_on(self.nodes.len(), args)
+    }
+
+    /// As [`command`](Self::command), on a node's host.
+    ///
+    /// # Errors
+    /// Returns the command's error output if it fails.
+    pub fn command_beside(&self, node: usize, args: &[&str]) -> Result<String, String> {
+        self.command_on(self.nodes[node].host, args)
+    }
+
+    fn command_on(&self, host: usize, args: &[&str]) -> Result<String, String> {
         let mut command = Command::new(&self.binary);
         command.arg("node").args(args).env_clear().envs(&self.variables);
-        let output = self.as_operator(move || command.output()).expect("the binary can be run");
+        let output = self.hosts[host].run(move || command.output()).expect("the binary can be run");
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }

@@ -90,7 +90,7 @@ pub use clients::{CALL_LIMIT, Clients, serves};
 pub use cluster::{Builder, Cluster};
 pub use dns::Dns;
 pub use eventually::{TIMEOUT, eventually, retry, until, until_some, until_within};
-pub use fleet::Fleet;
+pub use fleet::{Fleet, Image};
 pub use lease::RenewedLease;
 pub use member::Member;
 pub use network::{Link, Network};

@@ -16,6 +16,8 @@ use crate::host::Host;
 
 /// The first three bytes of all members' addresses: TEST-NET-1.
 const SUBNET: [u8; 3] = [192, 0, 2];
+/// Packets to the address that is higher than a member's by this much also go to that member.
+const SECOND_ADDRESS_OFFSET: u8 = 100;
 const PEER_PORT: u16 = 2380;
 const DEVICE: &str = "peers";
 const MTU: usize = 1500;
@@ -97,6 +99,15 @@ impl Network {
 pub(crate) fn member_ip(member: usize) -> Ipv4Addr {
     let [a, b, c] = SUBNET;
     Ipv4Addr::new(a, b, c, member as u8 + 1)
+}
+
+/// Replaces a host's address by its other one, and returns that.
+pub(crate) fn renumber(host: &Host, current: Ipv4Addr) -> Ipv4Addr {
+    let [a, b, c, last] = current.octets();
+    let next = Ipv4Addr::new(a, b, c, (last + SECOND_ADDRESS_OFFSET) % (2 * SECOND_ADDRESS_OFFSET));
+    host.exec("ip", ["address", "del", &format!("{current}/24"), "dev", DEVICE]);
+    host.exec("ip", ["address", "add", &format!("{next}/24"), "dev", DEVICE]);
+    next
 }
 
 pub(crate) fn peer_address(member: usize) -> SocketAddr {

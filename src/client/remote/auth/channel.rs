@@ -33,7 +33,7 @@ pub(in crate::client::remote) struct Forwarded {
 
 /// Creates channels to members. Clones share the certificates and the login.
 #[derive(Clone)]
-pub(crate) struct AuthConnector {
+pub(in crate::client::remote) struct AuthConnector {
     connector: ChannelConnector,
     credentials: Credentials,
     /// The ID of the expected cluster, in the format that members use with each other.

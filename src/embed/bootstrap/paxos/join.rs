@@ -20,6 +20,7 @@
 
 use std::collections::BTreeMap;
 
+use super::open_list::reindex;
 use super::{ClusterView, Effect, FRESH_TICKS, NodeState, PaxosNode};
 
 /// Ticks that the other entries get to answer after one entry has reported a cluster. This is longer than the timeout of a request over an
@@ -55,6 +56,12 @@ impl KnownClusters {
     /// The cluster that the node at an entry belongs to.
     pub fn at(&self, entry: usize) -> Option<u128> {
         self.by_entry.get(&entry).map(|known| known.decision.cluster).or_else(|| self.stored.get(&entry).copied())
+    }
+
+    pub fn reindex(&mut self, moved: &impl Fn(usize) -> Option<usize>) {
+        reindex(&mut self.by_entry, moved);
+        reindex(&mut self.stored, moved);
+        reindex(&mut self.answered, moved);
     }
 
     pub fn forget(&mut self, cluster: u128) {
@@ -119,7 +126,7 @@ impl PaxosNode {
     }
 
     /// Handles a response saying that the node at an entry belongs to a cluster.
-    pub(super) fn found_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
+    pub(super) fn discovered_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
         if !self.may_join(known.decision.cluster) {
             return Vec::new();
@@ -161,7 +168,7 @@ impl PaxosNode {
     pub(super) fn have_all_answered(&self) -> bool {
         let since = self.clusters.since;
         let has_answered = |entry: usize| self.clusters.answered.get(&entry).is_some_and(|at| *at >= since);
-        self.now.saturating_sub(since) > JOIN_TICKS || self.others().all(has_answered)
+        self.now.saturating_sub(since) > JOIN_TICKS || self.others().all(|entry| has_answered(entry) || self.is_optional(entry))
     }
 
     /// Joins the discovered cluster, if there is only one. [`tick`](Self::tick) calls this when the other entries have answered, or have

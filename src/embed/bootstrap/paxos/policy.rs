@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use super::open_list::reindex;
 use super::{NodeInfo, PaxosNode};
 use crate::embed::placement::Placement;
 
@@ -18,6 +19,13 @@ pub(super) struct BootstrapPolicy {
     read_only: BTreeMap<usize, u128>,
     /// The placement of the node at each entry of the list.
     placements: BTreeMap<usize, Placement>,
+}
+
+impl BootstrapPolicy {
+    pub fn reindex(&mut self, moved: &impl Fn(usize) -> Option<usize>) {
+        reindex(&mut self.read_only, moved);
+        reindex(&mut self.placements, moved);
+    }
 }
 
 impl PaxosNode {
@@ -78,7 +86,7 @@ impl PaxosNode {
         let placement = |at: usize| self.policy.placements.get(&at).cloned().unwrap_or_default();
         candidates.retain(|(at, _)| self.is_eligible(*at));
         let (mut founders, mut placements) = (Vec::new(), Vec::new());
-        while founders.len() < self.list.servers {
+        while founders.len() < self.servers() {
             let (at, who) = *candidates.iter().min_by_key(|(at, _)| placement(*at).rank(&placements))?;
             // Two nodes with the same address cannot both be servers.
             candidates.retain(|(_, other)| other.peer_url != who.peer_url && other.node != who.node);

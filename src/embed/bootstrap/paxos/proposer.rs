@@ -49,12 +49,17 @@ impl PaxosNode {
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
     fn rank(&self) -> Option<u64> {
-        let own = self.own.filter(|_| !self.own_twice)?;
-        let is_ready =
-            |at: &usize| self.entries.get(at).is_some_and(|entry| self.is_fresh(entry) && matches!(entry.status, EntryStatus::Ready(_)));
-        let ready: Vec<usize> = self.others().filter(is_ready).collect();
+        let own = self.own.filter(|_| !self.is_twice())?;
+        let status = |at: &usize| self.entries.get(at).filter(|entry| self.is_fresh(entry)).map(|entry| &entry.status);
+        let ready: Vec<usize> = self.others().filter(|at| matches!(status(at), Some(EntryStatus::Ready(_)))).collect();
         let eligible = ready.iter().chain([&own]).filter(|at| self.is_eligible(**at)).count();
-        (ready.len() + 1 >= self.needed() && eligible >= self.list.servers).then(|| ready.iter().filter(|at| **at < own).count() as u64)
+        let is_complete = match self.open {
+            None => ready.len() + 1 >= self.list.quorum,
+            Some(_) => {
+                self.others().all(|at| self.is_optional(at) || matches!(status(&at), Some(EntryStatus::Ready(_) | EntryStatus::Twice)))
+            }
+        };
+        (is_complete && eligible >= self.servers()).then(|| ready.iter().filter(|at| **at < own).count() as u64)
     }
 
     /// Returns the effects that resend the proposal's current request to the nodes that have not answered it.
@@ -87,7 +92,7 @@ impl PaxosNode {
     /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; calling it at any other time is harmless.
     pub fn propose(&mut self) -> Vec<Effect> {
         let (me, round, began) = (self.me.clone(), self.round, self.now);
-        let Some(own) = self.own.filter(|_| !self.own_twice && self.may_bootstrap()) else { return Vec::new() };
+        let Some(own) = self.own.filter(|_| !self.is_twice() && self.may_bootstrap()) else { return Vec::new() };
         let Some(unbound) = self.unbound() else { return Vec::new() };
         let round = unbound.promised.map_or(0, |promised| promised.round).max(round).saturating_add(1);
         let ballot = Ballot { round, by: me.node };
@@ -125,7 +130,7 @@ impl PaxosNode {
     fn check_promises(&mut self) -> Vec<Effect> {
         let Some(ClusterProposal { ballot, phase: Phase::Prepare(promises), .. }) = &self.proposal else { return Vec::new() };
         let (ballot, me) = (*ballot, self.me.node);
-        if !are_quorum(promises.values().map(|(who, _)| who.node), self.list.quorum) {
+        if !self.is_quorum(&promises.iter().map(|(at, (who, _))| (*at, who.node)).collect()) {
             return Vec::new();
         }
         let before = promises.values().filter_map(|(_, accepted)| accepted.as_ref()).max_by_key(|(ballot, _)| *ballot);
@@ -176,7 +181,7 @@ impl PaxosNode {
     /// Decides once a quorum has accepted.
     fn check_accepted(&mut self) -> Vec<Effect> {
         let Some(ClusterProposal { phase: Phase::Accept(decision, accepted), .. }) = &self.proposal else { return Vec::new() };
-        if !are_quorum(accepted.values().copied(), self.list.quorum) {
+        if !self.is_quorum(accepted) {
             return Vec::new();
         }
         let decision = decision.clone();
@@ -184,9 +189,4 @@ impl PaxosNode {
         effects.extend(self.others().map(|at| Effect::Ask { at, ask: NodeRequest::Decided { decision: decision.clone() } }));
         effects
     }
-}
-
-/// Whether these responses, each from a different entry of the list, come from enough distinct nodes to form a quorum.
-fn are_quorum(nodes: impl Iterator<Item = NodeId>, quorum: usize) -> bool {
-    nodes.collect::<std::collections::BTreeSet<NodeId>>().len() >= quorum
 }

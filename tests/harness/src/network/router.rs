@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tun_rs::SyncDevice;
 
-use super::{Faults, MTU, SUBNET};
+use super::{Faults, MTU, SECOND_ADDRESS_OFFSET, SUBNET};
 
 /// The maximum queue length of a bandwidth-limited link, expressed as the time to drain the queue. Further packets are dropped.
 const BACKLOG_MAX: Duration = Duration::from_millis(500);
@@ -98,7 +98,7 @@ impl Router {
 fn destination(packet: &[u8]) -> Option<usize> {
     let address = packet.get(16..20)?;
     let is_ipv4 = packet[0] >> 4 == 4;
-    usize::from(address[3]).checked_sub(1).filter(|_| is_ipv4 && address[..3] == SUBNET)
+    usize::from(address[3] % SECOND_ADDRESS_OFFSET).checked_sub(1).filter(|_| is_ipv4 && address[..3] == SUBNET)
 }
 
 fn tcp_destination_port(packet: &[u8]) -> Option<u16> {

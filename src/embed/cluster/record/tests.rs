@@ -1,9 +1,9 @@
 use std::time::UNIX_EPOCH;
 
-use super::super::bootstrap::node_dir::{DirOptions, NodeDir};
-use super::super::bootstrap::record_file::{FILE, FORMAT, read, write};
-use super::super::bootstrap::wire::id;
 use super::*;
+use crate::embed::bootstrap::node_dir::{DirOptions, NodeDir};
+use crate::embed::bootstrap::record_file::{FILE, FORMAT, read, write};
+use crate::embed::bootstrap::wire::id;
 use crate::error::Error;
 use crate::proto::node::Origin;
 
@@ -86,7 +86,17 @@ fn damaged_and_newer_files_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(read(dir.path()).unwrap(), None);
     let record = Some(diverged()[0].clone());
-    let file = RecordFile { format: FORMAT, record, has_joined: true, successor: id(9), clock_offset_ms: -5, certificate: id(3) };
+    let server_target = Some(ServerTarget { servers: 5, as_of: 8, setting: 3 });
+    let file = RecordFile {
+        format: FORMAT,
+        record,
+        has_joined: true,
+        successor: id(9),
+        clock_offset_ms: -5,
+        certificate: id(3),
+        copy_of: id(4),
+        server_target,
+    };
     write(dir.path(), &file).unwrap();
     assert_eq!(read(dir.path()).unwrap(), Some(file));
     let (path, mut newer) = (dir.path().join(FILE), RecordFile { format: FORMAT + 1, ..RecordFile::default() }.encode_to_vec());

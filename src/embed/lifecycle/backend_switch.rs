@@ -1,18 +1,16 @@
 //! Detects a change of `KV_BACKEND`. The two backends are separate stores, so after a switch the node serves different data.
 //!
-//! The embedded store leaves `kv-state.json` in the data directory, and a client of an external etcd leaves the file [`MARKER`].
+//! The embedded store leaves `kv-state.json` in the data directory, and a client of an external etcd leaves the file [`ETCD_MARKER`].
 
 use std::path::Path;
 
-use super::bootstrap::state_file;
-use super::config::{Backend, EmbedConfig};
+use crate::embed::bootstrap::node_dir::ETCD_MARKER;
+use crate::embed::bootstrap::state_file;
+use crate::embed::config::{Backend, EmbedConfig};
 use crate::storage::files::{make_dir, write_whole};
 
-/// The file that records a start with an external etcd.
-pub(super) const MARKER: &str = "external-etcd";
-
 /// Records the backend. If the data directory was used with the other backend, logs a warning and returns its text.
-pub(super) fn check(config: &EmbedConfig) -> Option<String> {
+pub(in crate::embed) fn check(config: &EmbedConfig) -> Option<String> {
     let dir = &config.data_dir;
     let warning = match config.backend {
         Backend::Etcd => {
@@ -25,11 +23,11 @@ pub(super) fn check(config: &EmbedConfig) -> Option<String> {
                 )
             })
         }
-        Backend::Embedded => dir.join(MARKER).exists().then(|| {
+        Backend::Embedded => dir.join(ETCD_MARKER).exists().then(|| {
             format!(
                 "KV_BACKEND is embedded, but this node has used an external etcd, whose keys are not in the embedded store. To migrate \
                  them, run `quorate restore SNAPSHOT --node` with a snapshot of etcd (docs/migration.md). Then remove `{}`",
-                dir.join(MARKER).display()
+                dir.join(ETCD_MARKER).display()
             )
         }),
     };
@@ -40,8 +38,8 @@ pub(super) fn check(config: &EmbedConfig) -> Option<String> {
 fn mark(dir: &Path) {
     let is_wanted = dir.exists() || *dir != EmbedConfig::default().data_dir;
     if is_wanted
-        && !dir.join(MARKER).exists()
-        && let Err(err) = make_dir(dir).and_then(|()| write_whole(dir, MARKER, b"This node has run with KV_BACKEND=etcd.\n"))
+        && !dir.join(ETCD_MARKER).exists()
+        && let Err(err) = make_dir(dir).and_then(|()| write_whole(dir, ETCD_MARKER, b"This node has run with KV_BACKEND=etcd.\n"))
     {
         tracing::debug!(error = %err, "failed to record the backend in the data directory");
     }

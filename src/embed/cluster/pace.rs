@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::Interval;
 
-use super::availability::PROBE_INTERVAL;
+use crate::embed::availability::PROBE_INTERVAL;
 use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 
 /// The number of nodes for each step of the slowdown.
@@ -34,7 +34,7 @@ const FOLLOW_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// The factor by which a node's intervals are stretched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Slowdown {
+pub(in crate::embed) struct Slowdown {
     /// The factor minus one.
     pub steps: u32,
 }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::bootstrap::paxos::{NodeId, NodeInfo};
-use super::pace::Slowdown;
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
+use crate::embed::cluster::pace::Slowdown;
 use crate::proto::node::Report;
 use crate::util::sync::lock;
 
@@ -21,12 +21,14 @@ const RECENT: Duration = Duration::from_secs(25);
 
 /// The last message of a node.
 #[derive(Clone, Debug)]
-pub(super) struct Contact {
+pub(in crate::embed) struct Contact {
     pub who: NodeInfo,
     pub report: Report,
     pub last: Instant,
     /// The time since which the node has been up continuously.
     pub since: Instant,
+    /// How far its clock was ahead of this node's, at least, when it last responded.
+    pub clock_offset_ms: i64,
 }
 
 impl Contact {
@@ -40,20 +42,26 @@ impl Contact {
 }
 
 #[derive(Default)]
-pub(super) struct Roster(Mutex<BTreeMap<NodeId, Contact>>);
+pub(in crate::embed) struct Roster(Mutex<BTreeMap<NodeId, Contact>>);
 
 impl Roster {
     /// Records a message from a node.
     pub fn note(&self, who: NodeInfo, report: Report) {
         let (mut nodes, now) = (lock(&self.0), Instant::now());
-        let since = nodes.get(&who.node).filter(|before| before.is_recent()).map_or(now, |before| before.since);
+        let before = nodes.get(&who.node).filter(|before| before.is_recent());
+        let since = before.map_or(now, |before| before.since);
+        let clock_offset_ms = before.map_or(0, |before| before.clock_offset_ms);
         if !nodes.contains_key(&who.node) {
             // A client with the same name and address is the same machine before its disk was wiped, so forget it.
             nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
             let oldest = nodes.iter().min_by_key(|(_, contact)| contact.last).map(|(&node, _)| node);
             oldest.filter(|_| nodes.len() >= NODES_MAX).and_then(|oldest| nodes.remove(&oldest));
         }
-        nodes.insert(who.node, Contact { who, report, last: now, since });
+        nodes.insert(who.node, Contact { who, report, last: now, since, clock_offset_ms });
+    }
+
+    pub fn set_clock_offset(&self, node: NodeId, offset_ms: i64) {
+        lock(&self.0).entry(node).and_modify(|contact| contact.clock_offset_ms = offset_ms);
     }
 
     /// The number of nodes that are up.
@@ -74,8 +82,8 @@ impl Roster {
 
 #[cfg(test)]
 mod tests {
-    use super::super::bootstrap::paxos::node_info;
     use super::*;
+    use crate::embed::bootstrap::paxos::node_info;
 
     #[tokio::test(start_paused = true)]
     async fn longest_silent_node_is_forgotten() {

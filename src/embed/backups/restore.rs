@@ -35,12 +35,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::backend_switch;
-use super::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
-use super::bootstrap::{node_dir, record_file, state_file};
-use super::config::{Backend, EmbedConfig};
-use super::member::{raft_cluster_id, token};
 use crate::backup::{RestoreOptions, Restored, restore_as};
+use crate::embed::bootstrap::node_dir::ETCD_MARKER;
+use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
+use crate::embed::bootstrap::{node_dir, record_file, state_file};
+use crate::embed::cluster::member::{raft_cluster_id, token};
+use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, Record, RecordFile};
 use crate::status::unix_ms;
@@ -51,13 +51,13 @@ use crate::storage::replace::free_names;
 const RESTORING: &str = "restoring";
 
 /// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.
-const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record_file::FILE, node_dir::KEY, backend_switch::MARKER];
+const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record_file::FILE, node_dir::KEY, ETCD_MARKER];
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoredNode {
-    /// The new cluster's [`Node::cluster_id`](super::Node::cluster_id).
+    /// The new cluster's [`Node::cluster_id`](crate::embed::Node::cluster_id).
     pub cluster: String,
     /// The new cluster's only server, and the backup's properties; `aside` has the directory's former content.
     pub server: Restored,
@@ -192,8 +192,8 @@ fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Resul
 
 #[cfg(test)]
 mod tests {
-    use super::super::bootstrap::node_dir::{DirOptions, NodeDir};
     use super::*;
+    use crate::embed::bootstrap::node_dir::{DirOptions, NodeDir};
     use crate::snapshot;
     use crate::storage::dir::identity_in;
 

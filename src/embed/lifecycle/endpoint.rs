@@ -1,7 +1,7 @@
 //! The local etcd endpoint of a node with a mirror: the port `KV_CLIENT_PORT` on loopback.
 //!
-//! A node's server listens there itself. Without a server the node runs a [proxy](crate::proxy), which admits the same clients as the
-//! store:
+//! It is a [proxy](crate::proxy) over the node's client and its mirror, and outlives every change of role. Only a server whose own address
+//! is that loopback address takes the port over. The endpoint admits the same clients as the store:
 //!
 //! | store | callers need | the endpoint presents |
 //! |---|---|---|
@@ -10,27 +10,24 @@
 //! | etcd, with `KV_TLS_*` only | as configured by `KV_TLS_*` | `KV_TLS_CERT` |
 //! | any other | nothing | plain text |
 
-use super::bootstrap::client::node_url;
-use super::config::{Backend, EmbedConfig};
 use crate::api::Listener;
-use crate::client::{Client, Mirror};
-use crate::config::{Config, TransportSecurity, Url};
+use crate::config::{Config, TransportSecurity};
+use crate::embed::bootstrap::client::node_url;
+use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 use crate::proxy::{Proxy, ProxyPorts};
 use crate::tls::{self, NodeTls, Tls};
 
-/// The URL on which a node's server has to listen in addition to its own address, if any.
-pub(super) fn server_url(config: &EmbedConfig) -> Result<Option<Url>> {
-    let own = config.listening_ip()?;
-    let is_needed = !config.mirror.is_empty() && !own.is_loopback() && !own.is_unspecified();
-    is_needed.then(|| node_url(&config.endpoint_address().to_string(), config.is_tls()).parse()).transpose()
+/// Whether the node's server listens at the very address of the endpoint.
+pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {
+    config.listening_ip().is_ok_and(|ip| ip.is_loopback())
 }
 
-/// Opens the endpoint of a node without a server. `own_ca` is set if the cluster has its own CA.
+/// Opens the endpoint. `own_ca` is set if the cluster has its own CA.
 ///
 /// # Errors
 /// `Io` for the port; `Config` for a certificate file.
-pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client: Client, mirror: Mirror) -> Result<ProxyPorts> {
+pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, proxy: Proxy) -> Result<ProxyPorts> {
     let (address, mut server) = (config.endpoint_address(), config.member());
     if config.backend == Backend::Etcd {
         server.client_transport_security = security_of_etcd(config, &server)?;
@@ -44,14 +41,14 @@ pub(super) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, client:
         }
         None => None,
     };
-    let listener = Listener::tcp(address, false).await.map_err(|err| err.of_setting("KV_CLIENT_PORT"))?;
+    let listener = Listener::tcp(address, config.shares_client_port()).await.map_err(|err| err.of_setting("KV_CLIENT_PORT"))?;
     let listener = match acceptor {
         Some(acceptor) if own_ca.is_some() && !config.is_tls() => listener.with_optional_tls(acceptor),
         Some(acceptor) => listener.with_tls(acceptor),
         None => listener,
     };
     tracing::info!(%address, "serving the etcd API to this machine");
-    Proxy::new(client, Some(mirror)).serve(&server, vec![listener], Vec::new())
+    proxy.serve(&server, vec![listener], Vec::new())
 }
 
 /// The endpoint's TLS settings with an external etcd. If this node uses a client certificate for etcd, the endpoint's callers need one too.

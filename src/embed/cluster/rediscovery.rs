@@ -17,7 +17,7 @@
 //!   found at an address has to be the expected member, as on every connection between members.
 
 use crate::embed::bootstrap::paxos::NodeInfo;
-use crate::embed::context::NodeContext;
+use crate::embed::cluster::context::NodeContext;
 use crate::member::Member;
 
 /// Passes the address of a node to this node's member, if that node is a member too.

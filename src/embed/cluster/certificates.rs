@@ -9,14 +9,14 @@
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
-use super::record::RecordStore;
+use crate::embed::cluster::record::RecordStore;
 use crate::error::{Error, Result};
 use crate::proto::node::Authority;
 use crate::status::unix_ms;
 use crate::tls::{self, NodeTls, Subject};
 use crate::util::sync::lock;
 
-pub(super) struct Certificates {
+pub(in crate::embed) struct Certificates {
     pub tls: NodeTls,
     /// The lifetime of the certificates that this node issues to nodes.
     pub lifetime: Duration,
@@ -62,7 +62,7 @@ impl Certificates {
 ///
 /// # Errors
 /// `Unavailable` if this node lacks the CA's key; `Failed`.
-pub(super) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration) -> Result<Vec<u8>> {
+pub(in crate::embed) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration) -> Result<Vec<u8>> {
     let (now, authority_time) = (SystemTime::now(), record.authority_time());
     let key =
         record.get(|record| record.signing_authority(authority_time).map(|authority| authority.key.clone())).filter(|key| !key.is_empty());
@@ -78,7 +78,7 @@ pub(super) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration)
 ///
 /// # Errors
 /// `Failed`, `Io`.
-pub(super) async fn add_authority(record: &RecordStore, delay: Duration) -> Result<()> {
+pub(in crate::embed) async fn add_authority(record: &RecordStore, delay: Duration) -> Result<()> {
     let (certificate, key) = tls::create_authority()?;
     let (generation, active_ms) = (record.get(|record| record.generation()) + 1, unix_ms(record.authority_time() + delay));
     let authority = Authority { generation, active_ms, certificate: certificate.into(), key: key.into() };

@@ -7,21 +7,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use super::bootstrap::admin::AdminRequests;
-use super::bootstrap::client::{Dialer, NodeClient};
-use super::bootstrap::driver::Driver;
-use super::bootstrap::paxos::{ClusterView, JoinList, NodeId, NodeInfo, Role};
-use super::bootstrap::wire;
-use super::certificates::{self, Certificates};
-use super::config::EmbedConfig;
-use super::member::nodes_of;
-use super::pace::Slowdown;
-use super::record::RecordStore;
-use super::roster::{Contact, Roster};
+use super::identity::{self, Sightings};
 use crate::config::Url;
-use crate::member::Member;
-use crate::proto::node::Report;
+use crate::embed::bootstrap::admin::AdminRequests;
+use crate::embed::bootstrap::client::{Dialer, NodeClient};
+use crate::embed::bootstrap::driver::Driver;
+use crate::embed::bootstrap::paxos::{ClusterView, JoinList, NodeId, NodeInfo, Role};
+use crate::embed::bootstrap::wire;
+use crate::embed::cluster::certificates::{self, Certificates};
+use crate::embed::cluster::member::nodes_of;
+use crate::embed::cluster::pace::Slowdown;
+use crate::embed::cluster::record::RecordStore;
+use crate::embed::cluster::roster::{Contact, Roster};
+use crate::embed::cluster::target::{self, ServerSetting};
+use crate::embed::config::EmbedConfig;
+use crate::member::{Member, wall_clock_ms};
+use crate::proto::node::{Assessment, Report, ServerTarget};
 use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
@@ -29,18 +32,26 @@ use crate::util::sync::lock;
 /// The delay between successive servers' attempts to create the cluster's first CA, so that usually only one server creates it.
 const CREATION_STAGGER: Duration = Duration::from_secs(2);
 
+/// The number of a pool's records that a client polls. Each client takes others, so that the load is spread.
+const CLIENT_RECORDS: usize = 5;
+
+/// How long `JOIN` may lead to no node before that is a warning: enough for a listed node to restart.
+const JOIN_VACANCY_MAX: Duration = Duration::from_secs(20);
+
 /// The reason that a node cannot continue in its role, as learned from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Departure {
+pub(in crate::embed) enum Departure {
     /// Its member was removed from the Raft membership.
     Replaced,
     /// An operator has removed the node.
     Evicted,
     /// The restored cluster with this id replaces the node's cluster, and takes over its nodes.
     Superseded(u128),
+    /// Another process has the node's id: this directory is a copy.
+    Copied,
 }
 
-pub(super) struct NodeContext {
+pub(in crate::embed) struct NodeContext {
     pub driver: Driver,
     pub dialer: Dialer,
     pub record: RecordStore,
@@ -60,6 +71,16 @@ pub(super) struct NodeContext {
     member_id: AtomicU64,
     member: Mutex<Weak<Member>>,
     slowdown: Mutex<Slowdown>,
+    pub server_setting: ServerSetting,
+    /// The entries of `JOIN`.
+    pub join: Vec<String>,
+    /// Since when no entry of `JOIN` has led to a node of this cluster.
+    join_vacant_since: Mutex<Option<Instant>>,
+    /// Whether the node has checked that it is not a copy, or needs no check.
+    is_checked: AtomicBool,
+    duplicates: Mutex<Sightings>,
+    /// The reconciler's last assessment; `None` unless a server runs.
+    assessment: Mutex<Option<Assessment>>,
 }
 
 impl NodeContext {
@@ -79,6 +100,7 @@ impl NodeContext {
             is_supervised,
             accepts_promotion: is_supervised || config.replace_after.is_some(),
             join_digest: wire::id(JoinList::new(config.join.clone(), 0).id),
+            session: driver.session,
             ..Report::default()
         };
         let certificates = dialer.tls.clone().map(|tls| Certificates::new(tls, config.cert_lifetime));
@@ -98,6 +120,12 @@ impl NodeContext {
             member_id,
             member,
             slowdown: Mutex::default(),
+            server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
+            join: config.join.clone(),
+            join_vacant_since: Mutex::default(),
+            is_checked: AtomicBool::new(false),
+            duplicates: Mutex::default(),
+            assessment: Mutex::default(),
         }
     }
 
@@ -148,6 +176,19 @@ impl NodeContext {
 
     pub fn clear_member(&self) {
         *lock(&self.member) = Weak::new();
+        *lock(&self.assessment) = None;
+    }
+
+    pub fn set_assessment(&self, assessment: Assessment) {
+        *lock(&self.assessment) = Some(assessment);
+    }
+
+    /// Stores a number of servers, unless the stored one is newer.
+    pub async fn merge_server_target(&self, other: Option<ServerTarget>) {
+        let newer = target::newer(self.record.server_target(), other);
+        if newer != self.record.server_target() {
+            self.log_failure("store the number of servers", self.record.update_file(|file| file.server_target = newer).await);
+        }
     }
 
     /// The node of each member of the Raft membership, by member id. Empty unless this node's member runs.
@@ -159,7 +200,51 @@ impl NodeContext {
         nodes
     }
 
+    // ---- This node's identity
+
+    /// Whether this server has moved, and has yet to find out whether it is a copy.
+    pub fn is_checking(&self) -> bool {
+        !self.is_checked.load(Ordering::Relaxed) && self.known().is_some_and(|known| identity::has_moved(&known, self.me()))
+    }
+
+    pub fn set_checked(&self) {
+        self.is_checked.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that two processes have the id of a node.
+    pub fn note_duplicate(&self, name: &str, urls: [&str; 2]) {
+        let description = format!("node {name} runs both at {} and at {}, so its directory was copied", urls[0], urls[1]);
+        self.log_failure("accept a node", Err(crate::Error::Failed(description.clone())));
+        lock(&self.duplicates).note(Instant::now(), description);
+    }
+
+    pub fn duplicate_warning(&self) -> Option<String> {
+        lock(&self.duplicates).warning(Instant::now())
+    }
+
     // ---- The other nodes
+
+    /// The peer URLs of the entries of `JOIN`, and of the records of its pools.
+    pub fn join_urls(&self) -> Vec<String> {
+        let mut records = self.driver.records.borrow().of_pools(&self.join);
+        if self.role() == Role::Client {
+            let first = self.me().node.0 as usize % records.len().max(1);
+            records.rotate_left(first);
+            records.truncate(CLIENT_RECORDS);
+        }
+        self.join.iter().chain(&records).map(|address| self.dialer.url(address)).collect()
+    }
+
+    /// Records whether `JOIN` leads to no node, although the cluster can be reached.
+    pub fn set_join_vacant(&self, is_vacant: bool) {
+        let mut since = lock(&self.join_vacant_since);
+        *since = is_vacant.then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    pub fn join_warning(&self) -> Option<String> {
+        let is_lasting = lock(&self.join_vacant_since).is_some_and(|since| since.elapsed() >= JOIN_VACANCY_MAX);
+        is_lasting.then(|| format!("no node of this cluster answers at JOIN ({}), so new nodes cannot join", self.join.join(", ")))
+    }
 
     /// The factor by which this node slows its polls. Servers never slow down.
     pub fn slowdown(&self) -> Slowdown {
@@ -216,8 +301,13 @@ impl NodeContext {
         let (origin, older_clusters): (_, Vec<Bytes>) =
             self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
         let is_ineligible = self.profile.is_ineligible || self.is_drained.load(Ordering::Relaxed);
+        let is_server = self.role() == Role::Server;
         Report {
             is_ineligible,
+            is_checking: self.is_checking(),
+            clock_ms: wall_clock_ms(),
+            server_target: self.record.server_target().filter(|_| is_server),
+            assessment: lock(&self.assessment).clone(),
             member: self.member_id(),
             record_digest: self.record.digest(),
             origin,

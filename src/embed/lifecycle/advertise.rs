@@ -1,7 +1,7 @@
 //! Detects a node's address if none is configured.
 //!
 //! The node's address is the source address that the system would use to reach another node. Detecting it sends no packets, but host names
-//! must be resolved first. Detection runs once, at startup, without blocking the node's thread. The result is used until the node stops.
+//! must be resolved first. Detection runs at startup, without blocking the node's thread, and again if the machine loses the address.
 //!
 //! ```text
 //! ADVERTISE_IP, or the route to an IP in JOIN     no name is resolved
@@ -20,9 +20,12 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::bootstrap::paxos::{NodeId, NodeState};
-use super::config::EmbedConfig;
 use crate::config::{INTERNET, Url, source_ip};
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::{NodeId, NodeState};
+use crate::embed::bootstrap::records::is_local;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::config::EmbedConfig;
 use crate::error::{Error, Result};
 
 /// Timeout for resolving one name. The system resolver may keep running after that.
@@ -31,11 +34,14 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait before the names are resolved again.
 const RETRY: Duration = Duration::from_secs(1);
 
+/// How often a detected address is checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Detects the node's address, if none is set, and stores it in `advertise_ip`. Gives up when `late` is cancelled.
 ///
 /// # Errors
 /// `Founding` if the address was not detected in time; `Config` if the address conflicts with `JOIN` or the certificates.
-pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: NodeId, late: &CancellationToken) -> Result<()> {
+pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: NodeId, late: &CancellationToken) -> Result<()> {
     if config.advertise_name.is_some() {
         return Ok(());
     }
@@ -61,7 +67,7 @@ pub(super) async fn detect(config: &mut EmbedConfig, state: &NodeState, node: No
 ///
 /// # Errors
 /// `Io`, naming the setting.
-pub(super) fn check_local(config: &EmbedConfig) -> Result<()> {
+pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
     let ip = config.listening_ip()?;
     let Some(err) = UdpSocket::bind((ip, 0)).err().filter(|err| err.kind() == io::ErrorKind::AddrNotAvailable) else { return Ok(()) };
     let hint = match config.listen_ip {
@@ -69,6 +75,27 @@ pub(super) fn check_local(config: &EmbedConfig) -> Result<()> {
         None => "ADVERTISE_IP must be an address of this machine, unless KV_LISTEN_IP names the one to listen on",
     };
     Err(Error::io("listen on", ip.to_string(), io::Error::new(err.kind(), format!("{err}; {hint}"))))
+}
+
+/// Waits until the machine has lost the detected address and has another one, which it returns. While a link is merely down there is no
+/// other address, so the node stays as it is. A node that `has_moved` before may have fallen back to another interface, so it also moves when
+/// all other nodes are reached from another address.
+pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
+    let Some(detected) = detected else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let is_lost = !is_local((detected, INTERNET.port()).into());
+        if !is_lost && !has_moved {
+            continue;
+        }
+        let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
+        let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
+        let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
+        let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
+        if let Some(ip) = sources.iter().find(|ip| !ip.is_loopback()).filter(|_| !sources.contains(&detected)) {
+            return *ip;
+        }
+    }
 }
 
 /// Returns the source address for reaching the first usable name. `before` is the node's previous address.
@@ -103,8 +130,8 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
 
 #[cfg(test)]
 mod tests {
-    use super::super::bootstrap::paxos::{ClusterView, Decision, Role, Unbound, node_info};
     use super::*;
+    use crate::embed::bootstrap::paxos::{ClusterView, Decision, Role, Unbound, node_info};
 
     fn unbound() -> NodeState {
         NodeState::Unbound(Unbound::default())

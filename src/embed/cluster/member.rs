@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use super::bootstrap::node_dir::NodeDir;
-use super::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, PromotionGrant};
-use super::config::EmbedConfig;
 use crate::config::{ClusterState, Config, Url};
+use crate::embed::bootstrap::node_dir::NodeDir;
+use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, PromotionGrant};
+use crate::embed::config::EmbedConfig;
 use crate::error::{Error, Result};
 use crate::member::MemberInfo;
 use crate::server::{IdScheme, Promotion};
@@ -30,36 +30,36 @@ fn with_id(node: &NodeInfo) -> String {
 }
 
 /// The token from which the cluster's ids are derived.
-pub(super) fn token(decision: &Decision) -> String {
+pub(in crate::embed) fn token(decision: &Decision) -> String {
     format!("{:032x}", decision.cluster)
 }
 
 /// The cluster id of the servers, which is in the header of every response, or `None` if a founder's URL cannot be parsed.
-pub(super) fn raft_cluster_id(decision: &Decision) -> Option<u64> {
+pub(in crate::embed) fn raft_cluster_id(decision: &Decision) -> Option<u64> {
     let founders = decision.founders.iter().map(|founder| founder_id(decision, founder)).collect::<Option<Vec<u64>>>();
     founders.map(|founders| IdScheme::Sha256.cluster_id(founders))
 }
 
 /// The member id of a founder.
-pub(super) fn founder_id(decision: &Decision, founder: &NodeInfo) -> Option<u64> {
+pub(in crate::embed) fn founder_id(decision: &Decision, founder: &NodeInfo) -> Option<u64> {
     founder.peer_url.parse().ok().map(|url| IdScheme::Sha256.member_id(&[url], &token(decision)))
 }
 
 /// The id of the node that was promoted to this member.
-pub(super) fn promoted_node(listed: &MemberInfo) -> Option<NodeId> {
+pub(in crate::embed) fn promoted_node(listed: &MemberInfo) -> Option<NodeId> {
     <[u8; 16]>::try_from(&listed.member.node[..]).ok().map(|id| NodeId(u128::from_be_bytes(id)))
 }
 
 /// Maps member ids to node ids: founders from the decision, promoted nodes from the membership. A member that was added manually has no
 /// node.
-pub(super) fn nodes_of(decision: &Decision, members: &BTreeMap<u64, MemberInfo>) -> BTreeMap<u64, NodeId> {
+pub(in crate::embed) fn nodes_of(decision: &Decision, members: &BTreeMap<u64, MemberInfo>) -> BTreeMap<u64, NodeId> {
     let founders = decision.founders.iter().filter_map(|founder| Some((founder_id(decision, founder)?, founder.node)));
     let promoted = members.iter().filter_map(|(&id, listed)| Some((id, promoted_node(listed)?)));
     founders.chain(promoted).collect()
 }
 
 /// How a promoted node joins the servers: it finds them at their last addresses, and at the entries of JOIN.
-pub(super) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &ClusterView, own: &Url) -> Promotion {
+pub(in crate::embed) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &ClusterView, own: &Url) -> Promotion {
     let servers = known.servers.iter().map(|server| server.peer_url.clone());
     let mut peer_urls: Vec<String> = servers.chain(config.join_urls()).filter(|url| *url != own.to_string()).collect();
     peer_urls.sort();
@@ -68,7 +68,7 @@ pub(super) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, known: &Cl
 }
 
 /// The member id of a node whose role is server; `None` if it was promoted and its data is unreadable.
-pub(super) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decision: &Decision) -> Option<u64> {
+pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decision: &Decision) -> Option<u64> {
     let stored = || identity_in(&dir.server().join("member")).ok().flatten().map(|found| found.member_id);
     let as_founder = || founder_id(decision, decision.founders.iter().find(|founder| founder.node == dir.node())?);
     promotion.map(|grant| grant.member).or_else(stored).or_else(as_founder)
@@ -78,7 +78,7 @@ pub(super) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decis
 ///
 /// # Errors
 /// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `Config` for an invalid or unknown address.
-pub(super) fn server_config(
+pub(in crate::embed) fn server_config(
     config: &EmbedConfig,
     dir: &NodeDir,
     me: &NodeInfo,
@@ -114,7 +114,7 @@ pub(super) fn server_config(
     member.data_dir = Some(dir.server());
     member.wal_dir = config.log_dir(me.node);
     member.listen_client_urls = vec![config.listen_url(config.client_port)?];
-    member.listen_client_urls.extend(super::endpoint::server_url(config)?);
+    member.socket_reuse_port |= config.shares_client_port();
     member.advertise_client_urls = vec![config.client_url()?];
     member.listen_peer_urls = vec![config.listen_url(config.peer_port)?];
     member.initial_cluster_token = token(&known.decision);

@@ -18,12 +18,12 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
-use super::bootstrap::paxos::{NodeId, Role};
-use super::bootstrap::record_file;
-use super::bootstrap::saver::Saver;
-use super::bootstrap::wire::from_id;
+use crate::embed::bootstrap::paxos::{NodeId, Role};
+use crate::embed::bootstrap::record_file;
+use crate::embed::bootstrap::saver::Saver;
+use crate::embed::bootstrap::wire::from_id;
 use crate::error::Result;
-use crate::proto::node::{Authority, Pin, Record, RecordFile};
+use crate::proto::node::{Authority, Pin, Record, RecordFile, ServerTarget};
 use crate::status::unix_ms;
 use crate::tls::Trust;
 use crate::util::sync::lock;
@@ -33,10 +33,10 @@ mod tests;
 
 /// The placeholder creation time of a cluster that was bootstrapped before records existed. It is older than any real time. A server that
 /// has lost its record uses it too, so in a merge any real time replaces it.
-pub(super) const CREATED_BEFORE_RECORDS: u64 = 1;
+pub(in crate::embed) const CREATED_BEFORE_RECORDS: u64 = 1;
 
 /// The delay before a new CA starts signing, which gives all running nodes time to learn of it.
-pub(super) const ACTIVATION_DELAY: Duration = Duration::from_secs(15);
+pub(in crate::embed) const ACTIVATION_DELAY: Duration = Duration::from_secs(15);
 
 /// How long the previous CA is trusted after the new CA has become active. All running nodes renew their certificates in that time.
 const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ const CLUSTERS_MAX: usize = 64;
 
 impl Record {
     /// Merges a server's record into this record. `role` is the role of this node.
-    pub(super) fn merge(&mut self, other: &Record, role: Role) {
+    pub(in crate::embed) fn merge(&mut self, other: &Record, role: Role) {
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
         self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
         match role {
@@ -79,7 +79,7 @@ impl Record {
 
     /// Keeps the two newest generations. If servers concurrently created two CAs of the same generation, the earlier CA wins. A CA without
     /// its key is dropped, because a server cannot use it.
-    pub(super) fn merge_authorities(&mut self, others: &[Authority]) {
+    pub(in crate::embed) fn merge_authorities(&mut self, others: &[Authority]) {
         let all = &mut self.authorities;
         all.extend_from_slice(others);
         all.retain(|authority| !authority.key.is_empty());
@@ -101,7 +101,7 @@ impl Record {
     }
 
     /// The record without private keys.
-    pub(super) fn public(&self) -> Record {
+    pub(in crate::embed) fn public(&self) -> Record {
         let mut public = self.clone();
         public.authorities.iter_mut().for_each(|authority| authority.key.clear());
         public
@@ -114,17 +114,17 @@ impl Record {
     // ---- The CA
 
     /// The generation of the newest CA; 0 if there is none.
-    pub(super) fn generation(&self) -> u64 {
+    pub(in crate::embed) fn generation(&self) -> u64 {
         self.authorities.last().map_or(0, |authority| authority.generation)
     }
 
     /// The CA that signs certificates at this time.
-    pub(super) fn signing_authority(&self, now: SystemTime) -> Option<&Authority> {
+    pub(in crate::embed) fn signing_authority(&self, now: SystemTime) -> Option<&Authority> {
         self.authorities.iter().rev().find(|authority| authority.active_ms <= unix_ms(now)).or(self.authorities.first())
     }
 
     /// The CAs that are trusted at this time: two during a rotation.
-    pub(super) fn trusted_authorities(&self, now: SystemTime) -> &[Authority] {
+    pub(in crate::embed) fn trusted_authorities(&self, now: SystemTime) -> &[Authority] {
         let is_settled = |newest: &Authority| unix_ms(now).saturating_sub(newest.active_ms) >= RETIREMENT_DELAY.as_millis() as u64;
         match &self.authorities[..] {
             [.., newest] if is_settled(newest) => std::slice::from_ref(newest),
@@ -132,7 +132,7 @@ impl Record {
         }
     }
 
-    pub(super) fn trust(&self, now: SystemTime) -> Trust {
+    pub(in crate::embed) fn trust(&self, now: SystemTime) -> Trust {
         let id = |node: &str| u128::from_str_radix(node, 16).ok();
         Trust {
             authorities: self.trusted_authorities(now).iter().map(|authority| authority.certificate.to_vec()).collect(),
@@ -143,39 +143,39 @@ impl Record {
 
     // ---- Nodes and clusters
 
-    pub(super) fn is_removed(&self, node: NodeId) -> bool {
+    pub(in crate::embed) fn is_removed(&self, node: NodeId) -> bool {
         self.removed_nodes.contains_key(&node.to_string())
     }
 
-    pub(super) fn remove_node(&mut self, node: NodeId, now: SystemTime) {
+    pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
         self.trim();
     }
 
     /// Pins a key to a node, unless the node already has a pinned key.
-    pub(super) fn pin(&mut self, node: NodeId, key: &[u8], now: SystemTime) {
+    pub(in crate::embed) fn pin(&mut self, node: NodeId, key: &[u8], now: SystemTime) {
         self.pins.entry(node.to_string()).or_insert_with(|| Pin { key: Bytes::copy_from_slice(key), at_ms: unix_ms(now) });
         self.trim();
     }
 
-    pub(super) fn is_pinned(&self, node: NodeId, key: &[u8]) -> bool {
+    pub(in crate::embed) fn is_pinned(&self, node: NodeId, key: &[u8]) -> bool {
         self.pins.get(&node.to_string()).is_some_and(|pin| pin.key == key)
     }
 
-    pub(super) fn add_older_clusters(&mut self, clusters: &[Bytes]) {
+    pub(in crate::embed) fn add_older_clusters(&mut self, clusters: &[Bytes]) {
         unite(&mut self.older_clusters, clusters);
     }
 
-    pub(super) fn dismiss_older_clusters(&mut self) {
+    pub(in crate::embed) fn dismiss_older_clusters(&mut self) {
         unite(&mut self.dismissed_clusters, &self.older_clusters);
     }
 
-    pub(super) fn undismissed_clusters(&self) -> impl Iterator<Item = &Bytes> {
+    pub(in crate::embed) fn undismissed_clusters(&self) -> impl Iterator<Item = &Bytes> {
         self.older_clusters.iter().filter(|older| !self.dismissed_clusters.contains(older))
     }
 
     /// The reason that this cluster refuses writes, if it has discovered an older cluster that no operator has dismissed.
-    pub(super) fn read_only_reason(&self) -> Option<String> {
+    pub(in crate::embed) fn read_only_reason(&self) -> Option<String> {
         let older = self.undismissed_clusters().find_map(|older| from_id(older))?;
         Some(format!(
             "the older cluster {older:032x} has the same JOIN list; restart this cluster's nodes with empty directories to join it, or stop \
@@ -190,7 +190,7 @@ fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
 }
 
 /// A running node's copy of the record.
-pub(super) struct RecordStore {
+pub(in crate::embed) struct RecordStore {
     current: Mutex<RecordFile>,
     /// The content of the file. The lock is held during a write.
     stored: tokio::sync::Mutex<RecordFile>,
@@ -211,6 +211,10 @@ impl RecordStore {
     /// The certificate that this node last received as a client; empty if there is none.
     pub fn certificate(&self) -> Bytes {
         lock(&self.current).certificate.clone()
+    }
+
+    pub fn server_target(&self) -> Option<ServerTarget> {
+        lock(&self.current).server_target
     }
 
     /// The current time for activating and retiring CAs: the local clock plus the offset adopted from the servers.

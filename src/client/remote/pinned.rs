@@ -1,0 +1,31 @@
+//! Clients that are pinned to one member, for probing it.
+//!
+//! A pinned client has a connection of its own, and shares the certificates and the login of the client that it was made from. It makes
+//! one attempt at each call, keeps its connection unless that is broken, and lists the members without a quorum.
+
+use std::time::Duration;
+
+use super::{RemoteBackend, SharedRemote};
+use crate::config::Url;
+use crate::error::Result;
+
+/// Timeout for the TCP handshake, which quickly shows whether a member is up.
+const TCP_TIMEOUT: Duration = Duration::from_millis(900);
+
+/// Timeout for the whole setup of a connection. TLS takes long on a busy machine.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl RemoteBackend {
+    pub(in crate::client) async fn pinned(&self, url: Url) -> Result<RemoteBackend> {
+        let SharedRemote { connections, options, .. } = &*self.shared;
+        let shared = SharedRemote::new(connections.to_one(url, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), true);
+        let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None };
+        let connection = pinned.connection().await?;
+        pinned.authenticate(&connection, options.request_timeout).await??;
+        Ok(pinned)
+    }
+
+    pub(in crate::client) fn is_ready(&self) -> bool {
+        self.shared.connections.current().is_some_and(|current| current.channel.is_authenticated())
+    }
+}

@@ -1,0 +1,96 @@
+//! Derives the acceptors of a bootstrap from `JOIN`, its [records](super::records), and the records that other nodes see. Pure logic.
+//!
+//! The configured list applies as it is, unless it has a pool or fewer entries than servers. It is then *open*: its entries are all records
+//! that this node, or any node at those records, can see. See [`OpenList`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use super::paxos::{JOIN_MAX, JoinList, OpenList};
+use super::records::Records;
+use crate::proto::node::SeenRecords;
+
+pub(crate) struct JoinEntries {
+    configured: Vec<String>,
+    /// Whether the number of servers follows from the number of machines.
+    is_auto: bool,
+    /// A list that has been open stays open.
+    is_open: bool,
+    /// The entries that have ever answered, each with the records in its last answer.
+    answered: BTreeMap<String, SeenRecords>,
+}
+
+impl JoinEntries {
+    pub fn new(list: &JoinList, is_auto: bool) -> JoinEntries {
+        JoinEntries { configured: list.entries.clone(), is_auto, is_open: list.servers > list.entries.len(), answered: BTreeMap::new() }
+    }
+
+    /// Records an answer from an entry, or the failure of a request to it.
+    pub fn note(&mut self, entry: &str, answer: Option<SeenRecords>) {
+        match answer {
+            Some(mut seen) => {
+                for addresses in [&mut seen.addresses, &mut seen.own] {
+                    addresses.retain(|address| address.parse::<SocketAddr>().is_ok());
+                    addresses.truncate(JOIN_MAX);
+                }
+                self.is_open |= !seen.addresses.is_empty();
+                self.answered.insert(entry.to_owned(), seen);
+            }
+            // A dead node must not keep dead records alive.
+            None => self.answered.get_mut(entry).into_iter().for_each(|seen| seen.addresses.clear()),
+        }
+    }
+
+    /// The records that this node reports to others; none unless the list is open.
+    pub fn seen(&mut self, records: &Records, is_own: impl Fn(&str) -> bool) -> SeenRecords {
+        self.is_open |= records.has_pool(&self.configured);
+        let addresses: Vec<String> = records.expand(&self.configured).into_iter().filter(|_| self.is_open).take(JOIN_MAX).collect();
+        SeenRecords { own: addresses.iter().filter(|address| is_own(address)).cloned().collect(), addresses }
+    }
+
+    /// The current entries, given the records that this node [sees](Self::seen).
+    pub fn current(&mut self, seen: &SeenRecords) -> (Vec<String>, Option<OpenList>) {
+        if !self.is_open {
+            return (self.configured.clone(), None);
+        }
+        let all: BTreeSet<&String> = self.answered.values().chain([seen]).flat_map(|seen| &seen.addresses).collect();
+        let entries: Vec<String> = all.into_iter().take(JOIN_MAX).cloned().collect();
+        self.answered.retain(|entry, _| entries.contains(entry));
+        // A machine has several records, and its node may listen at only one of them.
+        let is_alias = |entry: &String| {
+            !self.answered.contains_key(entry) && self.answered.values().chain([seen]).any(|seen| seen.own.contains(entry))
+        };
+        let optional = entries.iter().enumerate().filter(|(_, entry)| is_alias(entry)).map(|(at, _)| at).collect();
+        (entries, Some(OpenList { optional, is_auto: self.is_auto }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    fn texts(addresses: &[&str]) -> Vec<String> {
+        addresses.iter().map(|address| (*address).to_owned()).collect()
+    }
+
+    #[test]
+    fn open_list_has_the_records_of_all_nodes() {
+        let [a, b, b6, c] = ["10.0.0.1:7", "10.0.0.2:7", "[fd00::2]:7", "10.0.0.3:7"];
+        let mut entries = JoinEntries::new(&JoinList::new(texts(&["store:7"]), 1), true);
+        let mut records = Records::default();
+        let mut current = |entries: &mut JoinEntries, answer: &[&str]| {
+            records.note(Instant::now(), "store:7", Ok(answer.iter().map(|address| address.parse().unwrap()).collect()));
+            let seen = entries.seen(&records, |_| false);
+            let (entries, open) = entries.current(&seen);
+            (entries, open.map(|open| open.optional))
+        };
+        assert_eq!(current(&mut entries, &[a]), (texts(&["store:7"]), None));
+        assert_eq!(current(&mut entries, &[a, b]), (texts(&[a, b]), Some(BTreeSet::new())));
+        entries.note(b, Some(SeenRecords { addresses: texts(&[b, b6, c, "a name:7"]), own: texts(&[b, b6]) }));
+        assert_eq!(current(&mut entries, &[a, b]), (texts(&[a, b, c, b6]), Some([3].into())));
+        entries.note(b, None);
+        assert_eq!(current(&mut entries, &[a, b]), (texts(&[a, b]), Some(BTreeSet::new())));
+    }
+}

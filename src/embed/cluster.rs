@@ -1,0 +1,22 @@
+//! A running node's knowledge of its cluster. The [exchanges](super::exchange) with other nodes keep it current.
+//!
+//! | module | |
+//! |---|---|
+//! | [`context`] | the state that a node's tasks share |
+//! | [`roster`], [`pace`] | the last report of each node, and how often reports are due |
+//! | [`identity`], [`rediscovery`] | the detection of copied directories, and of servers that have moved |
+//! | [`record`], [`certificates`] | the facts that nodes need before they reach the store; certificates from the cluster's CA |
+//! | [`member`], [`target`] | the ids and the configuration of a node's server; the desired number of servers |
+//! | [`warnings`], [`refusal`] | the conditions that need an operator, and the reasons for refusing an operator's request |
+
+pub(super) mod certificates;
+pub(super) mod context;
+pub(super) mod identity;
+pub(super) mod member;
+pub(super) mod pace;
+pub(super) mod record;
+pub(super) mod rediscovery;
+pub(super) mod refusal;
+pub(super) mod roster;
+pub(super) mod target;
+pub(super) mod warnings;

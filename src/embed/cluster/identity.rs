@@ -1,0 +1,159 @@
+//! The rules by which a node's id stays with one process, although directories get copied. Pure logic; [`exchange`](crate::embed::exchange)
+//! applies it.
+//!
+//! A node that appears at a new address has either moved or been copied. Only a response from its previous address tells the two apart:
+//!
+//! ```text
+//! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      .2 answers as n2: n1 ignores n2', and names .2 as the holder
+//!                                                                   no answer, or another node: n2 has moved
+//! n2' has moved, and first asks its previous address, the servers and JOIN itself; it starts its server only if it is not a copy
+//! ```
+//!
+//! A copy sets its data aside, and joins as a new node. Members guard their links in the same way; see [`crate::peer`].
+//!
+//! # Invariants
+//! - Nothing that a copy sends is recorded, and it gets neither the cluster record nor a certificate.
+//! - A server that has a leader never counts as a copy. So two running clusters, one cloned from the other, leave each other alone.
+//!
+//! # Caveats
+//! - A copy that starts while its original cannot be reached looks like a move, and takes the id.
+//! - Two copies of the only server that have both served cannot be merged. Both keep running, with a warning.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, Role};
+use crate::proto::node::Report;
+use crate::util::environment::{Fault, has_fault};
+
+/// How long a duplicate must persist before it is a warning. Most copies find out sooner, and need no operator.
+const WARNING_DELAY: Duration = Duration::from_secs(5);
+
+/// How long a duplicate is remembered after its last message: longer than the interval of any poll by a server.
+const SIGHTING_LIFETIME: Duration = Duration::from_secs(15);
+
+/// Whether the view lists this node as a server at another address.
+pub(super) fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
+    previous_url(None, view, who).is_some()
+}
+
+/// The URL at which the sender of a message was last known, if that is not its address now. `contact` is the node's last message.
+pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'a ClusterView, who: &NodeInfo) -> Option<&'a str> {
+    let known = contact.or_else(|| view.servers.iter().find(|server| server.node == who.node))?;
+    Some(known.peer_url.as_str()).filter(|url| host_port(url) != host_port(&who.peer_url) && !has_fault(Fault::CopiesAccepted))
+}
+
+/// Whether the node that answers at the previous URL is another process of the sender's node.
+pub(in crate::embed) fn is_other_process(holder: &NodeInfo, sender: &NodeInfo) -> bool {
+    holder.node == sender.node && host_port(&holder.peer_url) != host_port(&sender.peer_url)
+}
+
+/// Whether a process gives way to another process of the same node. Only one that has not served yet does.
+pub(in crate::embed) fn yields_to(own: &Report, twin: &Report) -> bool {
+    own.is_checking && (!twin.is_checking || twin.session < own.session)
+}
+
+/// A node that has been told that another process holds its id.
+pub(in crate::embed) struct Accused<'a> {
+    pub who: &'a NodeInfo,
+    pub role: Role,
+    pub has_leader: bool,
+    pub view: &'a ClusterView,
+}
+
+impl Accused<'_> {
+    /// Whether the node accepts that from a server with a leader. A client has nothing to lose. A server does not trust a server at an
+    /// unknown address, which may belong to a clone of the whole cluster, unless its data is obsolete anyway.
+    pub fn believes(&self, server: &NodeInfo, their_view: &ClusterView) -> bool {
+        let is_known = self.view.servers.iter().any(|known| known.node == server.node && known.peer_url == server.peer_url);
+        let was_replaced = their_view.as_of > self.view.as_of && their_view.servers.iter().all(|server| server.node != self.who.node);
+        self.role == Role::Client || !self.has_leader && (is_known || was_replaced)
+    }
+}
+
+/// The latest run of messages from duplicates.
+#[derive(Default)]
+pub(super) struct Sightings(Option<Sighting>);
+
+struct Sighting {
+    first: Instant,
+    last: Instant,
+    description: String,
+}
+
+impl Sightings {
+    pub fn note(&mut self, now: Instant, description: String) {
+        let first = self.current(now).map_or(now, |sighting| sighting.first);
+        self.0 = Some(Sighting { first, last: now, description });
+    }
+
+    fn current(&self, now: Instant) -> Option<&Sighting> {
+        self.0.as_ref().filter(|sighting| now - sighting.last < SIGHTING_LIFETIME)
+    }
+
+    /// Describes a duplicate that persists.
+    pub fn warning(&self, now: Instant) -> Option<String> {
+        self.current(now).filter(|sighting| sighting.last - sighting.first >= WARNING_DELAY).map(|sighting| sighting.description.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::embed::bootstrap::paxos::{Decision, NodeId, node_info};
+
+    fn view(servers: [NodeInfo; 3], as_of: u64) -> ClusterView {
+        ClusterView { decision: Decision { cluster: 7, founders: Vec::new() }, servers: servers.into(), as_of }
+    }
+
+    fn moved(node: u128) -> NodeInfo {
+        NodeInfo { node: NodeId(node), ..node_info(node + 10) }
+    }
+
+    #[test]
+    fn last_contact_takes_precedence_over_the_view() {
+        let view = view([1, 2, 3].map(node_info), 0);
+        assert_eq!(previous_url(None, &view, &moved(2)), Some("http://10.0.0.2:5707"));
+        assert_eq!(previous_url(Some(&moved(2)), &view, &moved(2)), None);
+        assert_eq!(previous_url(Some(&moved(2)), &view, &node_info(2)), Some("http://10.0.0.12:5707"));
+        assert_eq!(previous_url(None, &view, &moved(4)), None);
+        let with_tls = NodeInfo { peer_url: "https://10.0.0.2:5707".into(), ..node_info(2) };
+        assert!(!has_moved(&view, &with_tls));
+    }
+
+    #[test]
+    fn at_most_one_twin_yields_and_never_one_that_has_served() {
+        let process = |session, is_checking| Report { session, is_checking, ..Report::default() };
+        for (first, second, expected) in
+            [(true, true, [false, true]), (true, false, [true, false]), (false, true, [false, true]), (false, false, [false, false])]
+        {
+            let twins = [process(1, first), process(2, second)];
+            assert_eq!([yields_to(&twins[0], &twins[1]), yields_to(&twins[1], &twins[0])], expected);
+        }
+    }
+
+    #[test]
+    fn server_is_not_ousted_by_a_cloned_cluster() {
+        let own_view = view([1, 2, 3].map(node_info), 5);
+        let server = Accused { who: &node_info(1), role: Role::Server, has_leader: false, view: &own_view };
+        let clones = view([1, 2, 3].map(moved), 9);
+        assert!(server.believes(&node_info(2), &own_view));
+        assert!(!server.believes(&moved(2), &clones));
+        assert!(server.believes(&node_info(5), &view([4, 5, 6].map(node_info), 9)));
+        assert!(!Accused { has_leader: true, ..server }.believes(&node_info(2), &own_view));
+        assert!(Accused { role: Role::Client, ..server }.believes(&moved(2), &clones));
+    }
+
+    #[test]
+    fn only_lasting_duplicate_is_a_warning() {
+        let start = Instant::now();
+        let mut sightings = Sightings::default();
+        sightings.note(start, "twice".into());
+        assert_eq!(sightings.warning(start + WARNING_DELAY), None);
+        sightings.note(start + WARNING_DELAY, "twice".into());
+        assert_eq!(sightings.warning(start + WARNING_DELAY).as_deref(), Some("twice"));
+        assert_eq!(sightings.warning(start + WARNING_DELAY + SIGHTING_LIFETIME), None);
+    }
+}

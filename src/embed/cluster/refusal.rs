@@ -1,0 +1,33 @@
+//! The reasons for which a node refuses an operator's request, in addition to a member's
+//! [reasons](crate::member::membership::promotion::reason). The docs of [`membership`](crate::embed::membership) explain each of them.
+
+use crate::embed::bootstrap::paxos::Refusal;
+use crate::error::{Error, ErrorKind};
+use crate::member::membership::promotion::ineligible;
+
+pub(in crate::embed) const UNREACHABLE: &str = "Unreachable";
+pub(in crate::embed) const NO_CLUSTER: &str = "NoCluster";
+pub(in crate::embed) const OTHER_CLUSTER: &str = "OtherCluster";
+pub(in crate::embed) const NOT_A_CLIENT: &str = "NotAClient";
+pub(in crate::embed) const SAME_NODE: &str = "SameNode";
+pub(in crate::embed) const AMBIGUOUS: &str = "Ambiguous";
+pub(in crate::embed) const NOT_ELIGIBLE: &str = "NotEligible";
+pub(in crate::embed) const NO_CLIENT: &str = "NoClient";
+pub(in crate::embed) const NOT_A_NODE: &str = "NotANode";
+pub(in crate::embed) const NO_OWN_CA: &str = "NoOwnCa";
+const FAILED: &str = "Failed";
+const NOT_EMBEDDED: &str = "NotEmbedded";
+
+/// The error of a node whose store is an external etcd.
+pub(in crate::embed) fn not_embedded() -> Error {
+    ineligible(NOT_EMBEDDED, "the store is an external etcd, which manages its own members")
+}
+
+/// Converts an error into the form that is sent to another node.
+pub(in crate::embed) fn refusal(err: Error) -> Refusal {
+    match err {
+        Error::Ineligible { reason, what } => Refusal { reason, what },
+        err if err.kind() == ErrorKind::OutcomeUnknown => Refusal { reason: String::new(), what: err.to_string() },
+        err => Refusal { reason: FAILED.into(), what: err.to_string() },
+    }
+}

@@ -1,0 +1,170 @@
+//! The probes of one server, through a copy of the node's client that is pinned to it.
+//!
+//! # Invariants
+//! - Connecting and logging in continue when a probe gives up, because on a busy machine they take longer than the probe timeout.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::client::Client;
+use crate::error::{ApplyError, Error, ErrorKind};
+use crate::proto::etcdserverpb::{AlarmMember, Member, RangeRequest, StatusResponse};
+use crate::util::sync::lock;
+
+/// The delay before retrying a refused login. It is long because checking a password costs etcd about 100 ms.
+const LOGIN_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a server took to answer a linearizable read, and its alarms if they were asked for.
+pub(super) type ReadAnswer = (Duration, Option<Vec<AlarmMember>>);
+
+/// Why a server did not answer.
+#[derive(Clone, Debug)]
+pub(super) enum ProbeFailure {
+    /// The next probe may succeed.
+    Transient(String),
+    /// The user is refused, until an operator intervenes.
+    Refused(String),
+}
+
+impl ProbeFailure {
+    pub fn why(self) -> String {
+        match self {
+            ProbeFailure::Transient(why) | ProbeFailure::Refused(why) => why,
+        }
+    }
+}
+
+/// The probe's read, the same as in etcd's own health check. The key need not exist.
+pub(super) fn read_request(serializable: bool) -> RangeRequest {
+    RangeRequest { key: Bytes::from_static(b"health"), limit: 1, serializable, ..RangeRequest::default() }
+}
+
+/// The start time of an attempt to connect, and its outcome, which all probes share.
+type Opening = (Instant, Shared<BoxFuture<'static, Result<Client, ProbeFailure>>>);
+
+pub(super) struct ServerProbe {
+    pub endpoint: String,
+    /// The node's client.
+    store: Client,
+    /// `None` while there is no connection.
+    opening: Mutex<Option<Opening>>,
+    revision: AtomicU64,
+}
+
+impl ServerProbe {
+    pub fn new(endpoint: String, store: Client) -> ServerProbe {
+        ServerProbe { endpoint, store, opening: Mutex::default(), revision: AtomicU64::new(0) }
+    }
+
+    /// Closes the connection once the probes in flight have finished. The next probe opens it again.
+    pub fn close(&self) {
+        *lock(&self.opening) = None;
+    }
+
+    /// The revision in the server's last answer to a read; 0 before the first.
+    pub fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Relaxed)
+    }
+
+    /// Returns the server's latency, its status, and its member list, which a learner does not report.
+    ///
+    /// # Errors
+    /// A description of the failure.
+    pub async fn status(&self, until: Instant) -> Result<(Duration, StatusResponse, Option<Vec<Member>>), String> {
+        let client = self.client(until).await.map_err(ProbeFailure::why)?;
+        // Some etcd releases restrict the status to root.
+        let (took, status) = self.measure(&client, until, client.member_status()).await.map_err(ProbeFailure::why)?;
+        let members = timeout_at(until, client.member_list()).await;
+        Ok((took, status.unwrap_or_default(), members.ok().and_then(Result::ok)))
+    }
+
+    /// How long the server takes to answer a serializable read, for which it needs no other server.
+    ///
+    /// # Errors
+    /// A description of the failure.
+    pub async fn latency(&self, until: Instant) -> Result<Duration, String> {
+        let client = self.client(until).await.map_err(ProbeFailure::why)?;
+        self.measure(&client, until, client.range(read_request(true))).await.map(|(took, _)| took).map_err(ProbeFailure::why)
+    }
+
+    /// Tries a linearizable read, and a serializable one concurrently. Returns the outcome of the linearizable read, and whether the
+    /// serializable read succeeded.
+    pub async fn probe(&self, with_alarms: bool, until: Instant) -> (Result<ReadAnswer, ProbeFailure>, bool) {
+        let client = match self.client(until).await {
+            Ok(client) => client,
+            Err(failure) => return (Err(failure), false),
+        };
+        let linearizable = async {
+            let (took, response) = self.measure(&client, until, client.range(read_request(false))).await?;
+            if response.is_none() || !with_alarms {
+                return Ok((took, None));
+            }
+            Ok((took, timeout_at(until, client.alarm_list()).await.ok().and_then(Result::ok)))
+        };
+        let serializable = async { matches!(timeout_at(until, client.range(read_request(true))).await, Ok(Ok(_))) };
+        tokio::join!(linearizable, serializable)
+    }
+
+    /// Times a call. The response is `None` if permission is denied, which counts as healthy, as in etcd's own health check.
+    async fn measure<T>(
+        &self,
+        client: &Client,
+        until: Instant,
+        call: impl Future<Output = crate::Result<T>>,
+    ) -> Result<(Duration, Option<T>), ProbeFailure> {
+        let began = Instant::now();
+        let outcome = timeout_at(until, call).await;
+        self.revision.store(client.revision().unsigned_abs(), Ordering::Relaxed);
+        if !client.is_ready() {
+            self.close();
+        }
+        match outcome {
+            Ok(Ok(response)) => Ok((began.elapsed(), Some(response))),
+            Ok(Err(Error::Apply(ApplyError::PermissionDenied | ApplyError::InvalidAuthToken))) => Ok((began.elapsed(), None)),
+            Ok(Err(err)) => Err(ProbeFailure::Transient(describe(&self.endpoint, &err))),
+            Err(_) => Err(ProbeFailure::Transient("request timed out".into())),
+        }
+    }
+
+    /// The pinned client, once it is connected.
+    async fn client(&self, until: Instant) -> Result<Client, ProbeFailure> {
+        let (began, opened) = lock(&self.opening).get_or_insert_with(|| self.open()).clone();
+        let Ok(opened) = timeout_at(until, opened).await else { return Err(ProbeFailure::Transient("connection timed out".into())) };
+        let is_paused = matches!(opened, Err(ProbeFailure::Refused(_))) && began.elapsed() < LOGIN_PAUSE;
+        if opened.is_err() && !is_paused {
+            self.close();
+        }
+        opened
+    }
+
+    fn open(&self) -> Opening {
+        let store = self.store.clone();
+        let endpoint = self.endpoint.clone();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let pinned = async { store.pinned(endpoint.parse()?).await };
+            pinned.await.map_err(|err| match err {
+                err if err.kind() == ErrorKind::PermissionDenied || matches!(err, Error::Refused { .. }) => {
+                    ProbeFailure::Refused(format!("failed to log in: {err}"))
+                }
+                err => ProbeFailure::Transient(describe(&endpoint, &err)),
+            })
+        }));
+        let outcome = task.map(|done| done.unwrap_or_else(|_| Err(ProbeFailure::Transient("connecting was cancelled".into()))));
+        (Instant::now(), outcome.boxed().shared())
+    }
+}
+
+/// The text of an error, without the endpoint.
+fn describe(endpoint: &str, err: &Error) -> String {
+    match err {
+        Error::Unavailable(why) | Error::OutcomeUnknown(why) => why.trim_start_matches(&format!("{endpoint}: ")).to_owned(),
+        err => err.to_string(),
+    }
+}

@@ -1,0 +1,111 @@
+//! Remembers the clients whose promotion has failed, regardless of who requested it.
+//!
+//! Such a client is not tried again for a time that doubles with each failure. After that it is tried again, because its host may only have
+//! been down.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::state::{ObservedServer, Stage};
+use crate::embed::bootstrap::paxos::NodeId;
+
+const BACKOFF_MAX: Duration = Duration::from_secs(3600);
+
+/// Maximum failed clients remembered. When full, the client whose backoff expires first is evicted, and then counts as new.
+const FAILED_MAX: usize = 64;
+
+/// How often the promotion of a client has failed, and for how long the client is not tried again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct FailureRecord {
+    pub times: u32,
+    pub left: Duration,
+}
+
+#[derive(Default)]
+pub(super) struct FailedPromotions {
+    /// The nodes that are promoted and do not vote yet, by member id.
+    waiting: BTreeMap<u64, NodeId>,
+    /// How often each client has failed in a row, and until when it is not tried again.
+    failed: BTreeMap<NodeId, (u32, Instant)>,
+}
+
+impl FailedPromotions {
+    /// Follows the membership. A member that disappears before it votes has failed. The first backoff is twice `unit`.
+    pub fn update(&mut self, now: Instant, unit: Duration, servers: &[ObservedServer]) {
+        for (member, node) in std::mem::take(&mut self.waiting) {
+            match servers.iter().find(|server| server.member == member) {
+                None => self.note(now, unit, node),
+                Some(server) if server.stage == Stage::Voter => drop(self.failed.remove(&node)),
+                Some(_) => {}
+            }
+        }
+        let waiting = servers.iter().filter(|server| server.stage != Stage::Voter);
+        self.waiting = waiting.filter_map(|server| Some((server.member, server.node?))).collect();
+    }
+
+    pub fn note(&mut self, now: Instant, unit: Duration, node: NodeId) {
+        let times = self.failed.get(&node).map_or(0, |(times, _)| *times).saturating_add(1);
+        self.failed.insert(node, (times, now + backoff(times, unit)));
+        if self.failed.len() > FAILED_MAX
+            && let Some(soonest) = self.failed.iter().min_by_key(|(_, (_, until))| *until).map(|(&node, _)| node)
+        {
+            self.failed.remove(&soonest);
+        }
+    }
+
+    pub fn record(&self, now: Instant, node: NodeId) -> FailureRecord {
+        let record = |(times, until): &(u32, Instant)| FailureRecord { times: *times, left: until.saturating_duration_since(now) };
+        self.failed.get(&node).map(record).unwrap_or_default()
+    }
+}
+
+fn backoff(times: u32, unit: Duration) -> Duration {
+    unit.saturating_mul(1 << times.min(16)).min(BACKOFF_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::server;
+    use super::*;
+
+    const UNIT: Duration = Duration::from_secs(180);
+
+    #[test]
+    fn failed_client_backs_off_exponentially() {
+        use Stage::{Promoted, Voter};
+        let start = Instant::now();
+        let mut failures = FailedPromotions::default();
+        let mut update = |at: u64, members: &[(u64, Stage)]| {
+            let now = start + Duration::from_secs(at);
+            let servers: Vec<_> = members.iter().map(|&(id, stage)| ObservedServer { stage, ..server(id) }).collect();
+            failures.update(now, UNIT, &servers);
+            let FailureRecord { times, left } = failures.record(now, NodeId(4));
+            (times, left.as_secs())
+        };
+        assert_eq!(update(0, &[(4, Promoted)]), (0, 0));
+        assert_eq!(update(300, &[]), (1, 360));
+        assert_eq!(update(659, &[(5, Promoted)]), (1, 1));
+        assert_eq!(update(660, &[(5, Voter)]), (1, 0));
+        for (at, times, left) in [(1000, 2, 720), (2000, 3, 1440), (4000, 4, 2880), (8000, 5, 3600), (12_000, 6, 3600)] {
+            assert_eq!(update(at, &[(4, Promoted), (5, Voter)]).0, times - 1);
+            assert_eq!(update(at, &[(5, Voter)]), (times, left), "{at}");
+        }
+        // The client finally starts. Its failures are forgotten, even if it is removed later.
+        update(16_000, &[(4, Promoted)]);
+        assert_eq!(update(16_001, &[(4, Voter)]), (0, 0));
+        assert_eq!(update(16_002, &[]), (0, 0));
+        update(16_003, &[(4, Promoted)]);
+        assert_eq!(update(16_004, &[]), (1, 360));
+    }
+
+    #[test]
+    fn clients_and_backoffs_are_bounded() {
+        let mut failures = FailedPromotions::default();
+        (100..200).for_each(|node| failures.note(Instant::now(), UNIT, NodeId(node)));
+        assert_eq!(failures.failed.len(), FAILED_MAX);
+        assert_eq!([backoff(1, Duration::from_secs(7200)), backoff(9, Duration::MAX)], [BACKOFF_MAX; 2]);
+        assert_eq!(backoff(u32::MAX, Duration::from_millis(1)), Duration::from_millis(65_536));
+    }
+}

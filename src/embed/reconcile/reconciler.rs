@@ -1,0 +1,355 @@
+//! The reconciler: from the desired and the observed state to the next step, or to the reason that there is none. Pure logic, with the
+//! time as an argument.
+//!
+//! The first row that applies decides:
+//!
+//! | observed | step |
+//! |---|---|
+//! | no quorum | none |
+//! | a promotion is in progress | inform the promoted nodes |
+//! | a client runs on the machine of a silent server | promote it in that server's place, at once |
+//! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
+//! | servers have been missing for `replace_after` | promote the best clients, up to the next odd number |
+//! | a server is silent or unfit | none |
+//! | a client gives a better [spread](crate::embed::placement), or a server is not eligible | move that server, once all have settled |
+//!
+//! If that yields no step, the leadership goes to a fit server with a higher priority.
+//!
+//! # Invariants
+//! - The assessment is empty only if the desired number of servers vote, all are up and fit, and no move is due.
+//! - Silence is measured by one leader, in one term, without interruption. A leader that has lost its quorum or was suspended starts over,
+//!   because it may itself be the partitioned server.
+//! - Replacements for silence alone are at least `replace_after` apart.
+//! - Only supervised nodes are moved, because other nodes cannot change their role unless their host restarts them.
+//! - If the leadership keeps returning, its transfers back off exponentially.
+//!
+//! # Caveats
+//! - Only the servers that saw a promotion fail remember that, and only until they stop. So another leader may try the same client again.
+//! - A server that returns after a client was promoted in its place is still replaced. It keeps voting until that client votes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::failures::FailedPromotions;
+use super::state::{Desired, Observed, ObservedClient, ObservedServer, Outcome, Plan, Promotion, Purpose, Stage, Step};
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::NodeId;
+use crate::embed::placement::{Placement, next_move};
+use crate::proto::node::Assessment;
+use crate::util::environment::{Fault, has_fault};
+
+/// A longer gap between two observations restarts all timers, because this process was stalled and may have missed messages.
+const GAP_MAX: Duration = Duration::from_secs(5);
+
+/// How long a server must be silent before a client on its machine counts as its successor. A new leader needs that time to hear from it.
+const SUCCESSION_DELAY: Duration = Duration::from_secs(1);
+
+/// How long all servers and the chosen client must have been up before a server is moved, unless `replace_after` is shorter.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+
+/// The pause after an attempt to inform promoted nodes, and after a promotion.
+const STEP_PAUSE: Duration = Duration::from_secs(1);
+
+/// The pause after a promotion was refused.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long a server with a higher priority must have been fit before it gets the leadership. The time doubles with each transfer, up to
+/// the maximum, and is reset after twice the maximum without a transfer.
+const HOLD_MIN: Duration = Duration::from_secs(2);
+const HOLD_MAX: Duration = Duration::from_secs(120);
+
+/// The state between observations. All of it is volatile.
+#[derive(Default)]
+pub(super) struct Reconciler {
+    tenure: Option<Tenure>,
+    failures: FailedPromotions,
+    /// The clients that turned out to be gone, with the time and the reason. They are skipped until they are heard from again.
+    gone: BTreeMap<NodeId, (Instant, String)>,
+    last_replacement: Option<Instant>,
+    /// The time of the last transfer of the leadership, and the hold that applies to the next one.
+    last_transfer: Option<(Instant, Duration)>,
+    paused_until: Option<Instant>,
+    /// The reason that the last promotion was refused.
+    refusal: Option<String>,
+}
+
+/// An uninterrupted time as the leader of a quorum.
+struct Tenure {
+    term: u64,
+    began: Instant,
+    last_observed: Instant,
+    /// Since when all voters have been up, with no change in progress.
+    whole_since: Option<Instant>,
+    /// Since when there have been fewer voters than desired.
+    short_since: Option<Instant>,
+    /// Since when each server with a higher priority has been fit to lead.
+    fit_since: BTreeMap<u64, Instant>,
+    informed: BTreeSet<u64>,
+}
+
+impl Tenure {
+    fn new(term: u64, now: Instant) -> Tenure {
+        let fit_since = BTreeMap::new();
+        Tenure { term, began: now, last_observed: now, whole_since: None, short_since: None, fit_since, informed: BTreeSet::new() }
+    }
+}
+
+fn at_risk(pending: String) -> Plan {
+    Plan { assessment: Assessment { pending, is_at_risk: true }, ..Plan::default() }
+}
+
+fn in_progress(pending: String) -> Plan {
+    Plan { assessment: Assessment { pending, is_at_risk: false }, ..Plan::default() }
+}
+
+impl Reconciler {
+    /// Plans the next step. Call this periodically, also while a step is in flight, and report the outcome of each step that was taken to
+    /// [`finish`](Self::finish).
+    pub fn plan(&mut self, now: Instant, desired: &Desired, observed: &Observed) -> Plan {
+        self.update(now, desired, observed);
+        let mut plan = Planner { reconciler: self, now, desired, observed }.plan();
+        plan.step.take_if(|_| self.paused_until.is_some_and(|until| now < until));
+        if plan.step.is_none() {
+            plan.step = self.better_leader(now, observed).map(Step::TransferLeadership);
+        }
+        plan
+    }
+
+    /// Records the outcome of a step.
+    pub fn finish(&mut self, now: Instant, desired: &Desired, step: &Step, outcome: Outcome) {
+        self.refusal = None;
+        self.paused_until = Some(now + STEP_PAUSE);
+        match (step, outcome) {
+            (Step::TransferLeadership(_), _) => {
+                self.last_transfer = Some((now, (2 * self.hold(now)).min(HOLD_MAX)));
+                self.tenure.iter_mut().for_each(|tenure| tenure.fit_since.clear());
+            }
+            (_, Outcome::Informed(members)) => self.tenure.iter_mut().for_each(|tenure| tenure.informed.extend(&members)),
+            (Step::Promote(Promotion { purpose: Purpose::Replace(_), .. }), Outcome::Done) => self.last_replacement = Some(now),
+            (_, Outcome::ClientGone(node, reason)) => drop(self.gone.insert(node, (now, reason))),
+            (Step::Promote(promotion), Outcome::Conflict(reason)) => {
+                promotion.clients.iter().for_each(|client| self.failures.note(now, backoff_unit(desired), client.node));
+                self.refusal = Some(reason);
+            }
+            (_, Outcome::Postponed(reason)) => {
+                self.paused_until = Some(now + REFUSAL_PAUSE);
+                self.refusal = Some(reason);
+            }
+            (_, Outcome::Done | Outcome::Conflict(_)) => {}
+        }
+    }
+
+    /// Advances the timers.
+    fn update(&mut self, now: Instant, desired: &Desired, observed: &Observed) {
+        self.failures.update(now, backoff_unit(desired), &observed.servers);
+        self.gone.retain(|node, (at, _)| observed.clients.iter().any(|client| client.who.node == *node && client.last_heard <= *at));
+        let term = observed.term.filter(|_| observed.has_quorum());
+        self.tenure.take_if(|tenure| Some(tenure.term) != term || now - tenure.last_observed >= GAP_MAX);
+        let Some(term) = term else { return };
+        let tenure = self.tenure.get_or_insert_with(|| Tenure::new(term, now));
+        tenure.last_observed = now;
+        let is_whole = !observed.is_changing && observed.voters().all(|voter| voter.contact.recent);
+        tenure.whole_since = is_whole.then(|| tenure.whole_since.unwrap_or(now));
+        let is_short = observed.voters().count() < desired.servers;
+        tenure.short_since = is_short.then(|| tenure.short_since.unwrap_or(now));
+        tenure.informed.retain(|member| observed.servers.iter().any(|server| server.member == *member));
+        let own_priority = observed.voters().find(|voter| voter.member == observed.own).map_or(u32::MAX, |own| own.placement.priority);
+        let better = observed.voters().filter(|voter| voter.placement.priority > own_priority && voter.is_fit_to_lead);
+        tenure.fit_since = better.map(|voter| (voter.member, tenure.fit_since.get(&voter.member).copied().unwrap_or(now))).collect();
+    }
+
+    fn hold(&self, now: Instant) -> Duration {
+        self.last_transfer.filter(|(at, _)| now - *at <= 2 * HOLD_MAX).map_or(HOLD_MIN, |(_, hold)| hold)
+    }
+
+    /// The fit server with the highest priority, once it has been fit for long enough.
+    fn better_leader(&self, now: Instant, observed: &Observed) -> Option<u64> {
+        let fit_since = &self.tenure.as_ref()?.fit_since;
+        let best = observed.voters().filter(|voter| fit_since.contains_key(&voter.member)).max_by_key(|voter| voter.placement.priority)?;
+        (now - *fit_since.get(&best.member)? >= self.hold(now)).then_some(best.member)
+    }
+}
+
+/// The time of which a failed client's backoff is a multiple.
+fn backoff_unit(desired: &Desired) -> Duration {
+    desired.replace_after.unwrap_or(SETTLE_TIME)
+}
+
+/// Makes one plan.
+struct Planner<'a> {
+    reconciler: &'a Reconciler,
+    now: Instant,
+    desired: &'a Desired,
+    observed: &'a Observed,
+}
+
+impl<'a> Planner<'a> {
+    fn plan(&self) -> Plan {
+        let observed = self.observed;
+        if !observed.has_quorum() {
+            return at_risk("this server reaches no quorum".into());
+        }
+        let silent = observed.voters().filter(|voter| !voter.contact.recent);
+        let silent = silent.max_by_key(|voter| (self.successor(voter).is_some(), self.silence(voter)));
+        let voters = observed.voters().count();
+        let is_short = voters < self.desired.servers;
+        if let Some(mut plan) = self.continue_change() {
+            plan.assessment.is_at_risk = is_short || silent.is_some();
+            return plan;
+        }
+        match silent {
+            // A change must leave an odd number of voters.
+            Some(silent) if voters % 2 == 1 => self.replace(silent),
+            _ if is_short => self.grow(voters),
+            Some(silent) => at_risk(format!("server {} does not answer", silent.label())),
+            None => match observed.voters().find_map(|voter| Some((voter.label(), voter.problem?))) {
+                Some((server, problem)) => at_risk(format!("server {server} cannot be relied on: {problem}")),
+                None => self.rebalance().unwrap_or_default(),
+            },
+        }
+    }
+
+    fn tenure(&self) -> Option<&Tenure> {
+        self.reconciler.tenure.as_ref()
+    }
+
+    /// For how long this leader has not heard from a server; zero on a follower.
+    fn silence(&self, server: &ObservedServer) -> Duration {
+        let led = self.tenure().map_or(Duration::ZERO, |tenure| self.now - tenure.began);
+        server.contact.ago.map_or(led, |ago| ago.min(led))
+    }
+
+    /// The client that has appeared on a server's machine since that server fell silent.
+    fn successor(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
+        let silence = Some(self.silence(server)).filter(|silence| *silence >= SUCCESSION_DELAY)?;
+        let successors = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
+        successors.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
+    }
+
+    fn promote(&self, clients: &[&ObservedClient], purpose: Purpose) -> Option<Step> {
+        let clients = clients.iter().map(|client| client.who.clone()).collect();
+        Some(Step::Promote(Promotion { clients, purpose, term: self.tenure()?.term }))
+    }
+
+    fn continue_change(&self) -> Option<Plan> {
+        let servers = &self.observed.servers;
+        let promoted: Vec<_> = servers.iter().filter(|server| matches!(server.stage, Stage::Promoted | Stage::CatchingUp)).collect();
+        if promoted.is_empty() {
+            return self.observed.is_changing.then(|| in_progress("the servers are being changed".into()));
+        }
+        let is_unaware = |server: &ObservedServer| {
+            server.stage == Stage::Promoted && self.tenure().is_some_and(|tenure| !tenure.informed.contains(&server.member))
+        };
+        let unaware: Vec<u64> = promoted.iter().filter(|server| is_unaware(server)).map(|server| server.member).collect();
+        let labels: Vec<String> = promoted.iter().map(|server| server.label()).collect();
+        let pending = format!("the promotion of {} is not complete", labels.join(" and "));
+        Some(Plan { step: (!unaware.is_empty()).then_some(Step::Inform(unaware)), ..in_progress(pending) })
+    }
+
+    fn replace(&self, silent: &ObservedServer) -> Plan {
+        let server = silent.label();
+        let successor = self.successor(silent);
+        let cause = if successor.is_some() { "has lost its data" } else { "does not answer" };
+        if let Some(successor) = successor.filter(|successor| self.obstacle(successor).is_none()) {
+            let plan = at_risk(format!("server {server} {cause}, and the node on its machine is taking its place"));
+            return Plan { step: self.promote(&[successor], Purpose::Replace(silent.member)), ..plan };
+        }
+        let Some(after) = self.desired.replace_after else {
+            return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace`"));
+        };
+        let is_overdue = self.silence(silent) >= after && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
+        let plan = at_risk(format!("server {server} {cause}: start it, or a client replaces it after {after:?}"));
+        if successor.is_none() && !is_overdue {
+            return plan;
+        }
+        let Some(client) = self.best_clients(1).pop() else {
+            let plan = at_risk(format!("server {server} {cause}, and no client can replace it: start it, or add a node"));
+            return Plan { wanted: Some((server, self.obstacles())), ..plan };
+        };
+        let wanted = self.reconciler.refusal.clone().map(|refusal| (server, vec![refusal]));
+        Plan { step: self.promote(&[client], Purpose::Replace(silent.member)), wanted, ..plan }
+    }
+
+    fn grow(&self, voters: usize) -> Plan {
+        let shortage = format!("the cluster has {voters} of {} servers", self.desired.servers);
+        let Some(after) = self.desired.replace_after else {
+            return at_risk(format!("{shortage}: run `quorate node grow`, or set KV_REPLACE_AFTER"));
+        };
+        let needed = 1 + voters % 2;
+        let clients = self.best_clients(needed);
+        if clients.len() < needed {
+            return at_risk(format!("{shortage}, and too few clients can be promoted: add {}", needed - clients.len()));
+        }
+        let is_due = self.tenure().and_then(|tenure| tenure.short_since).is_some_and(|since| self.now - since >= after);
+        let step = self.promote(&clients, Purpose::Grow).filter(|_| is_due && !has_fault(Fault::NoRefill));
+        Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
+    }
+
+    fn rebalance(&self) -> Option<Plan> {
+        // Sort the leader last, so that a follower is moved instead if possible.
+        let mut servers: Vec<&ObservedServer> = self.observed.voters().collect();
+        servers.sort_by_key(|server| server.member == self.observed.own);
+        let placements: Vec<Placement> = servers.iter().map(|server| server.placement.clone()).collect();
+        let best_move = |uptime: Duration| {
+            let is_ready = |client: &&ObservedClient| client.is_supervised && self.now - client.up_since >= uptime;
+            let clients: Vec<_> = self.observed.clients.iter().filter(is_ready).filter(|client| self.obstacle(client).is_none()).collect();
+            let candidates: Vec<Placement> = clients.iter().map(|client| client.placement.clone()).collect();
+            next_move(&placements, &candidates, |server| servers[server].is_supervised).map(|(from, to)| (servers[from], clients[to]))
+        };
+        let (server, client) = best_move(Duration::ZERO)?;
+        let plan = in_progress(format!("server {} is due to move to {}", server.label(), client.who.name));
+        let settle = backoff_unit(self.desired).min(SETTLE_TIME);
+        let has_settled = self.tenure().and_then(|tenure| tenure.whole_since).is_some_and(|since| self.now - since >= settle);
+        let due = best_move(settle).filter(|_| has_settled);
+        Some(Plan { step: due.and_then(|(server, client)| self.promote(&[client], Purpose::Move(server.member))), ..plan })
+    }
+
+    /// Up to `count` clients, each the best addition to the live servers and the clients before it. Clients whose promotion has failed come
+    /// last. Ties go to the entries of `JOIN`, and then by address, so that all servers choose alike.
+    fn best_clients(&self, count: usize) -> Vec<&'a ObservedClient> {
+        let live = self.observed.voters().filter(|voter| voter.contact.recent);
+        let mut placements: Vec<&Placement> = live.map(|voter| &voter.placement).collect();
+        let mut chosen: Vec<&ObservedClient> = Vec::new();
+        while chosen.len() < count {
+            // The node of a silent server can only replace that server.
+            let is_member = |client: &ObservedClient| self.observed.servers.iter().any(|server| server.node == Some(client.who.node));
+            let is_chosen = |client: &ObservedClient| chosen.iter().any(|other| other.who.peer_url == client.who.peer_url);
+            let free = self.observed.clients.iter().filter(|client| !is_member(client) && !is_chosen(client));
+            let best = free.filter(|client| self.obstacle(client).is_none()).min_by_key(|client| {
+                let failures = self.reconciler.failures.record(self.now, client.who.node).times;
+                (failures, client.placement.rank(placements.iter().copied()), !client.is_listed, &client.who.peer_url)
+            });
+            let Some(best) = best else { break };
+            placements.push(&best.placement);
+            chosen.push(best);
+        }
+        chosen
+    }
+
+    /// The reason that a client cannot be promoted now.
+    fn obstacle(&self, client: &ObservedClient) -> Option<String> {
+        let address = host_port(&client.who.peer_url);
+        let backoff = self.reconciler.failures.record(self.now, client.who.node).left;
+        let is_willing = client.accepts_promotion || client.is_listed && self.desired.replace_after.is_some();
+        if !client.placement.is_eligible {
+            Some(format!("NotEligible: the node at {address} has KV_ELIGIBLE=false, or was drained and not restarted since"))
+        } else if !is_willing {
+            Some(format!("the node at {address} is neither supervised nor in JOIN, and has no KV_REPLACE_AFTER"))
+        } else if !backoff.is_zero() {
+            let failure = "was promoted and has not started as a server, or could not be promoted";
+            Some(format!("the node at {address} {failure}: not tried for another {}s", backoff.as_secs() + 1))
+        } else {
+            self.reconciler.gone.get(&client.who.node).map(|(_, reason)| reason.clone())
+        }
+    }
+
+    /// The reasons that there is no client to promote.
+    fn obstacles(&self) -> Vec<String> {
+        /// Further reasons are left out of the health report.
+        const REASONS_MAX: usize = 64;
+        let of_clients = self.observed.clients.iter().filter_map(|client| self.obstacle(client));
+        self.observed.vacant_entries.iter().cloned().chain(of_clients).take(REASONS_MAX).collect()
+    }
+}

@@ -1,0 +1,198 @@
+//! Connects the reconciler to a running server: observes the cluster through it, and takes the steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::future::join_all;
+
+use super::ReplacementStatus;
+use super::state::{Desired, Observed, ObservedClient, ObservedServer, Outcome, Plan, Promotion, Purpose, Stage, Step};
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::NodeResponse;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::config::EmbedConfig;
+use crate::embed::membership::promote::inform;
+use crate::embed::membership::requests::{eligible, find_client, promotion};
+use crate::embed::placement::Placement;
+use crate::embed::probe::nodes::NodeProber;
+use crate::error::Error;
+use crate::member::membership::promotion::reason;
+use crate::member::{Contact, MemberInfo};
+use crate::server::Server;
+
+pub(in crate::embed) struct ServerCluster<'a> {
+    pub server: &'a Server,
+    pub node: &'a NodeContext,
+    pub config: &'a EmbedConfig,
+    pub prober: &'a NodeProber,
+    pub status: &'a ReplacementStatus,
+    /// Whether the node's client uses this server, which it does once the server has caught up.
+    pub is_used: &'a (dyn Fn() -> bool + Sync),
+}
+
+fn stage(listed: &MemberInfo) -> Stage {
+    match listed {
+        MemberInfo { votes: true, .. } => Stage::Voter,
+        _ if !listed.is_being_promoted() => Stage::Learner,
+        MemberInfo { published: true, .. } => Stage::CatchingUp,
+        _ => Stage::Promoted,
+    }
+}
+
+/// Whether a member votes beside the one that it replaces, as it does while the membership is joint.
+fn is_replacing(listed: &MemberInfo, members: &BTreeMap<u64, MemberInfo>) -> bool {
+    listed.votes && listed.member.replaces.iter().any(|replaced| members.contains_key(replaced))
+}
+
+/// A refusal as `reason: description`.
+fn describe(err: Error) -> String {
+    match err {
+        Error::Ineligible { reason, what } => format!("{reason}: {what}"),
+        err => err.to_string(),
+    }
+}
+
+impl ServerCluster<'_> {
+    pub(super) async fn observe(&self) -> (Desired, Observed) {
+        let member = self.server.member();
+        let (as_of, members) = member.membership.members();
+        let leading = member.membership.voter_contact();
+        let nodes = self.node.member_nodes();
+        let reports = self.node.server_reports();
+        let names = self.server.client().last_members();
+        let own = self.server.member_id();
+        let own_problem = (!(self.is_used)()).then_some("it does not serve its own node");
+        let observe_server = |(&id, listed): (&u64, &MemberInfo)| {
+            let is_linked = || id == own || member.transport().get(id).is_some_and(|link| link.is_connected());
+            let contact = leading.as_ref().and_then(|leading| leading.voters.get(&id).copied());
+            let placement = reports.get(&id).map(Placement::from).unwrap_or_default();
+            ObservedServer {
+                member: id,
+                node: nodes.get(&id).copied(),
+                name: names.iter().find(|named| named.id == id).map(|named| named.name.clone()).unwrap_or_default(),
+                peer_url: listed.member.peer_urls.first().cloned().unwrap_or_default(),
+                stage: stage(listed),
+                contact: contact.unwrap_or_else(|| Contact { recent: is_linked(), ago: None }),
+                problem: member.fitness.problem_of(id).map(|problem| problem.description()).or(own_problem.filter(|_| id == own)),
+                is_fit_to_lead: leading.is_some() && placement.priority > self.config.leader_priority && member.fitness.is_equally_fit(id),
+                is_supervised: reports.get(&id).is_some_and(|report| report.is_supervised),
+                placement,
+            }
+        };
+        let (clients, vacant_entries) = self.observe_clients();
+        let replacing = members.values().filter(|listed| is_replacing(listed, &members)).count();
+        let observed = Observed {
+            own,
+            term: leading.as_ref().map(|leading| leading.term),
+            has_leader: member.leadership.has_leader(),
+            is_changing: leading.as_ref().is_some_and(|leading| leading.is_changing) || replacing > 0,
+            servers: members.iter().map(observe_server).collect(),
+            clients,
+            vacant_entries,
+        };
+        let voters = observed.voters().count() - replacing;
+        let setting = self.node.server_setting;
+        let auto = self.auto_servers();
+        if leading.is_some() {
+            self.node.merge_server_target(setting.after_growth(self.node.record.server_target(), auto, voters, as_of)).await;
+        }
+        let servers = setting.desired(self.node.record.server_target(), auto, voters);
+        (Desired { servers, replace_after: self.config.replace_after }, observed)
+    }
+
+    pub(super) async fn execute(&self, step: &Step) -> Outcome {
+        match step {
+            Step::Inform(members) => Outcome::Informed(inform(self.server, self.node, |member| members.contains(&member)).await),
+            Step::Promote(promotion) => self.promote(promotion).await,
+            Step::TransferLeadership(to) => {
+                if let Err(err) = self.server.member().transfer.move_leader(*to).await {
+                    let to = format_args!("{to:x}");
+                    tracing::warn!(%to, error = %err, "failed to transfer the leadership to a server with a higher priority");
+                }
+                Outcome::Done
+            }
+        }
+    }
+
+    /// Makes a plan's assessment known.
+    pub(super) fn publish(&self, observed: &Observed, plan: &Plan) {
+        self.node.set_assessment(plan.assessment.clone());
+        if let Some(figures) = self.status.update(&observed.servers, plan.wanted.clone()) {
+            self.server.metrics().counters.node.set_replacements(figures);
+        }
+    }
+
+    /// The number of servers for `KV_SERVERS=auto`. A machine may have several records, so the nodes that answer are counted instead.
+    fn auto_servers(&self) -> usize {
+        let node = self.node;
+        let urls = node.join_urls();
+        let answers = self.prober.answers(&urls).into_iter().filter_map(|(_, answer)| Some(answer.ok()?.who()));
+        let listed: BTreeSet<_> = answers.chain(urls.contains(&node.me().peer_url).then_some(node.me().node)).collect();
+        let founders = node.known().map_or(1, |known| known.decision.founders.len());
+        self.config.servers_for(listed.len().max(node.join.len())).max(founders)
+    }
+
+    /// The clients that are up, and the reasons that there is none at the other entries of `JOIN`.
+    fn observe_clients(&self) -> (Vec<ObservedClient>, Vec<String>) {
+        let node = self.node;
+        let mut listed = BTreeSet::new();
+        let mut vacant_entries = Vec::new();
+        for (url, answer) in self.prober.answers(&node.join_urls()) {
+            match answer {
+                Ok(NodeResponse::Present { who, .. }) if node.roster.get(who.node).is_some() || who.node == node.me().node => {
+                    listed.insert(who.node);
+                }
+                answer => vacant_entries.extend(eligible(node, host_port(&url), answer).err().map(describe)),
+            }
+        }
+        let mut contacts = node.roster.select(|contact| contact.report.member == 0 && contact.is_recent());
+        // Servers of releases without reports look like clients.
+        contacts.retain(|contact| !contact.report.version.is_empty() || !node.is_server(contact.who.node));
+        contacts.retain(|contact| !node.is_removed(contact.who.node) && node.dialer.can_dial(&contact.who.peer_url));
+        let clients = contacts.into_iter().map(|contact| ObservedClient {
+            placement: Placement::from(&contact.report),
+            is_supervised: contact.report.is_supervised,
+            accepts_promotion: contact.report.accepts_promotion,
+            is_listed: listed.contains(&contact.who.node),
+            last_heard: contact.last,
+            up_since: contact.since,
+            who: contact.who,
+        });
+        (clients.collect(), vacant_entries)
+    }
+
+    async fn promote(&self, Promotion { clients, purpose, term }: &Promotion) -> Outcome {
+        let found = join_all(clients.iter().map(|client| find_client(self.node, 0, host_port(&client.peer_url)))).await;
+        for (client, found) in clients.iter().zip(found) {
+            match found {
+                Ok(who) if who.node == client.node => {}
+                Ok(_) => return Outcome::ClientGone(client.node, format!("another node has taken over {}", client.peer_url)),
+                Err(err) => return Outcome::ClientGone(client.node, describe(err)),
+            }
+        }
+        let change = match *purpose {
+            Purpose::Grow => promotion(clients.clone(), Vec::new(), false),
+            Purpose::Replace(member) => promotion(clients.clone(), vec![member], false),
+            Purpose::Move(member) => promotion(clients.clone(), vec![member], true),
+        };
+        let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
+        match (self.server.member().membership.add_servers_in_term(change, *term).await, purpose) {
+            (Ok(false), _) => return Outcome::Postponed("another server leads".into()),
+            (Err(Error::Ineligible { reason, what }), _) => {
+                tracing::debug!(?nodes, reason, what, "failed to promote clients automatically");
+                let is_lasting = [reason::ALREADY_MEMBER, reason::ADDRESS_TAKEN].contains(&&*reason);
+                let refusal = format!("{reason}: {what}");
+                return if is_lasting { Outcome::Conflict(refusal) } else { Outcome::Postponed(refusal) };
+            }
+            (Err(err), _) => tracing::warn!(?nodes, error = %err, "the outcome of an automatic promotion is unknown"),
+            (Ok(true), Purpose::Grow) => tracing::warn!(?nodes, "the cluster had too few servers: clients were promoted"),
+            (Ok(true), Purpose::Replace(member)) => {
+                tracing::warn!(server = %format_args!("{member:x}"), ?nodes, "a server is dead: a client was promoted in its place");
+            }
+            (Ok(true), Purpose::Move(member)) => tracing::info!(server = %format_args!("{member:x}"), ?nodes, "moving a server"),
+        }
+        if let (Purpose::Replace(_), [client]) = (purpose, &clients[..]) {
+            self.status.attempted(client.node);
+        }
+        Outcome::Done
+    }
+}

@@ -1,0 +1,155 @@
+//! The inputs and the output of the [reconciler](super::reconciler).
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
+use crate::embed::placement::Placement;
+use crate::member::Contact;
+use crate::proto::node::Assessment;
+
+/// The desired state. Zones, eligibility and priorities are a part of it too, but each node reports its own.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Desired {
+    /// One, three or five.
+    pub servers: usize,
+    /// How long a server may be silent or missing before a client is promoted. `None` leaves that to an operator.
+    pub replace_after: Option<Duration>,
+}
+
+/// The cluster as one server sees it.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Observed {
+    /// The member id of this server.
+    pub own: u64,
+    /// The term in which this server leads; `None` if it does not.
+    pub term: Option<u64>,
+    pub has_leader: bool,
+    /// Whether a change of the membership is in progress.
+    pub is_changing: bool,
+    /// The members, ordered by id.
+    pub servers: Vec<ObservedServer>,
+    /// The clients that are up.
+    pub clients: Vec<ObservedClient>,
+    /// For each entry of `JOIN` without a server or a client, the reason.
+    pub vacant_entries: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct ObservedServer {
+    pub member: u64,
+    /// `None` for a member that was added by hand.
+    pub node: Option<NodeId>,
+    pub name: String,
+    pub peer_url: String,
+    pub stage: Stage,
+    /// On a follower, a server counts as heard from while its link is up.
+    pub contact: Contact,
+    /// The reason that a responsive server cannot be relied on.
+    pub problem: Option<&'static str>,
+    pub placement: Placement,
+    pub is_supervised: bool,
+    /// Whether it would lead as well as this leader does.
+    pub is_fit_to_lead: bool,
+}
+
+/// The progress of a member towards voting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Its node was promoted, and has not run it yet.
+    Promoted,
+    CatchingUp,
+    Voter,
+    /// A learner that was added by hand.
+    Learner,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct ObservedClient {
+    pub who: NodeInfo,
+    pub placement: Placement,
+    pub is_supervised: bool,
+    /// Whether it may be promoted without an operator.
+    pub accepts_promotion: bool,
+    /// Whether it answers at an entry of `JOIN`.
+    pub is_listed: bool,
+    pub last_heard: Instant,
+    /// The time since which it has been up continuously.
+    pub up_since: Instant,
+}
+
+impl Observed {
+    pub fn voters(&self) -> impl Iterator<Item = &ObservedServer> {
+        self.servers.iter().filter(|server| server.stage == Stage::Voter)
+    }
+
+    pub fn has_quorum(&self) -> bool {
+        self.has_leader && 2 * self.voters().filter(|voter| voter.contact.recent).count() > self.voters().count()
+    }
+}
+
+impl ObservedServer {
+    /// The server's name and id, for display.
+    pub fn label(&self) -> String {
+        format!("{} ({:x})", if self.name.is_empty() { host_port(&self.peer_url) } else { &self.name }, self.member)
+    }
+
+    /// Whether a client runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server.
+    pub fn is_succeeded_by(&self, client: &ObservedClient) -> bool {
+        let who = &client.who;
+        self.node == Some(who.node) || who.name == self.name && host_port(&who.peer_url) == host_port(&self.peer_url)
+    }
+}
+
+/// The reconciler's verdict on one observation.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Plan {
+    /// Only a leader gets a step.
+    pub step: Option<Step>,
+    pub assessment: Assessment,
+    /// The server that is due for replacement, and the reasons that no client can take its place.
+    pub wanted: Option<(String, Vec<String>)>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Step {
+    /// Tells the nodes of these members that they were promoted.
+    Inform(Vec<u64>),
+    Promote(Promotion),
+    TransferLeadership(u64),
+}
+
+/// One change of the membership, which promotes these clients together.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Promotion {
+    pub clients: Vec<NodeInfo>,
+    pub purpose: Purpose,
+    /// The change is made only while this server still leads in this term.
+    pub term: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Grow,
+    /// To replace this member, which is dead.
+    Replace(u64),
+    /// To take over from this member, which is up.
+    Move(u64),
+}
+
+/// The outcome of a step.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Outcome {
+    /// The step was taken, or may have been.
+    Done,
+    /// The nodes of these members have stored their promotion.
+    Informed(Vec<u64>),
+    /// Nothing was changed, because this client is gone, or no longer a client.
+    ClientGone(NodeId, String),
+    /// Nothing was changed, because of a lasting conflict between these clients and the membership.
+    Conflict(String),
+    /// Nothing was changed, and the step may succeed later.
+    Postponed(String),
+}

@@ -1,0 +1,105 @@
+//! The figures of automatic replacement, for the health report and the metrics.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use super::state::{ObservedServer, Stage};
+use crate::embed::bootstrap::paxos::NodeId;
+use crate::metrics::node::ReplacementFigures;
+use crate::util::sync::lock;
+
+/// Outlives a change of role.
+#[derive(Debug, Default)]
+pub(in crate::embed) struct ReplacementStatus {
+    after: Option<Duration>,
+    counts: Mutex<Counts>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Counts {
+    begun: u64,
+    failed: u64,
+    /// The server that is to be replaced, and why no client can replace it.
+    wanted: Option<(String, Vec<String>)>,
+    /// The client that this server has last promoted, or may have promoted, and its member id once the membership shows it.
+    last: Option<(NodeId, Option<u64>)>,
+}
+
+impl ReplacementStatus {
+    pub fn new(after: Option<Duration>) -> ReplacementStatus {
+        ReplacementStatus { after, counts: Mutex::default() }
+    }
+
+    /// Null without `KV_REPLACE_AFTER`. See [`Node::health_json`](crate::embed::Node::health_json).
+    pub fn to_json(&self) -> serde_json::Value {
+        let Some(after) = self.after else { return serde_json::Value::Null };
+        let Counts { begun, failed, wanted, .. } = lock(&self.counts).clone();
+        let wanted = wanted.map(|(server, refused)| serde_json::json!({ "server": server, "refused": refused }));
+        serde_json::json!({ "afterSeconds": after.as_secs_f64(), "begun": begun, "failed": failed, "wanted": wanted })
+    }
+
+    /// Records an attempt to replace a server. It counts once the membership shows it, because its outcome may be unknown.
+    pub(super) fn attempted(&self, client: NodeId) {
+        lock(&self.counts).last = Some((client, None));
+    }
+
+    /// Follows the membership, and returns the figures; `None` without `KV_REPLACE_AFTER`.
+    pub(super) fn update(&self, servers: &[ObservedServer], wanted: Option<(String, Vec<String>)>) -> Option<ReplacementFigures> {
+        let mut counts = lock(&self.counts);
+        if let Some((server, refused)) = wanted.as_ref().filter(|_| counts.wanted.is_none()) {
+            tracing::warn!(server, ?refused, "a server is due for replacement, and no client can replace it");
+        }
+        counts.wanted = wanted;
+        if let Some((client, member)) = counts.last {
+            // A node that takes the place of its own former member has two members, of which the new one does not vote.
+            let own = servers.iter().filter(|server| server.node == Some(client) && member.is_none_or(|member| member == server.member));
+            let found = own.min_by_key(|server| server.stage == Stage::Voter);
+            match (member, found) {
+                (None, None) => {}
+                (Some(_), None) => {
+                    tracing::warn!("failed to replace a dead server: the promoted client has not started as a server, or was removed");
+                    counts.failed += 1;
+                    counts.last = None;
+                }
+                (_, Some(server)) => {
+                    counts.begun += u64::from(member.is_none());
+                    counts.last = (server.stage != Stage::Voter).then_some((client, Some(server.member)));
+                }
+            }
+        }
+        self.after.map(|_| ReplacementFigures { begun: counts.begun, failed: counts.failed, is_wanting: counts.wanted.is_some() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::server;
+    use super::*;
+
+    #[test]
+    fn replacement_counts_once_the_membership_shows_it() {
+        use Stage::{Promoted, Voter};
+        let status = ReplacementStatus::new(Some(Duration::from_secs(180)));
+        let counts = |stage: Option<Stage>| {
+            let servers: Vec<_> = stage.map(|stage| ObservedServer { stage, ..server(4) }).into_iter().collect();
+            status.update(&servers, None).map(|figures| (figures.begun, figures.failed)).unwrap()
+        };
+        assert_eq!(counts(Some(Promoted)), (0, 0), "an operator's promotion does not count");
+        status.attempted(NodeId(4));
+        assert_eq!([Some(Promoted), Some(Promoted), None, None].map(counts), [(1, 0), (1, 0), (1, 1), (1, 1)]);
+        status.attempted(NodeId(4));
+        assert_eq!([Some(Promoted), Some(Voter), None].map(counts), [(2, 1); 3]);
+        // The outcome was unknown, and the membership shows the client only when it already votes.
+        status.attempted(NodeId(4));
+        assert_eq!([None, Some(Voter), None].map(counts), [(2, 1), (3, 1), (3, 1)]);
+    }
+
+    #[test]
+    fn health_shows_the_server_to_be_replaced() {
+        assert!(ReplacementStatus::default().to_json().is_null());
+        let status = ReplacementStatus::new(Some(Duration::from_secs(180)));
+        status.update(&[], Some(("n3 (abc)".into(), vec!["Unreachable".into()])));
+        let wanted = serde_json::json!({ "server": "n3 (abc)", "refused": ["Unreachable"] });
+        assert_eq!(status.to_json(), serde_json::json!({ "afterSeconds": 180.0, "begun": 0, "failed": 0, "wanted": wanted }));
+    }
+}

@@ -1,0 +1,97 @@
+//! Embedded nodes without an operator, whose machines are cloned, rolled back, reinstalled, moved and replaced. `JOIN` is one DNS name,
+//! and each machine sees changes of its records with a delay of its own.
+//!
+//! Like a rolling operation, a run waits until all nodes report redundancy before it injects the next fault. It checks three invariants:
+//!
+//! | invariant | |
+//! |---|---|
+//! | history | there is one cluster, and it has every acknowledged write, at the revision that was acknowledged |
+//! | convergence | after each fault the desired servers vote, spread over the zones, and no node has a warning |
+//! | redundancy | at the first moment that all nodes report redundancy, the loss of any node stops no write |
+//!
+//! `cargo sim node_seeds` runs it, with the variables in `main.rs`.
+
+mod faults;
+mod fleet;
+
+use std::sync::Arc;
+
+use quorate::sim::{Cluster, Fault};
+use tokio::task::LocalSet;
+
+use self::fleet::{Fleet, Violation};
+use crate::scenario::Report;
+use crate::{DETECTION_SEEDS_MAX, Suite, check_seeds, simulate};
+
+/// Seeds that have found a bug, each with a short description. They run every time.
+const FAILED_BEFORE: &[(u64, &str)] = &[];
+
+/// The guards that can be switched off, each with the invariant that must then fail.
+const BUILT_IN_BUGS: [(Fault, &str); 4] = [
+    (Fault::CopiesAccepted, "history: "),
+    (Fault::SilentRecordsIgnored, "history: "),
+    (Fault::NoRefill, "convergence: "),
+    (Fault::BlindHealth, "redundancy: "),
+];
+
+const REQUIRED_EVENTS: &[&str] = &[
+    "partitioned bootstraps",
+    "Clone",
+    "CloneServers",
+    "RollBack",
+    "Reinstall",
+    "Move",
+    "Replace",
+    "Remove",
+    "Restart",
+    "Partition",
+    "losses of a server",
+];
+
+pub const NODES: Suite =
+    Suite { test: "node_seeds", run, failed_before: FAILED_BEFORE, required_events: REQUIRED_EVENTS, built_in_bugs: &BUILT_IN_BUGS };
+
+const FAULTS_PER_RUN: usize = 4;
+
+fn run(seed: u64, fault: Option<Fault>, record_events: bool) -> Report {
+    simulate(seed, fault, async |cluster| LocalSet::new().run_until(play(cluster, seed, record_events)).await)
+}
+
+async fn play(cluster: Arc<Cluster>, seed: u64, record_events: bool) -> Report {
+    if record_events {
+        cluster.record_events();
+    }
+    let mut fleet = Fleet::new(cluster.clone(), seed);
+    let outcome = survive(&mut fleet).await;
+    let violations = fleet.forks().into_iter().chain(outcome.err()).chain(cluster.failures()).collect();
+    Report { violations, trace: cluster.trace(), lines: cluster.lines(), counts: fleet.into_counts() }
+}
+
+async fn survive(fleet: &mut Fleet) -> Result<(), Violation> {
+    faults::bootstrap(fleet).await;
+    fleet.until_redundant().await?;
+    for _ in 0..FAULTS_PER_RUN {
+        fleet.take_images();
+        faults::inject(fleet).await;
+        fleet.until_redundant().await?;
+        fleet.check_loss_of_a_node().await?;
+    }
+    fleet.until_desired().await?;
+    fleet.check_history().await
+}
+
+#[test]
+fn node_seeds_violate_no_invariant() {
+    check_seeds(&NODES);
+}
+
+#[test]
+fn each_invariant_fails_without_its_guard() {
+    for (fault, word) in BUILT_IN_BUGS {
+        let find = |seed| run(seed, Some(fault), false).violations.into_iter().find(|violation| violation.starts_with(word));
+        let found = (1..=3 * DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
+        let (seed, violation) = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
+        assert_eq!(run(seed, None, false).violations, Vec::<String>::new(), "seed {seed} without {fault:?}");
+        println!("{fault:?}: found by seed {seed}: {}", violation.lines().next().unwrap_or_default());
+    }
+}
