@@ -242,6 +242,22 @@ groups:
           summary: A server of {{ or $labels.cluster $labels.job }} is dead, and no client can replace it.
           description: Read `replacement` in the leader's /v1/health. Start the server again, or add a node.
 
+      - alert: quorateNotRedundant
+        expr: max by (job, cluster) (quorate_node_warning{job=~".*quorate.*", id="not-redundant"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: A server of {{ or $labels.cluster $labels.job }} is missing or unfit, so the cluster tolerates fewer failures than it should.
+          description: Read `warnings` in any node's /v1/health. They name the server and the remedy.
+
+      - alert: quorateNodeMisconfigured
+        expr: quorate_node_warning{job=~".*quorate.*", id=~"duplicate-node|clock-offset|join-unreachable|setting-misread"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} has the warning {{ $labels.id }}.
+          description: Its /status page has the details and the remedy.
+
   - name: quorate-processes
     rules:
       - alert: quorateNodeDown

@@ -547,6 +547,49 @@ tests:
         exp_samples:
           - {labels: '{alertname="quorateReplacementBlocked", severity="warning", cluster="x"}', value: 1}
 
+  - name: A server is missing; a change in progress is no alert
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="a", id="not-redundant"}
+        values: 1+0x60
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="b", id="not-redundant"}
+        values: 1+0x60
+      - series: quorate_node_warning{job="quorate", cluster="y", instance="a", id="servers-changing"}
+        values: 1+0x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="quorateNotRedundant", severity="warning", cluster="x"}', value: 1}
+
+  - name: A duplicate, a wrong clock, an obsolete JOIN and a misread setting
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="a", id="duplicate-node"}
+        values: 1+0x60
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="b", id="clock-offset"}
+        values: 1+0x60
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="c", id="join-unreachable"}
+        values: 1+0x60
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="d", id="setting-misread"}
+        values: 1+0x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="quorateNodeMisconfigured", severity="warning", cluster="x", instance="a"}', value: 1}
+          - {labels: '{alertname="quorateNodeMisconfigured", severity="warning", cluster="x", instance="b"}', value: 1}
+          - {labels: '{alertname="quorateNodeMisconfigured", severity="warning", cluster="x", instance="c"}', value: 1}
+          - {labels: '{alertname="quorateNodeMisconfigured", severity="warning", cluster="x", instance="d"}', value: 1}
+
   - name: A backup is old, or was never made; a node that has just started hides neither
     interval: 1m
     input_series:

@@ -62,6 +62,7 @@ def platform(cluster):
         cluster.fires("quorateNodeDown", clients[0])
         cluster.fires("etcdMembersDown")
         cluster.fires("quorateReplacementBlocked")
+        cluster.fires("quorateNotRedundant")
         cluster.is_without("etcdInsufficientMembers", "quorateNodeReadOnly")
         b.kill()
     # Most targets are up, but most servers are down.
@@ -82,6 +83,18 @@ def bootstrap(cluster):
     cluster.fires("quorateBootstrapStuck", first)
     cluster.start(others)
     cluster.is_silent()
+
+
+@scenario
+def obsolete_join(cluster):
+    server, client = embedded(cluster.name, 2)
+    server.environment["JOIN"] = client.environment["JOIN"] = f"127.0.0.1:{server.peer_port}"
+    cluster.start([server, client])
+    cluster.is_healthy()
+    with faults.killed(client):
+        # Nothing listens at this port.
+        client.environment["JOIN"] = "127.0.0.1:9"
+    cluster.fires("quorateNodeMisconfigured", client, id="join-unreachable")
 
 
 def backups_into(store):

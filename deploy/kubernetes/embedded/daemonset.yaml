@@ -5,7 +5,7 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: platform}
-  # The operator decides when a node of a storage platform restarts.
+  # The operator decides when a node of a storage platform restarts: `roll` restarts them all, one at a time.
   updateStrategy: {type: OnDelete}
   template:
     metadata:
