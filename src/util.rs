@@ -2,6 +2,7 @@
 
 pub(crate) mod backoff;
 pub(crate) mod environment;
+pub(crate) mod listening;
 pub(crate) mod log_limiter;
 pub(crate) mod progress;
 pub(crate) mod setters;

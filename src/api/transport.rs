@@ -49,7 +49,6 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -73,6 +72,7 @@ use super::upgrade::Session;
 use crate::error::{Error, Result};
 use crate::tls::Acceptor;
 use crate::util::backoff::Backoff;
+use crate::util::listening::Listening;
 
 mod authority;
 mod frame;
@@ -125,7 +125,7 @@ pub(crate) struct App {
 
 /// A listening socket.
 pub(crate) enum Listener {
-    Tcp(TcpListener, Security),
+    Tcp(Arc<Listening<TcpListener>>, Security),
     /// The path is removed when the listener is dropped.
     Unix(UnixListener, Security, SocketPath),
 }
@@ -195,7 +195,7 @@ impl Listener {
     #[cfg(feature = "testing")]
     pub fn shared(listener: &std::net::TcpListener, tls: Option<Acceptor>) -> Result<Self> {
         let copy = listener.try_clone().and_then(TcpListener::from_std).map_err(|err| Error::io("duplicate", "a listener", err))?;
-        Ok(Listener::Tcp(copy, tls.map_or(Security::Plain, Security::Tls)))
+        Ok(Listener::Tcp(Arc::new(Listening::duplicate(copy)), tls.map_or(Security::Plain, Security::Tls)))
     }
 
     /// Enables TLS on this listener.
@@ -218,17 +218,14 @@ impl Listener {
     /// both.
     ///
     /// # Errors
-    /// `Io`, naming the address.
+    /// `Config` for a Unix socket.
     #[cfg_attr(not(feature = "tls"), allow(unreachable_code, unused_variables, reason = "Acceptor is uninhabited without TLS"))]
     pub fn with_either(&mut self, tls: &Acceptor) -> Result<Self> {
         let Listener::Tcp(listener, security) = self else {
             return Err(Error::Config("a Unix socket cannot be shared by two listeners".into()));
         };
-        let copy = || TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into());
-        let name = || listener.local_addr().map_or_else(|_| "a socket".into(), |addr| addr.to_string());
-        let second = copy().map_err(|err| Error::io("duplicate the listener on", name(), err))?;
         *security = Security::Either(tls.clone());
-        Ok(Listener::Tcp(second, security.clone()))
+        Ok(Listener::Tcp(listener.clone(), security.clone()))
     }
 
     /// Listens on a Unix socket. Replaces a stale socket left by a stopped server, but not a socket in use or another kind of file.
@@ -276,7 +273,7 @@ impl Listener {
     }
 }
 
-fn bind(addr: SocketAddr, shared: bool, is_dual_stack: bool) -> io::Result<TcpListener> {
+fn bind(addr: SocketAddr, shared: bool, is_dual_stack: bool) -> io::Result<Arc<Listening<TcpListener>>> {
     let socket = if addr.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
     if is_dual_stack {
         sockopt::set_ipv6_v6only(&socket, false)?;
@@ -284,7 +281,7 @@ fn bind(addr: SocketAddr, shared: bool, is_dual_stack: bool) -> io::Result<TcpLi
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(shared)?;
     socket.bind(addr)?;
-    socket.listen(BACKLOG)
+    Ok(Arc::new(Listening::new(socket.listen(BACKLOG)?)))
 }
 
 fn probe(stream: &TcpStream) -> rustix::io::Result<()> {

@@ -24,6 +24,7 @@ use crate::member::Health;
 use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use crate::proto::internal::auth_change::Change;
 use crate::server::{MemoryData, MemoryMember, Origin, Server};
+use crate::util::listening::Listening;
 
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";
@@ -74,8 +75,8 @@ struct Slot {
     /// The client port and the peer port.
     ports: [Port; 2],
     /// The listeners for the next start. `lent` refers to the listeners of the last start, which close when their server stops.
-    listeners: Option<[Arc<TcpListener>; 2]>,
-    lent: [Weak<TcpListener>; 2],
+    listeners: Option<[Arc<Listening<TcpListener>>; 2]>,
+    lent: [Weak<Listening<TcpListener>>; 2],
     data: Arc<MemoryData>,
     server: Option<Server>,
 }

@@ -8,6 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use tokio::net::TcpSocket;
 
 use crate::error::{Error, Result};
+use crate::util::listening::Listening;
 
 pub(super) struct Port {
     pub address: SocketAddr,
@@ -26,8 +27,8 @@ impl Port {
     }
 
     /// A non-blocking listener.
-    pub fn listen(&self) -> Result<TcpListener> {
+    pub fn listen(&self) -> Result<Listening<TcpListener>> {
         let listener = TcpListener::bind(self.address).and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
-        listener.map_err(|err| Error::io("listen on", self.address.to_string(), err))
+        listener.map(Listening::new).map_err(|err| Error::io("listen on", self.address.to_string(), err))
     }
 }

@@ -135,7 +135,7 @@ async fn endpoint_needs_a_certificate_and_does_not_lend_the_nodes() {
     options.tls = Some(TestTls::Mutual);
     let (cluster, dir) = (TestCluster::start_with(options).await.unwrap(), tempfile::tempdir().unwrap());
     let (mut config, _) = node_config(&cluster, &dir);
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = harness::ports::free_port();
     (config.etcd_tls, config.listen_ip, config.client_port) = (cluster.tls_files().clone(), None, port);
     let node = Node::supervise(config).await.unwrap();
     put(node.client(), "a/1", "1").await;

@@ -2,12 +2,12 @@
 //! keys shorter than 2048 bits.
 
 use std::io::{BufRead, BufReader};
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use harness::etcd_tools::etcdctl;
+use harness::ports::free_port;
 use harness::{Process, eventually, free_addresses, read_log};
 use quorate::client::{Client, RemoteOptions};
 
@@ -30,16 +30,13 @@ struct Server {
 impl Server {
     /// Returns `None` if the program refuses to start.
     async fn start(binary: &Path, own: &Issued, flags: &[String]) -> Option<Server> {
-        // The listener keeps the port from being given to an outgoing connection.
-        let reserved = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let (dir, peer) = (tempfile::tempdir().unwrap(), format!("http://{}", free_addresses(1)[0]));
-        let url = format!("https://127.0.0.1:{}", reserved.local_addr().unwrap().port());
+        let url = format!("https://127.0.0.1:{}", free_port());
         let mut args = vec![format!("--data-dir={}", dir.path().join("data").display()), format!("--initial-cluster=default={peer}")];
         args.extend(["listen-client-urls", "advertise-client-urls"].map(|flag| format!("--{flag}={url}")));
         args.extend(["listen-peer-urls", "initial-advertise-peer-urls"].map(|flag| format!("--{flag}={peer}")));
         args.extend([format!("--cert-file={}", own.certificate.display()), format!("--key-file={}", own.key.display())]);
         args.extend(["--heartbeat-interval=20", "--election-timeout=100", "--unsafe-no-fsync"].map(String::from));
-        drop(reserved);
         let process = Process::spawn(binary, &[&args, flags].concat(), &dir.path().join("log"));
         let mut server = Server { url, process, dir };
         let started = eventually("a start or an exit", TIMEOUT, async || match server.process.exit_status() {

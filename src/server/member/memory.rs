@@ -17,6 +17,7 @@ use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 use crate::storage::wal::MemoryDisk;
 use crate::tls::Tls;
+use crate::util::listening::Listening;
 
 /// The in-memory equivalent of a data directory. It outlives the server, and is used by one server at a time.
 #[derive(Default)]
@@ -37,8 +38,8 @@ impl MemoryData {
 pub(crate) struct MemoryMember {
     pub data: Arc<MemoryData>,
     /// Non-blocking sockets. They stay open across a restart, so that clients wait instead of backing off.
-    pub client_listener: Arc<TcpListener>,
-    pub peer_listener: Arc<TcpListener>,
+    pub client_listener: Arc<Listening<TcpListener>>,
+    pub peer_listener: Arc<Listening<TcpListener>>,
     pub interceptor: Arc<dyn Interceptor>,
 }
 

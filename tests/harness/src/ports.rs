@@ -1,10 +1,12 @@
 //! Ports for members that must know each other's addresses before they listen.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::sync::Mutex;
+
+use tokio::net::TcpSocket;
 
 /// Below the range of ephemeral ports.
 const PORTS: Range<u16> = 20_000..32_000;
@@ -15,8 +17,18 @@ const BLOCK: u16 = 100;
 /// Other tests bind other addresses, and outgoing connections use 127.0.0.1, so the ports remain free while a member restarts.
 pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
     let ip = Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), rand::random_range(1..255));
-    let listeners: Vec<_> = (0..count).map(|_| TcpListener::bind((ip, 0)).expect("loopback has a free port")).collect();
-    listeners.iter().map(|listener| listener.local_addr().expect("the listener is bound")).collect()
+    let probes: Vec<_> = (0..count).map(|_| probe((ip, 0).into()).expect("loopback has a free port")).collect();
+    probes.iter().map(|probe| probe.local_addr().expect("the socket is bound")).collect()
+}
+
+/// Binds a socket without listening. A child process that is being spawned may still hold it later, which then blocks no listener.
+fn probe(address: SocketAddr) -> std::io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    // With this option set, the system may choose a port that another probe holds.
+    socket.set_reuseaddr(address.port() != 0)?;
+    socket.bind(address)?;
+    socket.set_reuseaddr(true)?;
+    Ok(socket)
 }
 
 /// A free port of 127.0.0.1 that no other test gets, in this process or in another.
@@ -24,7 +36,7 @@ pub fn free_port() -> u16 {
     static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
     let mut unused = UNUSED.lock().unwrap();
     loop {
-        if let Some(port) = unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()) {
+        if let Some(port) = unused.find(|port| probe((Ipv4Addr::LOCALHOST, *port).into()).is_ok()) {
             return port;
         }
         *unused = reserve_block();
