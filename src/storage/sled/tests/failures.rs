@@ -239,7 +239,12 @@ fn rejected_state_is_left_unchanged() {
     let good = fs::read(&db).unwrap();
     let end = good.iter().rposition(|byte| *byte != 0).unwrap();
     let mut wrong = 0;
-    for at in (1..end).step_by(end / 16) {
+    // The share of the file that is unused depends on sled's timing, so try further places until enough flips have hit data.
+    let places = (0..4).flat_map(|pass| (1 + pass * end / 64..end).step_by(end / 16));
+    for (tried, at) in places.enumerate() {
+        if tried > 16 && wrong > 8 {
+            break;
+        }
         let mut bad = good.clone();
         bad[at] ^= 1;
         fs::write(&db, &bad).unwrap();
