@@ -23,7 +23,7 @@ use self::controller::Controller;
 pub(crate) use self::controller::{Debt, Quota};
 use self::worker::{WRITE_BYTES, Worker};
 use crate::error::{Error, Result};
-use crate::metrics::Counters;
+use crate::metrics::{Counters, Histogram, MillisecondLatency};
 use crate::mvcc::Current;
 use crate::raft::machine::Clock;
 use crate::util::sync::lock;
@@ -66,6 +66,8 @@ struct Control {
     /// Skip the final write when stopping.
     skip_last_write: AtomicBool,
     compacted: watch::Sender<i64>,
+    compactions: MillisecondLatency,
+    compaction_steps: MillisecondLatency,
     /// The equivalent of `woken` when the writer runs as a simulated task.
     #[cfg(feature = "simulation")]
     notified: tokio::sync::Notify,
@@ -116,6 +118,8 @@ impl BackgroundWriter {
             full: AtomicBool::new(false),
             rewriting: AtomicBool::new(false),
             turns: AtomicU64::new(0),
+            compactions: MillisecondLatency::of_compactions(),
+            compaction_steps: MillisecondLatency::of_compaction_steps(),
             skip_last_write: AtomicBool::new(false),
             #[cfg(feature = "simulation")]
             notified: tokio::sync::Notify::new(),
@@ -185,6 +189,11 @@ impl BackgroundWriter {
     pub fn pacing(&self) -> (Option<f64>, Duration) {
         let controller = self.shared.controller();
         (controller.write_rate(), controller.delayed())
+    }
+
+    /// How long compactions took, and how long their steps took, in milliseconds.
+    pub fn compaction_times(&self) -> (Histogram, Histogram) {
+        (self.shared.compactions.histogram(), self.shared.compaction_steps.histogram())
     }
 
     /// The number of the current turn (one iteration of the thread's loop), or `None` between turns. Turns are bounded, so a long turn

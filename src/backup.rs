@@ -46,6 +46,7 @@
 //! | `format` | the contents of a backup |
 //! | `restorable` | reads a backup or etcd's data for a restore |
 //! | `restore` | turns a backup into the data directory of a member of a new cluster |
+//! | `check`, `export` | predicts the conversion of etcd's data directory, and reverses it |
 //!
 //! # Invariants
 //! - One backup runs at a time. While it runs, on-demand backups wait and scheduled backups are skipped.
@@ -82,7 +83,9 @@ use crate::util::sync::lock;
 
 #[cfg(feature = "object-store")]
 mod bucket;
+mod check;
 mod directory;
+mod export;
 mod format;
 #[cfg(feature = "object-store")]
 mod http;
@@ -97,6 +100,8 @@ mod store;
 
 pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub use crate::util::progress::Progress;
+pub use check::{ImportCheck, check_import};
+pub use export::{Exported, export};
 pub use inspect::{Contents, Inspection, inspect};
 pub(crate) use restore::restore_as;
 pub use restore::{Restored, restore};

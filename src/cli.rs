@@ -39,6 +39,7 @@ mod corrections;
 mod embed;
 mod feature_gates;
 mod flag;
+mod import;
 mod inspect;
 mod log;
 mod log_config;
@@ -102,7 +103,7 @@ pub enum Action {
     Run(Box<Run>),
     /// Print the requests in a member's log, and exit.
     PrintLog(PrintLog),
-    /// Make a backup, list backups or inspect a data directory, and exit.
+    /// Make or list backups, or inspect, check or export a data directory, and exit.
     Backup(BackupCommand),
     /// Restore a backup as a member of a new cluster, and exit.
     Restore(Box<RestoreCommand>),
@@ -181,7 +182,8 @@ pub fn parse_invocation(
         Some(("backup", matches)) => Action::Backup(backup::parse_backup(matches)?),
         Some(("inspect", matches)) => Action::Backup(inspect::parse(matches)?),
         Some(("restore", matches)) => Action::Restore(Box::new(backup::parse_restore(matches)?)),
-        Some(("import", matches)) => Action::Restore(Box::new(backup::parse_import(matches)?)),
+        Some(("import", matches)) => import::parse_import(matches, env, read_file)?,
+        Some(("export", matches)) => Action::Backup(import::parse_export(matches)),
         Some(("log", matches)) => Action::PrintLog(log::parse(matches)?),
         Some(("completions", matches)) => Action::Print(commands::completions(&required::<String>(matches, "SHELL"))?),
         Some(("man", _)) => Action::Print(man::page()),
@@ -194,11 +196,25 @@ fn parse_server(
     env: impl IntoIterator<Item = (OsString, OsString)>,
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Action> {
-    let ServerArgs { wants_version, assignments, config_file } = ServerArgs::parse(matches)?;
-    if wants_version {
+    let args = ServerArgs::parse(matches)?;
+    if args.wants_version {
         return Ok(Action::Print(commands::version()));
     }
-    let (mut settings, mut notes) = (ServerSettings::default(), Vec::new());
+    let mut settings = ServerSettings::default();
+    let mut notes = Vec::new();
+    load_settings(args, env, read_file, &mut settings, &mut notes, &mut Err)?;
+    Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes })))
+}
+
+/// Reads and validates a server's settings. `refuse` is called for each invalid value, and decides whether to go on.
+fn load_settings(
+    ServerArgs { assignments, config_file, .. }: ServerArgs,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    settings: &mut ServerSettings,
+    notes: &mut Vec<Note>,
+    refuse: &mut dyn FnMut(Error) -> Result<()>,
+) -> Result<()> {
     let mut variables = etcd_variables(env)?;
     let file_variable = variables.remove("ETCD_CONFIG_FILE");
     match config_file.or(file_variable) {
@@ -216,7 +232,7 @@ fn parse_server(
             let mut load = || {
                 let (assignments, unknown_keys) = yaml::assignments(&text)?;
                 notes.extend(unknown_keys);
-                apply(&mut settings, &mut notes, &assignments)
+                apply(settings, notes, &assignments, refuse)
             };
             load().map_err(|error| match error {
                 Error::Config(text) => Error::Config(format!("{text} (in {path})")),
@@ -224,16 +240,15 @@ fn parse_server(
             })?;
         }
         None => {
-            let mut all = from_env(variables, &assignments, &mut notes);
+            let mut all = from_env(variables, &assignments, notes);
             all.extend(assignments);
-            apply(&mut settings, &mut notes, &all)?;
+            apply(settings, notes, &all, refuse)?;
         }
     }
-    corrections::correct(&mut settings, &mut notes);
-    settings.configure_rotation(&mut notes)?;
+    corrections::correct(settings, notes);
+    settings.configure_rotation(notes)?;
     settings.log.validate()?;
-    settings.config.validate()?;
-    Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes })))
+    settings.config.validate()
 }
 
 fn config_text(path: &str, bytes: io::Result<Vec<u8>>) -> Result<String> {

@@ -45,8 +45,10 @@ mod server;
 mod tests;
 mod text;
 
+use grpc::ClientRequests;
 pub use grpc::{InFlight, MethodKind, MethodMetrics};
 use health::HealthChecks;
+pub(crate) use instruments::MillisecondLatency;
 pub use instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
 pub(crate) use server::WriteGauges;
 pub use server::{Counters, Gauges};
@@ -74,6 +76,7 @@ struct Catalogue {
     versions: Option<(&'static str, &'static str)>,
     counters: Arc<Counters>,
     health_checks: HealthChecks,
+    client_requests: ClientRequests,
     methods: Mutex<Vec<Arc<MethodMetrics>>>,
     source: Mutex<Option<GaugeSource>>,
     writes: Mutex<Option<WriteGaugeSource>>,
@@ -93,8 +96,15 @@ impl Metrics {
 
     fn with_versions(versions: Option<(&'static str, &'static str)>) -> Arc<Self> {
         let counters = Arc::new(Counters::default());
-        let (health_checks, methods, source) = (HealthChecks::default(), Mutex::default(), Mutex::default());
-        let catalogue = Catalogue { versions, counters: counters.clone(), health_checks, methods, source, writes: Mutex::default() };
+        let catalogue = Catalogue {
+            versions,
+            counters: counters.clone(),
+            health_checks: HealthChecks::default(),
+            client_requests: ClientRequests::default(),
+            methods: Mutex::default(),
+            source: Mutex::default(),
+            writes: Mutex::default(),
+        };
         Arc::new(Metrics { counters, catalogue: Arc::new(catalogue) })
     }
 
@@ -112,6 +122,11 @@ impl Metrics {
     /// The latency histograms of a service's unary methods.
     pub(crate) fn latencies(&self, service: &str) -> Vec<Histogram> {
         lock(&self.catalogue.methods).iter().filter(|method| method.service == service).filter_map(|method| method.latency()).collect()
+    }
+
+    /// Counts a client's call. `version` is the value of its header `client-api-version`.
+    pub(crate) fn count_client_request(&self, version: Option<&[u8]>, is_stream: bool) {
+        self.catalogue.client_requests.count(version, is_stream);
     }
 
     /// The checks of `/livez` and `/readyz`.
@@ -159,7 +174,7 @@ impl fmt::Debug for Shared {
 
 impl Collector for Shared {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
-        let Catalogue { versions, counters, health_checks, methods, source, writes } = &*self.0;
+        let Catalogue { versions, counters, health_checks, client_requests, methods, source, writes } = &*self.0;
         let mut page = Page(encoder);
         page.info("quorate_build_info", "The running version of quorate", "version", env!("CARGO_PKG_VERSION"))?;
         server::encode_backups(&mut page, &counters.backups)?;
@@ -176,6 +191,7 @@ impl Collector for Shared {
             let writes = lock(writes).clone();
             server::encode_write_gauges(&mut page, &writes.map(|source| source()).unwrap_or_default())?;
             grpc::encode(&mut page, lock(methods).clone())?;
+            client_requests.encode(&mut page)?;
             peers::encode(&mut page, &counters.peers, gauges.member_id)?;
             health::encode(&mut page, health_checks)?;
         }

@@ -124,7 +124,7 @@ groups:
           description: Check the disk of the data directory. If the backlog (quorate_tail_bytes) keeps growing, writes will be held back.
 
       - alert: etcdDatabaseQuotaLowSpace
-        # The quota limits the bytes in use, not the size of the files. A quota of 0 means that there is none.
+        # The quota limits the bytes in use, not the size of the files. Earlier releases report 0 if there is none.
         expr: etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*quorate.*"} / (etcd_server_quota_backend_bytes > 0) > 0.95
         for: 10m
         labels: {severity: critical}
@@ -146,7 +146,7 @@ groups:
 
       - alert: etcdDatabaseHighFragmentationRatio
         # Files of up to three times the bytes in use are normal, and a member defragments itself.
-        expr: etcd_mvcc_db_total_size_in_bytes{job=~".*quorate.*"} > 4 * etcd_mvcc_db_total_size_in_use_in_bytes + 100 * 2^20
+        expr: quorate_state_disk_bytes{job=~".*quorate.*"} > 4 * etcd_mvcc_db_total_size_in_use_in_bytes + 100 * 2^20
         for: 30m
         labels: {severity: warning}
         annotations:

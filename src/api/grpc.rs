@@ -155,6 +155,10 @@ pub(crate) enum Admission {
     Pending(BoxFuture<'static, Result<Caller, Status>>),
 }
 
+/// The prefix of the paths of etcd's own methods, and the header in which its clients send their version.
+const CLIENT_PACKAGE: &str = "/etcdserverpb.";
+const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-api-version");
+
 /// Maps the path of each method to its handler.
 pub(crate) struct Router {
     methods: BTreeMap<String, Handler>,
@@ -176,7 +180,7 @@ type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Re
 type StreamEnd = Arc<dyn Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync>;
 
 enum Handler {
-    Direct(Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>),
+    Direct(MethodKind, Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>),
     /// A method that a tonic service handles.
     Service(Arc<MethodMetrics>),
 }
@@ -219,7 +223,7 @@ impl Router {
     {
         let metrics = self.metrics.method(service, method, MethodKind::Unary);
         let (state, slow) = (state.clone(), self.slow.clone());
-        self.direct(service, method, move |call| {
+        self.direct(service, method, MethodKind::Unary, move |call| {
             let (state, handler) = (state.clone(), handler.clone());
             unary::serve(call, metrics.start(), slow.clone(), move |info, request| handler(state, info, request))
         })
@@ -245,7 +249,7 @@ impl Router {
     {
         let metrics = self.metrics.method(service, method, MethodKind::ServerStream);
         let (state, stream_end) = (state.clone(), self.stream_end.clone());
-        self.direct(service, method, move |call| {
+        self.direct(service, method, MethodKind::ServerStream, move |call| {
             let (state, handler) = (state.clone(), handler.clone());
             let end: BoxFuture<'static, Error> = if stall.is_none() { stream_end(&call.headers) } else { Box::pin(std::future::pending()) };
             stream::serve_responses(call, metrics.start(), stall, end, move |info, request| handler(state, info, request))
@@ -266,7 +270,7 @@ impl Router {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
         self.request_streams.push(format!("/{service}/{method}"));
         let (state, stream_end) = (state.clone(), self.stream_end.clone());
-        self.direct(service, method, move |call| {
+        self.direct(service, method, MethodKind::BidiStream, move |call| {
             let (state, handler) = (state.clone(), handler.clone());
             let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
             let credentials = Credentials { is_refused, ..Credentials::new(&call.headers, call.open.usage.certificate()) };
@@ -307,8 +311,14 @@ impl Router {
         Router { stream_end: Arc::new(end), ..self }
     }
 
-    fn direct(mut self, service: &str, method: &str, serve: impl Fn(ServerCall) -> CallFuture + Send + Sync + 'static) -> Self {
-        self.methods.insert(format!("/{service}/{method}"), Handler::Direct(Box::new(serve)));
+    fn direct(
+        mut self,
+        service: &str,
+        method: &str,
+        kind: MethodKind,
+        serve: impl Fn(ServerCall) -> CallFuture + Send + Sync + 'static,
+    ) -> Self {
+        self.methods.insert(format!("/{service}/{method}"), Handler::Direct(kind, Box::new(serve)));
         self
     }
 
@@ -374,8 +384,12 @@ impl Router {
     ) -> CallFuture {
         let handler = self.methods.get(method(head.uri.path_and_query()));
         let span = if handler.is_some() && spans::are_enabled() { spans::of_grpc_call(head.uri.path(), &head.headers) } else { None };
+        if let Some(handler) = handler.filter(|_| head.uri.path().starts_with(CLIENT_PACKAGE)) {
+            let version = head.headers.get(CLIENT_VERSION).map(|version| version.as_bytes());
+            self.metrics.count_client_request(version, !matches!(handler, Handler::Direct(MethodKind::Unary, _)));
+        }
         let call = match handler {
-            Some(Handler::Direct(serve)) => {
+            Some(Handler::Direct(_, serve)) => {
                 let intercepted = self.interceptor.clone().map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
                 let guard = self.guard.clone().filter(|_| caller != Caller::default());
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));

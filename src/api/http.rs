@@ -16,6 +16,7 @@
 //! # Differences from etcd
 //! - etcd prints checks in random order; quorate uses a fixed order.
 //! - `/health` also fails on a member whose disk is full or has stalled, or that has lost entries.
+//! - A member that waits to convert etcd's data directory answers too, and gives the reason.
 //! - `/readyz?redundant` adds a check.
 //! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
 
@@ -67,6 +68,11 @@ pub(crate) trait Checks: Send + Sync + 'static {
 
     /// A local problem that keeps this member from serving, even if the cluster is healthy.
     fn problem(&self) -> Option<Problem> {
+        None
+    }
+
+    /// Why this member has not started yet, if it is waiting.
+    fn startup_delay(&self) -> Option<String> {
         None
     }
 
@@ -128,6 +134,7 @@ impl Check {
             Check::DataCorruption | Check::NonLearner => return Ok(()),
             Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
+            Check::LinearizableRead if let Some(why) = member.startup_delay() => return Err(why),
             Check::LinearizableRead => member.read(false).await,
         };
         read.map_err(|err| err.to_string())
@@ -154,11 +161,22 @@ pub(crate) struct Http {
     gateway: Option<Arc<Gateway>>,
     status: Option<StatusPage>,
     transport: Option<Arc<Transport>>,
+    pub(super) accepts_http2: bool,
 }
 
 impl Http {
     pub fn new(checks: Arc<dyn Checks>, metrics: Arc<Metrics>, versions: Versions) -> Self {
-        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
+        Http {
+            checks,
+            metrics,
+            versions,
+            extra: None,
+            access: Access::default(),
+            gateway: None,
+            status: None,
+            transport: None,
+            accepts_http2: true,
+        }
     }
 
     /// Restricts the allowed origins and host names.
@@ -179,6 +197,11 @@ impl Http {
     /// Accepts streams from other members. Used on the peer port.
     pub fn with_streams(self, transport: Arc<Transport>) -> Self {
         Http { transport: Some(transport), ..self }
+    }
+
+    /// Closes HTTP/2 connections at once.
+    pub fn without_http2(self) -> Self {
+        Http { accepts_http2: false, ..self }
     }
 
     /// Adds extra paths.
@@ -309,6 +332,7 @@ impl Http {
         let reason = match alarm {
             Some(name) => Some(format!("ALARM {name}")),
             None if let Some(problem) = self.checks.problem().filter(is_counted) => Some(format!("UNFIT {}", problem.label())),
+            None if !serializable && let Some(why) = self.checks.startup_delay() => Some(format!("WAITING: {why}")),
             None if !serializable && !self.checks.has_leader() => Some("RAFT NO LEADER".into()),
             None => self.checks.read(serializable).await.err().map(|err| format!("RANGE ERROR:{err}")),
         };

@@ -18,7 +18,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
 use crate::peer::unary::CLUSTER;
 use crate::proto::etcdserverpb::{self, AlarmType, HashKvResponse, HashResponse, SnapshotResponse, StatusResponse};
-use crate::raft::transfer::etcd::EtcdSnapshotWriter;
+use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
 use crate::raft::transfer::write::SnapshotWriter;
 use crate::util::throttle::Activity;
 
@@ -170,7 +170,12 @@ impl Backup {
     async fn start_for_etcd(member: Arc<Member>, members: Vec<etcdserverpb::Member>, version: String) -> Result<Backup> {
         let began = member.machine.now();
         let start = member.start_backup(false).await?;
-        let writer = member.blocking(move || EtcdSnapshotWriter::new(start, &members, &version)).await??;
+        let begin = move || {
+            // A restored cluster has new members, which may get the ids of removed ones.
+            let raft = RaftMetadata { members: &members, removed: &Default::default(), position: None, storage_version: Some(&version) };
+            EtcdSnapshotWriter::new(start, &raft)
+        };
+        let writer = member.blocking(begin).await??;
         let size = writer.size();
         Ok(Backup::new(member, began, Writer::Etcd(Box::new(writer)), size))
     }

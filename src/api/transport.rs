@@ -439,6 +439,7 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
     let mut io = ConnectionIo::new(stream, usage.clone());
     match stop.run_until_cancelled(tokio::time::timeout(PREFACE_TIMEOUT, io.is_http2())).await {
         None => {}
+        Some(Ok(Ok(true))) if app.http.as_ref().is_some_and(|http| !http.accepts_http2) => {}
         Some(Ok(Ok(true))) => http2::serve(io, usage, app, stop).await,
         Some(Ok(Ok(false))) => http1(io, usage, app, stop).await,
         Some(Ok(Err(err))) => tracing::debug!(error = %err, "a connection closed before its first request"),

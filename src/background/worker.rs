@@ -94,6 +94,8 @@ pub(super) struct Worker {
     waiting: Vec<oneshot::Sender<Result<()>>>,
     /// The start time of the current rewrite, if one is in progress.
     rewrite_began: Option<Duration>,
+    /// The time of the first step of the current compaction.
+    compaction_began: Option<Duration>,
     /// No automatic rewrite starts before this time.
     paused_until: Duration,
     /// Whether compaction has made dead-record marks that are not written yet.
@@ -122,6 +124,7 @@ impl Worker {
             is_refused: false,
             waiting: Vec::new(),
             rewrite_began: None,
+            compaction_began: None,
             paused_until: Duration::ZERO,
             unwritten: false,
             failed: false,
@@ -296,6 +299,8 @@ impl Worker {
             tracing::warn!(revision = requested, "space is running out: aborting the snapshots and ranges that block a compaction");
         }
         if self.shared.compacted.send_if_modified(|before| std::mem::replace(before, compacted) != compacted) {
+            let now = self.now();
+            self.shared.compactions.observe(now.saturating_sub(self.compaction_began.take().unwrap_or(now)));
             self.events.compacted();
         }
         self.set_full(self.is_refused || space.is_low, &"no room for the reserve");
@@ -372,7 +377,10 @@ impl Worker {
         let began = self.now();
         let mut steps = 0;
         while steps < COMPACT_STEPS && self.now().saturating_sub(began) < ROUND_TIME {
+            let step_began = self.now();
             let Some(removed) = self.store.compact_step()? else { return Ok(false) };
+            self.compaction_began.get_or_insert(step_began);
+            self.shared.compaction_steps.observe(self.now().saturating_sub(step_began));
             self.counters.compacted_keys.add(removed as u64);
             self.unwritten |= removed > 0;
             steps += usize::from(removed > 0);

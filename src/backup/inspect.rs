@@ -16,23 +16,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use prost::Message;
-
-use super::offline::OfflineState;
+use super::offline::{OfflineState, Replay, missing, scratch_dir};
 use crate::config::InspectOptions;
 use crate::error::{Error, Result};
-use crate::proto::internal;
-use crate::raft::log::decode;
 use crate::raft::machine::StateMachine;
 use crate::raft::transfer::write::SnapshotWriter;
 use crate::storage::dir::{Identity, identity_in};
 use crate::storage::sled::Sled;
-use crate::storage::wal::{self, Wal};
-use crate::storage::{files, log_dir};
+use crate::storage::{files, log_dir, wal};
 use crate::util::sync::{lock, read};
-
-/// Bytes of log entries that are read at a time.
-const READ_BYTES: usize = 1 << 20;
 
 /// The result of inspecting a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,15 +102,15 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     found.log_entries = (!ends.is_empty()).then(|| (ends.first, ends.next() - 1));
 
     let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| parent_of(file).to_owned());
-    let scratch = tempfile::Builder::new().prefix("quorate-inspect-").tempdir_in(&parent);
-    let scratch = scratch.map_err(|err| Error::io("create a directory in", &parent, err))?;
-    let stored = found.unless_damaged(open_copy(&member.join("state"), &scratch.path().join("copy")))?;
+    let scratch = scratch_dir(&parent)?;
+    let stored = found.unless_damaged(OfflineState::open_copy(&member.join("state"), &scratch.path().join("copy")))?;
     if stored.is_some() {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;
     }
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
     let state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
-    let replayed = replay(&state, &log, &wal_dir, is_log_intact);
+    // The unreadable part of a log may hold another leader's replacements for the entries that are not committed.
+    let replayed = state.replay(&log, &wal_dir, if is_log_intact { Replay::All } else { Replay::Committed });
     // If the state is missing or damaged, the log may begin too late to be replayed onto an empty state. That is not damage to the log.
     let is_replayed = match replayed {
         Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
@@ -152,7 +144,7 @@ impl Inspection {
 }
 
 impl Contents {
-    fn of(machine: &StateMachine) -> Contents {
+    pub(super) fn of(machine: &StateMachine) -> Contents {
         let (position, store) = (machine.applied(), machine.store());
         let (term, index) = position.log_id.map_or((0, 0), |id| (*id.leader_id, id.index));
         let leases = lock(&machine.lessor).len() as u64;
@@ -165,68 +157,17 @@ impl Contents {
 /// The `member` directory of a member, or of an embedded node's server.
 fn member_dir(data_dir: &Path) -> Result<PathBuf> {
     let what = match ["member", "server/member"].map(|name| data_dir.join(name)).into_iter().find(|path| path.is_dir()) {
-        Some(member) if member.join("snap/db").exists() => "it is the data directory of an etcd, which `quorate import` reads",
+        Some(member) if member.join("snap/db").exists() && !member.join("identity").exists() => {
+            "it is the data directory of an etcd, which `quorate import` reads"
+        }
         Some(member) => return Ok(member),
         None => "it has neither `member` nor `server/member`: it is not the data directory of a server",
     };
     Err(Error::Format { path: data_dir.to_owned(), what: what.into() })
 }
 
-fn missing(path: PathBuf) -> Error {
-    Error::Corrupt { path, offset: None, what: "it is missing".into() }
-}
-
 fn parent_of(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// Opens a copy of a state. Errors refer to the original files, not to the copy.
-fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
-    if !state.is_dir() {
-        return Err(missing(state.to_owned()));
-    }
-    files::copy_dir(state, copy)?;
-    OfflineState::open(copy).map_err(|error| match error {
-        Error::Corrupt { path, offset, what } => {
-            Error::Corrupt { path: path.strip_prefix(copy).map_or_else(|_| path.clone(), |rest| state.join(rest)), offset, what }
-        }
-        error => error,
-    })
-}
-
-/// Applies the log entries that follow the state's last applied entry. An intact log is applied in full, as with `--force-new-cluster`.
-///
-/// # Errors
-/// `Corrupt` if the log does not continue from the state. The state is then left unchanged.
-fn replay(state: &OfflineState, log: &Wal, path: &Path, is_intact: bool) -> Result<()> {
-    let (ends, applied) = (log.log_state(), state.machine.applied_log_id());
-    let mut next = applied.map_or(0, |id| id.index + 1);
-    let is_other_entry = applied.is_some_and(|id| log.log_id(id.index).is_some_and(|own| own.term != *id.leader_id));
-    let is_behind = ends.next() < next || is_other_entry;
-    if is_behind && applied == state.machine.installed() {
-        // The member had just installed this state from a snapshot, and had not yet purged its log.
-        return Ok(());
-    }
-    if is_behind || ends.first > next {
-        let what = format!("replay must start at entry {next}, but the log covers the range {}..{}", ends.first, ends.next());
-        return Err(Error::Corrupt { path: path.to_owned(), offset: None, what });
-    }
-    let committed = ends.committed.and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
-    loop {
-        let entries = log.entries(next..u64::MAX, READ_BYTES)?;
-        if entries.is_empty() {
-            return Ok(());
-        }
-        for entry in entries {
-            // Stop at the commit index, because the unreadable part of the log may hold another leader's replacements for these entries.
-            if !is_intact && entry.id.index > committed && state.machine.applied().membership.membership().nodes().count() > 1 {
-                return Ok(());
-            }
-            state.machine.apply_entry(&decode(&entry)?, false)?;
-            state.write_if_due()?;
-            next = entry.id.index + 1;
-        }
-    }
 }
 
 /// Writes a backup, and renames it into place once it is synced.

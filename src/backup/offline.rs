@@ -1,17 +1,36 @@
 //! A state machine that applies log entries without a running member: etcd's entries during an import, or a member's own entries during an
-//! inspection.
+//! inspection or an export.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use prost::Message;
+use tempfile::TempDir;
+
 use crate::config::Config;
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::proto::internal;
+use crate::raft::RaftEntry;
+use crate::raft::log::decode;
 use crate::raft::machine::{Clock, StateMachine};
 use crate::raft::seed::{BATCH_BYTES, UNCACHED};
 use crate::server::load_state_machine;
-use crate::storage::Backend;
 use crate::storage::sled::Sled;
+use crate::storage::wal::Wal;
+use crate::storage::{Backend, files};
+
+/// Bytes of log entries that are read at a time.
+const READ_BYTES: usize = 1 << 20;
+
+/// How much of a log is applied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Replay {
+    /// As with `--force-new-cluster`.
+    All,
+    /// Up to the last entry that is known to be committed. The only member of a cluster commits its whole log.
+    Committed,
+}
 
 /// A state machine opened outside a running member. Dropping it closes its files.
 pub(super) struct OfflineState {
@@ -31,6 +50,55 @@ impl OfflineState {
         Ok(OfflineState { machine })
     }
 
+    /// Opens a copy of a state, because sled writes to the files that it opens. Errors refer to the original files.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_copy(state: &Path, copy: &Path) -> Result<OfflineState> {
+        if !state.is_dir() {
+            return Err(missing(state.to_owned()));
+        }
+        files::copy_dir(state, copy)?;
+        OfflineState::open(copy).map_err(|error| match error {
+            Error::Corrupt { path, offset, what } => {
+                Error::Corrupt { path: path.strip_prefix(copy).map_or_else(|_| path.clone(), |rest| state.join(rest)), offset, what }
+            }
+            error => error,
+        })
+    }
+
+    /// Applies the entries of the log in `path` that follow the state's last applied entry. Returns the index of the first entry that was
+    /// left out, if any.
+    ///
+    /// # Errors
+    /// `Corrupt` if the log does not continue from the state. The state is then left unchanged.
+    pub fn replay(&self, log: &Wal, path: &Path, extent: Replay) -> Result<Option<u64>> {
+        let ends = log.log_state();
+        let applied = self.machine.applied_log_id();
+        let next = applied.map_or(0, |id| id.index + 1);
+        let is_other_entry = applied.is_some_and(|id| log.log_id(id.index).is_some_and(|own| own.term != *id.leader_id));
+        let is_behind = ends.next() < next || is_other_entry;
+        if is_behind && applied == self.machine.installed() {
+            // The member had just installed this state from a snapshot, and had not yet purged its log.
+            return Ok(None);
+        }
+        if is_behind || ends.first > next {
+            let what = format!("replay must start at entry {next}, but the log covers the range {}..{}", ends.first, ends.next());
+            return Err(Error::Corrupt { path: path.to_owned(), offset: None, what });
+        }
+        let committed = ends.committed.and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
+        for entry in entries_from(log, next) {
+            let entry = entry?;
+            let has_peers = || self.machine.applied().membership.membership().nodes().count() > 1;
+            if extent == Replay::Committed && entry.log_id.index > committed && has_peers() {
+                return Ok(Some(entry.log_id.index));
+            }
+            self.machine.apply_entry(&entry, false)?;
+            self.write_if_due()?;
+        }
+        Ok(None)
+    }
+
     /// Flushes applied records to storage once they fill a batch.
     ///
     /// # Errors
@@ -45,4 +113,28 @@ impl Drop for OfflineState {
     fn drop(&mut self) {
         self.machine.close();
     }
+}
+
+/// The entries of a log from an index on. The iteration ends after an error in reading them.
+pub(super) fn entries_from(log: &Wal, first: u64) -> impl Iterator<Item = Result<RaftEntry>> {
+    let mut next = Some(first);
+    let batches = std::iter::from_fn(move || {
+        Some(match log.entries(next.take()?..u64::MAX, READ_BYTES) {
+            Ok(entries) => {
+                next = entries.last().map(|last| last.id.index + 1);
+                entries.iter().map(decode).collect()
+            }
+            Err(err) => vec![Err(err)],
+        })
+    });
+    batches.flatten()
+}
+
+/// Creates a temporary directory in `parent`.
+pub(super) fn scratch_dir(parent: &Path) -> Result<TempDir> {
+    TempDir::with_prefix_in("quorate-scratch-", parent).map_err(|err| Error::io("create a directory in", parent, err))
+}
+
+pub(super) fn missing(path: PathBuf) -> Error {
+    Error::Corrupt { path, offset: None, what: "it is missing".into() }
 }

@@ -46,7 +46,7 @@ use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::snapshot::{Item, Summary};
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::files;
-use crate::storage::replace::{MEMBER, replace_member};
+use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
 use crate::util::environment;
 
 /// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
@@ -103,7 +103,9 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     if file.is_dir() && options.bump_revision > 0 {
         return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()));
     }
+    finish_interrupted(&options.data_dir)?;
     let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), options.etcd_max_learners)).transpose()?;
+    etcd.iter().try_for_each(EtcdDirectory::check_data)?;
     let etcd = match etcd {
         Some(etcd) if keeps_membership(&etcd, options)? => return convert(etcd, options),
         etcd => etcd,
@@ -146,8 +148,7 @@ fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bo
 
 fn convert(etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
     let (cluster_id, member_id) = (etcd.cluster_id, etcd.member_id);
-    let stored = etcd.members.members.get(&member_id).map(|own| own.name.clone());
-    let name = stored.filter(|name| !name.is_empty() && options.name == Config::default().name).unwrap_or_else(|| options.name.clone());
+    let name = etcd.name().filter(|_| options.name == Config::default().name).unwrap_or(&options.name).to_owned();
     let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name, options.progress.as_ref())?;
     Ok(Restored {
         cluster_id,

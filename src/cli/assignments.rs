@@ -12,7 +12,7 @@ use super::args::{given, utf8};
 use super::flag::{Flag, FlagEffect};
 use super::settings::ServerSettings;
 use super::{Note, server_flags};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// A value for a flag.
 pub(super) struct Assignment {
@@ -103,12 +103,18 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
     assignments.into_values().collect()
 }
 
-/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name.
-pub(super) fn apply(settings: &mut ServerSettings, notes: &mut Vec<Note>, assignments: &[Assignment]) -> Result<()> {
+/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name. `refuse` gets each error,
+/// and decides whether to go on.
+pub(super) fn apply(
+    settings: &mut ServerSettings,
+    notes: &mut Vec<Note>,
+    assignments: &[Assignment],
+    refuse: &mut dyn FnMut(Error) -> Result<()>,
+) -> Result<()> {
     for (at, Assignment { flag, source, value, is_deprecated }) in assignments.iter().enumerate() {
-        flag.apply(settings, source, value)?;
+        flag.apply(settings, source, value).or_else(&mut *refuse)?;
         if assignments[at + 1..].iter().all(|later| later.flag.name != flag.name) {
-            flag.check_supported(source, value)?;
+            flag.check_supported(source, value).or_else(&mut *refuse)?;
         }
         if let FlagEffect::Ignored(why) = flag.effect
             && !flag.is_default(value)

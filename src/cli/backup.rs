@@ -1,4 +1,4 @@
-//! The commands `quorate backup`, `quorate restore` and `quorate import`.
+//! The commands `quorate backup` and `quorate restore`.
 //!
 //! ```
 //! use quorate::cli::{Action, parse};
@@ -11,14 +11,14 @@
 
 use std::path::PathBuf;
 
-use clap::{ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 
 use super::args::{apply, required};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, operand, path, set, text, uint, unsupported, urls};
 use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_url};
 use crate::error::{Error, Result};
 
-/// A backup or inspection command.
+/// A command that works on backups or on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BackupCommand {
@@ -48,6 +48,26 @@ pub enum BackupCommand {
         options: InspectOptions,
         /// Whether to print a JSON object instead of text.
         json: bool,
+    },
+    /// Report whether an etcd data directory and etcd's settings can be taken over.
+    #[non_exhaustive]
+    CheckImport {
+        /// The data directory of etcd.
+        etcd_dir: PathBuf,
+        /// The options for [`check_import`](crate::backup::check_import).
+        options: Box<RestoreOptions>,
+        /// A message for each of etcd's settings that a server would refuse.
+        refused: Vec<String>,
+        /// A message for each setting that a server would ignore, or warn of.
+        ignored: Vec<String>,
+        /// Whether to print a JSON object instead of text.
+        json: bool,
+    },
+    /// Turn a member's data directory into etcd's.
+    #[non_exhaustive]
+    Export {
+        /// The data directory.
+        data_dir: PathBuf,
     },
 }
 
@@ -83,14 +103,6 @@ the same --initial-cluster. To restore the same file to the same members again, 
 With --node, restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, \
 ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes with empty data directories once it serves; \
 they join it.";
-
-const IMPORT_DESCRIPTION: &str =
-    "Convert an etcd data directory into --data-dir DIR: keys with their history and revisions, leases, users \
-and alarms. A server does this by itself when it is started on such a directory. etcd must be stopped; no data is lost even if it crashed. \
-ETCD_DIR is not modified, unless it is also DIR: then its files are moved to DIR/old-<time>.
-
-The member keeps its cluster, so import the directory of each member. With --initial-cluster it becomes a member of a new cluster instead: \
-then run the command for each new member, with a copy of the same directory.";
 
 struct SaveFlags {
     endpoints: Vec<Url>,
@@ -144,7 +156,7 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     unsupported("initial-memory-map-size", ValueKind::Number, "0", "the storage engine has no such setting"),
 ];
 
-pub(super) fn commands() -> [Command; 3] {
+pub(super) fn commands() -> [Command; 2] {
     let dir = || operand("DIR", "The directory or URL of the backups.");
     let save = Command::new("save").about("Back up a running member into a directory or object store.").long_about(SAVE_DESCRIPTION);
     let list = Command::new("list").about("List and verify the backups in a directory or object store.").long_about(LIST_DESCRIPTION);
@@ -156,15 +168,13 @@ pub(super) fn commands() -> [Command; 3] {
         .about("Restore a backup into the data directory of a new cluster's member.")
         .long_about(RESTORE_DESCRIPTION)
         .arg(operand("FILE", "A path or URL printed by `quorate backup save`, or a file from `etcdctl snapshot save` of quorate or etcd."))
-        .args(flag::args(RESTORE_FLAGS));
-    let import = Command::new("import")
-        .about("Convert an etcd data directory, without starting a member.")
-        .long_about(IMPORT_DESCRIPTION)
-        .arg(operand("ETCD_DIR", "The data directory of etcd."))
-        .args(flag::args(RESTORE_FLAGS))
-        .mut_arg("bump-revision", |arg| arg.default_value("0").help("Must be 0, because an import loses no writes."))
-        .mut_arg("mark-compacted", |arg| arg.default_value("false").help("Must be false."));
-    [backup, restore, import]
+        .args(restore_args());
+    [backup, restore]
+}
+
+/// The flags of `restore`, which `import` has too.
+pub(super) fn restore_args() -> impl Iterator<Item = Arg> {
+    flag::args(RESTORE_FLAGS)
 }
 
 /// As in etcdctl, an endpoint without a scheme is an `http` URL. Endpoints are tried in the given order.
@@ -194,21 +204,17 @@ pub(super) fn parse_backup(matches: &ArgMatches) -> Result<BackupCommand> {
     Ok(BackupCommand::Save { dir, endpoints, keep, tls })
 }
 
-pub(super) fn parse_import(matches: &ArgMatches) -> Result<RestoreCommand> {
-    let command = restore_command(matches, required(matches, "ETCD_DIR"), RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })?;
-    if !command.file.join("member").is_dir() {
-        let what = format!("{} is not the data directory of an etcd: it has no directory `member`", command.file.display());
-        return Err(Error::Config(what));
-    }
-    Ok(command)
+/// `data_dir` is the default of `--data-dir`.
+pub(super) fn parse_import(matches: &ArgMatches, etcd_dir: PathBuf, data_dir: Option<PathBuf>) -> Result<RestoreCommand> {
+    restore_command(matches, etcd_dir, data_dir, RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })
 }
 
 pub(super) fn parse_restore(matches: &ArgMatches) -> Result<RestoreCommand> {
-    restore_command(matches, required(matches, "FILE"), RestoreOptions::new(""))
+    restore_command(matches, required(matches, "FILE"), None, RestoreOptions::new(""))
 }
 
-fn restore_command(matches: &ArgMatches, file: PathBuf, defaults: RestoreOptions) -> Result<RestoreCommand> {
-    let mut flags = RestoreFlags { data_dir: None, mark_compacted: None, node: false, options: defaults };
+fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf>, defaults: RestoreOptions) -> Result<RestoreCommand> {
+    let mut flags = RestoreFlags { data_dir, mark_compacted: None, node: false, options: defaults };
     apply(matches, RESTORE_FLAGS, &mut flags)?;
     let RestoreFlags { data_dir, mark_compacted, node, mut options } = flags;
     let is_bumped = options.bump_revision > 0;

@@ -5,7 +5,7 @@ use clap_complete::Shell;
 
 use super::flag::{self, FlagEffect, operand};
 use super::server_flags::{FLAGS, UNUSED_FLAGS};
-use super::{backup, embed, inspect, log, node, proxy, test_server};
+use super::{backup, embed, import, inspect, log, node, proxy, test_server};
 use crate::config::ETCD_VERSION;
 use crate::error::{Error, Result};
 
@@ -37,6 +37,7 @@ pub(super) fn tree() -> Command {
         .args(flag::args(UNUSED_FLAGS))
         .after_help(unused)
         .subcommands(backup::commands())
+        .subcommands(import::commands())
         .subcommands([inspect::command(), log::command(), embed::command(), node::command(), proxy::command(), test_server::command()])
         .subcommand(Command::new("completions").about("Print the completions for a shell.").arg(shell))
         .subcommand(Command::new("man").about("Print the manual page, for `man -l -`."))

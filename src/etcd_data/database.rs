@@ -5,7 +5,7 @@
 //! | `key`: `main _ sub`, with the suffix `t` for a deletion | history records, byte for byte |
 //! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction revision |
 //! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | metadata items |
-//! | `members`, `members_removed`, `meta`: `consistent_index` | the [`RaftState`], which is kept only when converting a data directory |
+//! | `members`, `members_removed`, `cluster`, `meta`: `consistent_index` | the [`RaftState`], which is kept only when converting a data directory |
 //!
 //! # Invariants
 //! - The file is untrusted: everything that the storage relies on is validated, and errors name the file, the entry and the defect.
@@ -24,7 +24,7 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use sha2::{Digest, Sha256};
 
-use super::members::EtcdMembers;
+use super::members::{EtcdMembers, parse_id, parse_json};
 use crate::auth::store::AuthStore;
 use crate::bolt::{BoltFile, Cursor};
 use crate::error::{Error, Result};
@@ -39,7 +39,7 @@ use crate::raft::transfer::etcd::StoredLease;
 use crate::snapshot::{Header, ITEM_MAX, Item, Summary};
 
 /// The path of the database in an etcd data directory.
-pub(super) const DATABASE: &str = "member/snap/db";
+pub(crate) const DATABASE: &str = "member/snap/db";
 
 /// A snapshot ends with a checksum of `SUM_BYTES`, which starts at a multiple of `BLOCK_BYTES`.
 const BLOCK_BYTES: u64 = 512;
@@ -184,6 +184,10 @@ pub(super) struct RaftState {
     pub term: u64,
     pub alarms: Vec<AlarmMember>,
     pub members: EtcdMembers,
+    /// The ids in Raft's configuration. After a restore, they are those of the old cluster.
+    pub configured: Vec<u64>,
+    /// The cluster version, such as `3.5.0`.
+    pub version: Option<String>,
 }
 
 impl RaftState {
@@ -196,23 +200,29 @@ impl RaftState {
             match key {
                 b"consistent_index" if value.len() == 8 => applied = value.get_u64(),
                 b"term" if value.len() == 8 => term = value.get_u64(),
-                b"confState" => configuration = serde_json::from_slice(value).map_err(|err| err.to_string())?,
+                b"confState" => configuration = parse_json(value)?,
                 _ => {}
             }
             Ok(())
         })?;
         decode_all(&file, "members", |key, value| {
-            members.insert(member_id(key)?, &serde_json::from_slice(value).map_err(|err| err.to_string())?);
+            members.insert(parse_id(key)?, &parse_json(value)?);
             Ok(())
         })?;
-        members.removed.extend(decode_all(&file, "members_removed", |key, _| member_id(key))?);
+        members.removed.extend(decode_all(&file, "members_removed", |key, _| parse_id(key))?);
         members.promote_voters_of(&configuration);
-        Ok(RaftState { applied, term, alarms: alarms(&file)?, members })
+        let versions =
+            decode_all(&file, "cluster", |key, value| Ok((key == b"clusterVersion").then(|| String::from_utf8_lossy(value).into())))?;
+        let ids = ["voters", "learners"].into_iter().filter_map(|kind| configuration[kind].as_array()).flatten();
+        let configured = ids.filter_map(serde_json::Value::as_u64).collect();
+        Ok(RaftState { applied, term, alarms: alarms(&file)?, members, configured, version: versions.into_iter().flatten().next() })
     }
 }
 
-fn member_id(key: &[u8]) -> Result<u64, String> {
-    std::str::from_utf8(key).ok().and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or_else(|| "the key is not a member id".into())
+/// Whether a database has no history, like one that etcd creates before it opens its WAL.
+pub(super) fn is_empty(path: &Path) -> Result<bool> {
+    let newest = BoltFile::open(path)?.bucket(b"key")?.map(Cursor::last).transpose()?;
+    Ok(newest.flatten().is_none())
 }
 
 fn alarms(file: &Arc<BoltFile>) -> Result<Vec<AlarmMember>> {

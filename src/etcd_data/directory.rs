@@ -10,28 +10,35 @@
 //! member b   ..102              103 104          state at 102, log 103 104          b is elected, and sends 104 to a
 //! ```
 //!
+//! The directory is read as the etcd that wrote it would read it. In particular, the member list comes from the [v2 store](super::v2_store)
+//! up to 3.5, and from the database from 3.6 on. If the result could still differ from etcd's, the conversion is refused.
+//!
 //! # Invariants
+//! - Every reason for a refusal is found before anything is written.
 //! - etcd's files are never modified. They are [moved aside](crate::storage::replace) when the new member is complete and synced.
 //! - etcd cannot start while an [`EtcdDirectory`] exists.
 //! - The member is recorded as having already voted in etcd's last term, so no second leader can be elected in that term.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use openraft::EntryPayload;
-use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags, statx};
+use rustix::fs::{Access, FlockOperation};
 use rustix::io::Errno;
 
-use super::database::{DATABASE, EtcdSnapshot, RaftState};
-use super::log::{EtcdLog, Payload, has_segments, segments};
+use super::ambiguity::{self, STOP_CLEANLY};
+use super::commands::Payload;
+use super::database::{self, DATABASE, EtcdSnapshot, RaftState};
+use super::log::{EtcdLog, has_segments, segments};
 use super::members::EtcdMembers;
+use super::v2_store::{self, V2Store};
 use crate::error::{Error, Result};
 use crate::proto::internal::Command;
 use crate::raft::seed::{Seed, write_log, write_state};
-use crate::raft::{LogId, Proposal, RaftEntry, log_id};
+use crate::raft::{Proposal, RaftEntry, log_id};
 use crate::snapshot::Item;
 use crate::storage::dir::{self, DataDir, Identity};
-use crate::storage::replace::{MEMBER, free_names, replace_member};
+use crate::storage::replace::{MEMBER, free_names, replace_member, separate_log};
 use crate::storage::{files, log_dir};
 use crate::util::environment;
 use crate::util::progress::Progress;
@@ -39,17 +46,34 @@ use crate::util::progress::Progress;
 /// The default path of the WAL in a data directory.
 const LOG: &str = "member/wal";
 
+/// The major and minor version of an etcd cluster.
+type Version = (u32, u32);
+
+/// The cluster version until all members have been seen. It says nothing about the release that runs.
+const UNDECIDED: Version = (3, 0);
+
+/// The oldest version that is converted. The log of etcd 3.4 has passwords in plain text, and its database does not record every applied
+/// entry.
+const OLDEST: Version = (3, 5);
+
 /// The data directory of a stopped etcd member.
 pub(crate) struct EtcdDirectory {
     path: PathBuf,
     log: EtcdLog,
-    /// The last entry applied to the database, and the members as of that entry.
-    applied: LogId,
+    /// The members as of the last entry applied to the database.
     applied_members: EtcdMembers,
     /// The members at the end of the log.
     pub members: EtcdMembers,
     pub cluster_id: u64,
     pub member_id: u64,
+    /// The cluster version at the end of the log, if it was decided.
+    pub version: Option<Version>,
+    /// Reasons why the data cannot be converted, each with its remedy.
+    pub refusals: Vec<String>,
+    /// A reason why the member cannot stay in its cluster, although its data can be imported into a new one.
+    dispute: Option<String>,
+    /// Differences between etcd's files and the result.
+    pub notes: Vec<String>,
     max_learners: usize,
     _lock: File,
 }
@@ -74,6 +98,9 @@ impl EtcdDirectory {
     /// # Errors
     /// `Locked` while etcd is running; `Format` if the WAL is missing; `Corrupt` if a file is damaged; `Io`.
     pub fn open(path: &Path, wal_dir: Option<&Path>, max_learners: usize) -> Result<EtcdDirectory> {
+        if matches!(dir::identity_in(&path.join(MEMBER)), Ok(Some(_))) {
+            return Err(Error::Format { path: path.to_owned(), what: "this is already a data directory of quorate".into() });
+        }
         let lock = lock_database(path)?;
         let wal = wal_dir.map_or_else(|| path.join(LOG), Path::to_owned);
         if !has_segments(&wal) {
@@ -84,27 +111,134 @@ impl EtcdDirectory {
             );
             return Err(Error::Format { path: path.to_owned(), what });
         }
-        let RaftState { applied, term, alarms, members: mut applied_members } = RaftState::read(&path.join(DATABASE))?;
-        let mut log = EtcdLog::open(&wal, applied, Some(term).filter(|term| *term > 0 && applied_members.members.len() > 1), alarms)?;
-        // Right after a cluster is bootstrapped, the database is still empty, and the initial members are only in the WAL.
-        if applied == 0 {
-            log.take_initial_members(|change| _ = applied_members.change(change, max_learners))?;
-        }
-        let mut members = applied_members.clone();
-        log.conf_changes()?.iter().for_each(|change| _ = members.change(change, max_learners));
+        let RaftState { applied, term, alarms, members, configured, version } = RaftState::read(&path.join(DATABASE))?;
+        let log = EtcdLog::open(&wal, applied, Some(term).filter(|term| *term > 0 && members.members.len() > 1), alarms)?;
         let (cluster_id, member_id) = log.ids();
-        let applied = log_id(log.applied_term(), log.applied_index());
-        Ok(EtcdDirectory {
+        let mut etcd = EtcdDirectory {
             path: path.to_owned(),
             log,
-            applied,
-            applied_members,
-            members,
+            applied_members: members,
+            members: EtcdMembers::default(),
             cluster_id,
             member_id,
+            version: version.and_then(|version| parse_version(version.as_bytes())),
+            refusals: Vec::new(),
+            dispute: None,
+            notes: Vec::new(),
             max_learners,
             _lock: lock,
-        })
+        };
+        let stored_version = etcd.version;
+        let v2_store = etcd.read_members(&configured)?;
+        etcd.read_tail(v2_store)?;
+        // A directory that was restored and has never had a leader holds nothing but the snapshot, whichever release restored it.
+        let is_old = [stored_version, etcd.version].iter().flatten().any(|version| *version < OLDEST) || (applied > 0 && term == 0);
+        if is_old && etcd.log.term() > 1 {
+            etcd.refusals.push(
+                "it was written by etcd 3.4 or earlier: upgrade all members to etcd 3.5, and stop them once `/version` shows the cluster at \
+                 3.5; or move by snapshot"
+                    .into(),
+            );
+        }
+        let is_alone = etcd.applied_members.members.len() == 1 && etcd.members.members.len() == 1;
+        let ambiguity = ambiguity::find(path, &etcd.log, etcd.version, is_alone)?;
+        etcd.refusals.extend(ambiguity.refusal);
+        etcd.notes.extend(ambiguity.note);
+        Ok(etcd)
+    }
+
+    /// Determines the members as of the database's last entry. Returns the v2 store at that entry, if this version of etcd uses one.
+    fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
+        let snap_dir = self.path.join(DATABASE).with_file_name("");
+        let mut store = None;
+        if self.version.is_none_or(|version| version <= OLDEST) {
+            match V2Store::load(&snap_dir, &self.log, self.max_learners) {
+                Ok(loaded) => store = Some(loaded),
+                // Without a version, this may be a later etcd, which needs no `.snap` file.
+                Err(Error::Corrupt { .. }) if self.version.is_none() => {}
+                Err(err) => return Err(err),
+            }
+        }
+        if let Some(listed) = store.as_ref().map(|store| &store.members).filter(|listed| !listed.members.is_empty()) {
+            let stale: Vec<u64> = self.applied_members.members.keys().filter(|id| !listed.members.contains_key(id)).copied().collect();
+            if self.log.is_behind()
+                && (listed.voters(), &listed.learners) != (self.applied_members.voters(), &self.applied_members.learners)
+            {
+                self.dispute = Some(format!("its WAL lacks entries, and has other members than its database: {STOP_CLEANLY}"));
+            } else if !stale.is_empty() {
+                self.notes.push(format!("the database lists former members, which etcd ignores and the conversion drops: {}", hex(stale)));
+            }
+            self.applied_members = listed.clone();
+        }
+        if let Some(snapshot) = self.log.snapshots().next() {
+            let mut changes = Vec::new();
+            for payload in self.log.changes_since(snapshot) {
+                if let Payload::ConfChange(change) = payload? {
+                    changes.push(change);
+                }
+            }
+            // etcd 3.4 records the configuration only in the `.snap` file.
+            let in_file = || Some(v2_store::read_snap_file(&snap_dir.join(snapshot.file_name())).ok()?.metadata.configuration);
+            let base = snapshot.configuration.clone().or_else(|| (snapshot.index == 0).then(Default::default)).or_else(in_file);
+            let disputed = base.map(|base| self.applied_members.disputed(&base, &changes, configured)).unwrap_or_default();
+            if !disputed.is_empty() {
+                self.dispute = Some(format!(
+                    "etcd's member list and its Raft log disagree about {}: start etcd, correct its list with `etcdctl member remove`, and \
+                     stop it with SIGTERM; or create a new cluster with `quorate import --initial-cluster`",
+                    hex(disputed)
+                ));
+            }
+        }
+        // Right after a cluster is bootstrapped, the database is still empty, and the initial members are only in the WAL.
+        if self.log.applied_index() == 0 {
+            self.log.take_initial_members(|change| _ = self.applied_members.change(change, self.max_learners))?;
+        }
+        Ok(store)
+    }
+
+    /// Validates the entries that the database lacks, and follows the members, the version and the v2 store through them.
+    fn read_tail(&mut self, mut v2_store: Option<V2Store>) -> Result<()> {
+        self.members = self.applied_members.clone();
+        for entry in self.log.entries(None) {
+            match entry?.1 {
+                Payload::ConfChange(change) => _ = self.members.change(&change, self.max_learners),
+                Payload::ClusterVersion(version) => self.version = parse_version(version.as_bytes()),
+                Payload::V2(request) if request.path == v2_store::VERSION_PATH => self.version = parse_version(&request.value),
+                Payload::V2(request) => v2_store.iter_mut().for_each(|store| store.apply(&request)),
+                Payload::Blank | Payload::Command(_) => {}
+            }
+        }
+        let keys = v2_store.iter().flat_map(V2Store::keys).collect::<Vec<_>>();
+        if let Some(first) = keys.first() {
+            self.refusals.push(format!(
+                "it has keys of the v2 API, which quorate lacks ({}, such as {first:?}): run etcd with `--enable-v2 --snapshot-count 1`, \
+                 and delete them with `ETCDCTL_API=2 etcdctl rm`; or move by snapshot, which leaves them behind",
+                keys.len()
+            ));
+        }
+        Ok(())
+    }
+
+    /// The number of entries at the end of the WAL that are not known to be committed.
+    pub fn uncommitted(&self) -> u64 {
+        self.log.uncommitted()
+    }
+
+    /// The member's name; `None` if it has never started.
+    pub fn name(&self) -> Option<&str> {
+        self.members.members.get(&self.member_id).map(|own| own.name.as_str()).filter(|name| !name.is_empty())
+    }
+
+    fn refused(&self, why: &str) -> Error {
+        Error::Format { path: self.path.clone(), what: format!("cannot convert etcd's data directory, and left it unchanged: {why}") }
+    }
+
+    /// Checks that the data can be converted in full.
+    ///
+    /// # Errors
+    /// `Format`, with all reasons and their remedies.
+    pub fn check_data(&self) -> Result<()> {
+        if self.refusals.is_empty() { Ok(()) } else { Err(self.refused(&self.refusals.join(". Also, "))) }
     }
 
     /// Calls `apply` for each command that the database lacks, in order, as if all commands were in an entry with the term `term`.
@@ -114,39 +248,68 @@ impl EtcdDirectory {
     pub fn replay(&self, term: u64, apply: &mut dyn FnMut(Command) -> Result<()>) -> Result<()> {
         self.log.entries(Some(term)).try_for_each(|entry| match entry?.1 {
             Payload::Command(command) => apply(*command),
-            Payload::Blank | Payload::ConfChange(_) => Ok(()),
+            _ => Ok(()),
         })
     }
 
-    /// Checks that the member that owns this directory is in the cluster's member list.
+    /// The reason why the member cannot stay in its cluster, if there is one, with its remedy.
+    pub fn member_refusal(&self) -> Option<String> {
+        let is_listed = [&self.applied_members, &self.members].iter().any(|list| list.members.contains_key(&self.member_id));
+        match &self.dispute {
+            _ if self.applied_members.removed.contains(&self.member_id) => Some(Error::Removed.to_string()),
+            Some(dispute) => Some(dispute.clone()),
+            None if is_listed && !self.applied_members.members.is_empty() => None,
+            None => Some(format!(
+                "etcd's member list lacks this directory's member, {:x}: run etcd on it until it has joined its cluster, or create a new \
+                 cluster with `quorate import --initial-cluster`",
+                self.member_id
+            )),
+        }
+    }
+
+    /// Checks that the member list is reliable, and has the member that owns this directory.
     ///
     /// # Errors
-    /// `Removed` if the member was removed from the cluster, or `Format` if it is not listed.
+    /// `Removed` if the member was removed from the cluster, otherwise `Format`.
     pub fn check_member(&self) -> Result<()> {
         if self.applied_members.removed.contains(&self.member_id) {
             return Err(Error::Removed);
         }
-        let is_listed = [&self.applied_members, &self.members].iter().any(|list| list.members.contains_key(&self.member_id));
-        if is_listed && !self.applied_members.members.is_empty() {
-            return Ok(());
+        self.member_refusal().map_or(Ok(()), |why| Err(self.refused(&why)))
+    }
+
+    /// Finds what would make a conversion in place fail midway, by reading the whole database. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// `Config` if `wal_dir` cannot be used; `Corrupt`; `Format` if the data cannot fit on the disk; `Io`.
+    pub fn check_feasible(&self, wal_dir: Option<&Path>) -> Result<()> {
+        let member = self.path.join(MEMBER);
+        converted_log(&self.path, wal_dir)?;
+        let parent = if files::is_mount_point(&member) || member.is_symlink() { &member } else { &self.path };
+        for dir in [parent, &member] {
+            rustix::fs::access(dir, Access::WRITE_OK).map_err(|err| Error::io("write to", dir, err.into()))?;
         }
-        let what = format!(
-            "etcd's member list lacks this directory's member, {:x}: run etcd 3.5 or later on it until it has joined its cluster, or create \
-             a new cluster with `quorate import --initial-cluster`",
-            self.member_id
-        );
-        Err(Error::Format { path: self.path.clone(), what })
+        let mut database = EtcdSnapshot::open(&self.path, false)?;
+        let mut needed = 0;
+        while let Some(item) = database.next_item()? {
+            needed += item.content_bytes() as u64;
+        }
+        let free = files::free_bytes(parent);
+        if needed > free {
+            return Err(self.refused(&format!("the conversion needs more than {needed} bytes, but only {free} are free")));
+        }
+        Ok(())
     }
 
     /// Writes the member into `data_dir`, which may be this directory. Blocks on disk I/O.
     ///
     /// # Errors
-    /// As [`check_member`](Self::check_member) and [`replace_member`]; `Corrupt` if a file is damaged.
+    /// As [`check_data`](Self::check_data), [`check_member`](Self::check_member) and [`replace_member`]; `Corrupt` if a file is damaged.
     pub fn convert(self, data_dir: &Path, wal_dir: Option<&Path>, name: &str, progress: Option<&Progress>) -> Result<Converted> {
+        self.check_data()?;
         self.check_member()?;
         let is_in_place = files::resolved(data_dir) == files::resolved(&self.path);
-        let wal_dir = wal_dir.filter(|wal| !is_in_place || !is_default_log(data_dir, wal));
-        let linked = if is_in_place && wal_dir.is_none() { linked_log(data_dir)? } else { None };
+        let (wal_dir, linked) = if is_in_place { converted_log(data_dir, wal_dir)? } else { (wal_dir, None) };
         let wal_dir = wal_dir.or(linked.as_deref());
         let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
         if let Some((wal, aside)) = &shared {
@@ -167,9 +330,14 @@ impl EtcdDirectory {
         Ok(Converted { aside, ..converted })
     }
 
-    fn write(&self, dir: &mut DataDir, name: &str, progress: Option<&Progress>) -> Result<Converted> {
+    /// Writes the member into an empty directory, even if its conversion would be refused.
+    ///
+    /// # Errors
+    /// `Corrupt` if a file is damaged; `Failed` if there is no voter; `Io`.
+    pub fn write(&self, dir: &mut DataDir, name: &str, progress: Option<&Progress>) -> Result<Converted> {
         let mut database = EtcdSnapshot::open(&self.path, false)?;
-        let seed = Seed::new(self.applied, self.applied_members.membership()?, self.log.term(), self.member_id);
+        let applied = log_id(self.log.applied_term(), self.log.applied_index());
+        let seed = Seed::new(applied, self.applied_members.membership()?, self.log.term(), self.member_id);
         let published = self.applied_members.published();
         let mut metas = published.metas().map(|(key, value)| Item::Meta { key: key.into(), value });
         let revision = database.revision();
@@ -186,7 +354,7 @@ impl EtcdDirectory {
                 Payload::ConfChange(change) if members.change(&change, self.max_learners) => {
                     EntryPayload::Membership(members.membership()?)
                 }
-                Payload::Blank | Payload::ConfChange(_) => EntryPayload::Blank,
+                _ => EntryPayload::Blank,
             };
             Ok(RaftEntry { log_id, payload })
         });
@@ -197,36 +365,65 @@ impl EtcdDirectory {
     }
 }
 
+fn parse_version(text: &[u8]) -> Option<Version> {
+    let mut numbers = std::str::from_utf8(text).ok()?.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?)).filter(|version| *version != UNDECIDED)
+}
+
+fn hex(ids: impl IntoIterator<Item = u64>) -> String {
+    ids.into_iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ")
+}
+
 fn is_default_log(data_dir: &Path, wal: &Path) -> bool {
     wal.file_name() == Some("wal".as_ref()) && wal.parent().map(files::resolved) == Some(files::resolved(&data_dir.join(MEMBER)))
+}
+
+/// The log directory of a member that is converted in place: the configured one unless it is the default, or else the target of a link.
+///
+/// # Errors
+/// `Config` if the log cannot stay there.
+pub(crate) fn converted_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> Result<(Option<&'a Path>, Option<PathBuf>)> {
+    match wal_dir.filter(|wal| !is_default_log(data_dir, wal)) {
+        Some(wal) => Ok((separate_log(data_dir, Some(wal))?, None)),
+        None => Ok((None, linked_log(data_dir)?)),
+    }
 }
 
 /// Returns the target of `member/wal` if it is a symbolic link.
 ///
 /// # Errors
-/// `Config` if `member/wal` is a mount point. The mount would be moved aside with etcd's files, and after the next boot it would be mounted
+/// `Config` if `member/wal` is a mount point. The mount would be moved aside with the previous files, and after the next boot it would be mounted
 /// over the new log.
-fn linked_log(data_dir: &Path) -> Result<Option<PathBuf>> {
+pub(crate) fn linked_log(data_dir: &Path) -> Result<Option<PathBuf>> {
     let wal = data_dir.join(LOG);
     if wal.is_symlink() {
         return Ok(Some(files::resolved(&wal)));
     }
-    let mount = |path: &Path| {
-        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
-        Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
-    };
-    if mount(&wal).is_some_and(|own| Some(own) != mount(&data_dir.join(MEMBER))) {
+    if files::is_mount_point(&wal) {
         let what = format!("{} is a mount point: mount it outside the data directory, and set --wal-dir to that path", wal.display());
         return Err(Error::Config(what));
     }
     Ok(None)
 }
 
-/// Takes the lock that etcd holds while it runs.
+/// Removes the empty database that etcd leaves in a quorate data directory when it is started there by mistake. Backup jobs that copy that
+/// file would save it without an error.
+pub(crate) fn remove_stray_database(data_dir: &Path) {
+    let path = data_dir.join(DATABASE);
+    if !path.exists() {
+        return;
+    }
+    let is_removed =
+        lock_database(data_dir).is_ok_and(|_lock| database::is_empty(&path).unwrap_or(false) && fs::remove_file(&path).is_ok());
+    let outcome = if is_removed { "removed its empty database" } else { "its database is not this member's data, and should be removed" };
+    tracing::warn!(path = %path.display(), "etcd was started on this data directory; {outcome}. Check for backup jobs that copy this file");
+}
+
+/// Takes a lock that conflicts with the one that etcd holds while it runs. A shared lock needs no write access, not even on NFS.
 fn lock_database(dir: &Path) -> Result<File> {
     let path = dir.join(DATABASE);
     let file = File::open(&path).map_err(|err| Error::io("open", &path, err))?;
-    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
+    match rustix::fs::flock(&file, FlockOperation::NonBlockingLockShared) {
         Ok(()) => Ok(file),
         Err(Errno::WOULDBLOCK) => Err(Error::Locked { path: dir.to_owned() }),
         Err(err) => Err(Error::io("lock", &path, err.into())),

@@ -1,4 +1,4 @@
-//! Reads an etcd WAL: the member's ids and term, and the entries that have not reached its database.
+//! Reads an etcd WAL: the member's ids and term, the entries that have not reached its database, and the history of its v2 store.
 //!
 //! etcd acknowledges a command once it is in the WAL, but commits its database only ten times a second. After a kill, the last commands
 //! exist only in the WAL.
@@ -15,29 +15,22 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
 
+use super::commands::{Alarms, Payload, decode_command};
 use super::members::ConfChange;
-use crate::auth::Caller;
-use crate::error::{Error, Result};
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmType, AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest,
-    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
-    AuthUserDeleteRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint,
-    LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest,
+use super::records::{
+    CHECKSUM, COMMAND, CONF_CHANGE, ENTRY, Entry, HARD_STATE, HardState, METADATA, Metadata, Record, SNAPSHOT, Snapshot, V2Request,
 };
-use crate::proto::internal::auth_change::Change;
-use crate::proto::internal::command::{Op, Users};
-use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
-use crate::raft::apply::FROM_ETCD;
+use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::AlarmMember;
 use crate::raft::{LogId, log_id};
 use crate::snapshot::ITEM_MAX;
 use crate::storage::files;
@@ -51,128 +44,6 @@ const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 4096] = [0; 4096];
 
-/// The kinds of records.
-const METADATA: i64 = 1;
-const ENTRY: i64 = 2;
-const HARD_STATE: i64 = 3;
-const CHECKSUM: i64 = 4;
-const SNAPSHOT: i64 = 5;
-
-/// The kinds of entries that etcd writes.
-const COMMAND: i32 = 0;
-const CONF_CHANGE: i32 = 1;
-
-#[derive(Clone, PartialEq, Message)]
-struct Record {
-    #[prost(int64, tag = "1")]
-    kind: i64,
-    #[prost(uint32, tag = "2")]
-    crc: u32,
-    #[prost(bytes = "bytes", tag = "3")]
-    data: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Entry {
-    #[prost(int32, tag = "1")]
-    kind: i32,
-    #[prost(uint64, tag = "2")]
-    term: u64,
-    #[prost(uint64, tag = "3")]
-    index: u64,
-    #[prost(bytes = "bytes", tag = "4")]
-    data: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Snapshot {
-    #[prost(uint64, tag = "1")]
-    index: u64,
-    #[prost(uint64, tag = "2")]
-    term: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-struct Metadata {
-    #[prost(uint64, tag = "1")]
-    member_id: u64,
-    #[prost(uint64, tag = "2")]
-    cluster_id: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Message)]
-struct HardState {
-    #[prost(uint64, tag = "1")]
-    term: u64,
-    #[prost(uint64, tag = "3")]
-    committed: u64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Header {
-    #[prost(string, tag = "2")]
-    username: String,
-    #[prost(uint64, tag = "3")]
-    auth_revision: u64,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct V2Request {
-    #[prost(bytes = "bytes", tag = "2")]
-    method: Bytes,
-}
-
-#[derive(Clone, PartialEq, Message)]
-struct Checkpoints {
-    #[prost(message, repeated, tag = "1")]
-    checkpoints: Vec<LeaseCheckpoint>,
-}
-
-/// The subset of etcd's `InternalRaftRequest` that affects imported state.
-#[derive(Clone, PartialEq, Message)]
-struct InternalRequest {
-    #[prost(message, optional, tag = "100")]
-    header: Option<Header>,
-    #[prost(message, optional, tag = "4")]
-    put: Option<PutRequest>,
-    #[prost(message, optional, tag = "5")]
-    delete_range: Option<DeleteRangeRequest>,
-    #[prost(message, optional, tag = "6")]
-    txn: Option<TxnRequest>,
-    #[prost(message, optional, tag = "7")]
-    compaction: Option<CompactionRequest>,
-    #[prost(message, optional, tag = "8")]
-    lease_grant: Option<LeaseGrantRequest>,
-    #[prost(message, optional, tag = "9")]
-    lease_revoke: Option<LeaseRevokeRequest>,
-    #[prost(message, optional, tag = "10")]
-    alarm: Option<AlarmRequest>,
-    #[prost(message, optional, tag = "11")]
-    lease_checkpoint: Option<Checkpoints>,
-    #[prost(message, optional, tag = "1000")]
-    auth_enable: Option<AuthEnableRequest>,
-    #[prost(message, optional, tag = "1011")]
-    auth_disable: Option<AuthDisableRequest>,
-    #[prost(message, optional, tag = "1100")]
-    user_add: Option<AuthUserAddRequest>,
-    #[prost(message, optional, tag = "1101")]
-    user_delete: Option<AuthUserDeleteRequest>,
-    #[prost(message, optional, tag = "1103")]
-    user_change_password: Option<AuthUserChangePasswordRequest>,
-    #[prost(message, optional, tag = "1104")]
-    user_grant_role: Option<AuthUserGrantRoleRequest>,
-    #[prost(message, optional, tag = "1105")]
-    user_revoke_role: Option<AuthUserRevokeRoleRequest>,
-    #[prost(message, optional, tag = "1200")]
-    role_add: Option<AuthRoleAddRequest>,
-    #[prost(message, optional, tag = "1201")]
-    role_delete: Option<AuthRoleDeleteRequest>,
-    #[prost(message, optional, tag = "1203")]
-    role_grant_permission: Option<AuthRoleGrantPermissionRequest>,
-    #[prost(message, optional, tag = "1204")]
-    role_revoke_permission: Option<AuthRoleRevokePermissionRequest>,
-}
-
 /// The location of an entry's record, with the entry's kind and term.
 #[derive(Clone, Copy)]
 struct Location {
@@ -181,14 +52,6 @@ struct Location {
     bytes: u64,
     kind: i32,
     term: u64,
-}
-
-/// The effect of an entry.
-pub(crate) enum Payload {
-    /// No effect: the entry is empty, etcd rejected it because of an alarm, or it concerns state that is not converted.
-    Blank,
-    Command(Box<Command>),
-    ConfChange(ConfChange),
 }
 
 /// The entries of an etcd WAL after the last entry of its database.
@@ -201,6 +64,13 @@ pub(crate) struct EtcdLog {
     applied: (u64, u64),
     alarms: Vec<AlarmMember>,
     entries: Vec<Location>,
+    /// The membership changes and v2 requests up to the database's last entry, with their indexes.
+    earlier: Vec<(u64, Location)>,
+    /// The indexes of the newest run of entries without a gap.
+    contiguous: Range<u64>,
+    snapshots: Vec<Snapshot>,
+    /// Whether the WAL lacks the database's last entry.
+    is_behind: bool,
     /// The greatest index of an entry or a snapshot.
     last: u64,
     /// The greatest index that the WAL records as committed.
@@ -208,14 +78,14 @@ pub(crate) struct EtcdLog {
 }
 
 /// The WAL files in a directory, in order.
-pub(super) fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
+pub(crate) fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut paths: Vec<_> = files::list_with_prefix(dir, "")?.into_iter().map(|(_, path)| path).collect();
     paths.retain(|path| path.extension().is_some_and(|ending| ending == "wal") && !path.ends_with(GUARD_NAME));
     paths.sort();
     Ok(paths)
 }
 
-pub(super) fn has_segments(dir: &Path) -> bool {
+pub(crate) fn has_segments(dir: &Path) -> bool {
     segments(dir).is_ok_and(|paths| !paths.is_empty())
 }
 
@@ -224,13 +94,19 @@ impl EtcdLog {
     /// Pass it if the database may be ahead of the WAL, which can happen because a follower applies entries while it is still saving them.
     ///
     /// # Errors
-    /// `Io` if the log cannot be read, and `Corrupt` if it is damaged.
+    /// `Locked` while etcd writes the log, `Io` if it cannot be read, and `Corrupt` if it is damaged.
     pub fn open(dir: &Path, after: u64, term: Option<u64>, alarms: Vec<AlarmMember>) -> Result<EtcdLog> {
         let open = |path: PathBuf| match File::open(&path) {
             Ok(file) => Ok((path, file)),
             Err(err) => Err(Error::io("open", &path, err)),
         };
         let files = segments(dir)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
+        // A copy of a data directory may link to the WAL of its running original. etcd holds a record lock on the last file.
+        if let Some((_, last)) = files.last()
+            && matches!(fcntl_lock(last, FlockOperation::NonBlockingLockShared), Err(Errno::AGAIN | Errno::ACCESS))
+        {
+            return Err(Error::Locked { path: dir.to_owned() });
+        }
         let mut log = EtcdLog {
             files,
             metadata: Metadata::default(),
@@ -238,17 +114,23 @@ impl EtcdLog {
             applied: (after, 0),
             alarms,
             entries: Vec::new(),
+            earlier: Vec::new(),
+            contiguous: 0..0,
+            snapshots: Vec::new(),
+            is_behind: false,
             last: 0,
             committed: 0,
         };
         let mut crc = 0;
         for file in 0..log.files.len() {
-            log.scan(file, after, &mut crc)?;
+            log.scan(file, &mut crc)?;
         }
         if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
             // The WAL lacks the database's last entry, or has an older entry at that index.
             log.entries.clear();
-            (log.applied.1, log.term) = (term, log.term.max(term));
+            log.applied.1 = term;
+            log.term = log.term.max(term);
+            log.is_behind = true;
         } else if log.last < after {
             let what = format!("the log does not match the database: it ends at entry {}, but the database is at entry {after}", log.last);
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
@@ -283,6 +165,27 @@ impl EtcdLog {
         &self.alarms
     }
 
+    /// The number of entries that the WAL does not record as committed.
+    pub fn uncommitted(&self) -> u64 {
+        (self.applied.0 + self.entries.len() as u64).saturating_sub(self.committed.max(self.applied.0))
+    }
+
+    /// Whether the database has entries that the WAL lacks.
+    pub(super) fn is_behind(&self) -> bool {
+        self.is_behind
+    }
+
+    /// The snapshots from which the WAL leads to the database's last entry, newest first.
+    pub(super) fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.iter().rev().filter(|snapshot| snapshot.index == self.applied.0 || snapshot.index + 1 >= self.contiguous.start)
+    }
+
+    /// The membership changes and v2 requests after a snapshot, up to the database's last entry.
+    pub(super) fn changes_since(&self, snapshot: &Snapshot) -> impl Iterator<Item = Result<Payload>> {
+        let since = self.earlier.iter().filter(|(index, _)| *index > snapshot.index);
+        since.map(|(_, location)| self.payload(*location, location.term, &mut Alarms::default()))
+    }
+
     /// Whether the WAL's files are in this directory.
     pub fn is_in(&self, dir: &Path) -> bool {
         self.files.first().and_then(|(path, _)| path.parent()).is_some_and(|own| files::resolved(own) == files::resolved(dir))
@@ -296,18 +199,10 @@ impl EtcdLog {
     pub(super) fn take_initial_members(&mut self, mut add: impl FnMut(&ConfChange)) -> Result<()> {
         let count = self.entries.iter().take_while(|entry| (entry.kind, entry.term) == (CONF_CHANGE, 1)).count();
         for location in self.entries.drain(..count).collect::<Vec<_>>() {
-            add(&self.decode(location)?);
+            add(&self.conf_change(location)?);
             self.applied = (self.applied.0 + 1, location.term);
         }
         Ok(())
-    }
-
-    /// The membership changes among the entries.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub(super) fn conf_changes(&self) -> Result<Vec<ConfChange>> {
-        self.entries.iter().filter(|entry| entry.kind == CONF_CHANGE).map(|&location| self.decode(location)).collect()
     }
 
     fn damaged(&self, file: usize, at: u64, what: &str) -> Error {
@@ -316,13 +211,13 @@ impl EtcdLog {
     }
 
     /// Reads all records of a file.
-    fn scan(&mut self, number: usize, after: u64, crc: &mut u32) -> Result<()> {
+    fn scan(&mut self, number: usize, crc: &mut u32) -> Result<()> {
         let Some((path, file)) = self.files.get(number) else { return Ok(()) };
-        let failed = |err| Error::io("read", path, err);
+        let path = path.clone();
+        let failed = |err| Error::io("read", &path, err);
         let end = file.metadata().map_err(failed)?.len();
         let mut reader = BufReader::with_capacity(1 << 20, file.try_clone().map_err(failed)?);
-        let (mut at, mut entries, mut last, mut committed) = (0, Vec::new(), self.last, self.committed);
-        let (mut metadata, mut term, mut applied_term) = (self.metadata, self.term, self.applied.1);
+        let mut at = 0;
         let is_last = number + 1 == self.files.len();
         while at + 8 <= end {
             let mut length = [0; 8];
@@ -359,29 +254,8 @@ impl EtcdLog {
                 return Err(self.damaged(number, at, "a record's checksum is wrong"));
             };
             *crc = sum;
-            if record.kind == ENTRY {
-                let entry = Entry::decode(record.data).map_err(|err| self.damaged(number, at, &format!("an entry: {err}")))?;
-                (last, term) = (last.max(entry.index), term.max(entry.term));
-                if entry.index == after {
-                    applied_term = entry.term;
-                }
-                entries.push((entry.index, Location { file: number, at: begin, bytes, kind: entry.kind, term: entry.term }));
-            } else if record.kind == METADATA {
-                metadata = Metadata::decode(record.data).map_err(|err| self.damaged(number, at, &format!("the member's ids: {err}")))?;
-            } else if record.kind == HARD_STATE {
-                let state = HardState::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a vote: {err}")))?;
-                (term, committed) = (term.max(state.term), committed.max(state.committed));
-            } else if record.kind == SNAPSHOT {
-                let snapshot = Snapshot::decode(record.data).map_err(|err| self.damaged(number, at, &format!("a snapshot: {err}")))?;
-                (last, term) = (last.max(snapshot.index), term.max(snapshot.term));
-                if snapshot.index == after {
-                    applied_term = snapshot.term;
-                }
-                if snapshot.index > after {
-                    let what = format!("there is a snapshot of entry {}, which the database lacks: start this etcd once", snapshot.index);
-                    return Err(self.damaged(number, at, &what));
-                }
-            }
+            let location = Location { file: number, at: begin, bytes, kind: COMMAND, term: 0 };
+            self.add_record(record, location).map_err(|what| self.damaged(number, at, &what))?;
             at = begin + bytes + padding;
         }
         if at + 8 <= end && has_data(&mut reader).map_err(failed)? {
@@ -389,46 +263,81 @@ impl EtcdLog {
                 "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
             return Err(self.damaged(number, at, what));
         }
-        (self.last, self.committed, self.metadata, self.term, self.applied.1) = (last, committed, metadata, term, applied_term);
-        for (index, location) in entries {
-            if index <= after {
-                // The database already contains this entry. The entries collected so far were replaced by it, and were never committed.
-                self.entries.clear();
-                continue;
+        Ok(())
+    }
+
+    fn add_record(&mut self, record: Record, location: Location) -> Result<(), String> {
+        match record.kind {
+            ENTRY => return self.add_entry(&Entry::decode(record.data).map_err(|err| format!("an entry: {err}"))?, location),
+            METADATA => self.metadata = Metadata::decode(record.data).map_err(|err| format!("the member's ids: {err}"))?,
+            HARD_STATE => {
+                let state = HardState::decode(record.data).map_err(|err| format!("a vote: {err}"))?;
+                self.term = self.term.max(state.term);
+                self.committed = self.committed.max(state.committed);
             }
-            let position = (index - after - 1) as usize;
-            if position > self.entries.len() {
-                return Err(self.damaged(
-                    number,
-                    location.at,
-                    &format!("entry {index} follows entry {}", after + self.entries.len() as u64),
-                ));
+            SNAPSHOT => {
+                let snapshot = Snapshot::decode(record.data).map_err(|err| format!("a snapshot: {err}"))?;
+                if snapshot.index > self.applied.0 {
+                    return Err(format!("there is a snapshot of entry {}, which the database lacks: start this etcd once", snapshot.index));
+                }
+                self.observe(snapshot.index, snapshot.term);
+                self.snapshots.push(snapshot);
             }
-            self.entries.truncate(position);
-            self.entries.push(location);
+            _ => {}
         }
         Ok(())
     }
 
+    fn add_entry(&mut self, entry: &Entry, location: Location) -> Result<(), String> {
+        let Entry { kind, term, index, .. } = *entry;
+        let location = Location { kind, term, ..location };
+        self.observe(index, term);
+        let start = if index > self.contiguous.end { index } else { self.contiguous.start.min(index) };
+        self.contiguous = start..index.saturating_add(1);
+        let after = self.applied.0;
+        if index <= after {
+            // The database already contains this entry. Later entries that precede it in the WAL were replaced by it.
+            self.entries.clear();
+            while self.earlier.pop_if(|(earlier, _)| *earlier >= index).is_some() {}
+            if kind == CONF_CHANGE || V2Request::parse(&entry.data).is_some() {
+                self.earlier.push((index, location));
+            }
+            return Ok(());
+        }
+        let position = (index - after - 1) as usize;
+        if position > self.entries.len() {
+            return Err(format!("entry {index} follows entry {}", after + self.entries.len() as u64));
+        }
+        self.entries.truncate(position);
+        self.entries.push(location);
+        Ok(())
+    }
+
+    /// Notes the position of an entry or a snapshot.
+    fn observe(&mut self, index: u64, term: u64) {
+        self.last = self.last.max(index);
+        self.term = self.term.max(term);
+        if index == self.applied.0 {
+            self.applied.1 = term;
+        }
+    }
+
     /// Reads the entries in order. Lease checkpoint commands carry the term of their entry; if `term` is set, they carry that term instead.
     pub fn entries(&self, term: Option<u64>) -> impl Iterator<Item = Result<(LogId, Payload)>> {
-        let mut alarms = self.alarms.clone();
+        let mut alarms = Alarms(self.alarms.clone());
         self.entries.iter().zip(1..).map(move |(&location, number)| {
-            let payload = match location.kind {
-                CONF_CHANGE => Payload::ConfChange(self.decode(location)?),
-                COMMAND => match self.data(location)? {
-                    data if data.is_empty() || is_v2_request(&data) => Payload::Blank,
-                    data => {
-                        let damaged = |err| self.damaged(location.file, location.at, &format!("a command: {err}"));
-                        let request = InternalRequest::decode(data).map_err(damaged)?;
-                        command(request, term.unwrap_or(location.term), &mut alarms)
-                            .map_or(Payload::Blank, |it| Payload::Command(it.into()))
-                    }
-                },
-                kind => return Err(self.damaged(location.file, location.at, &format!("an entry has the unknown type {kind}"))),
-            };
+            let payload = self.payload(location, term.unwrap_or(location.term), &mut alarms)?;
             Ok((log_id(location.term, self.applied.0 + number), payload))
         })
+    }
+
+    fn payload(&self, location: Location, term: u64, alarms: &mut Alarms) -> Result<Payload> {
+        let damaged = |what: String| self.damaged(location.file, location.at, &what);
+        match location.kind {
+            CONF_CHANGE => self.conf_change(location).map(Payload::ConfChange),
+            COMMAND => decode_command(self.data(location)?, term, alarms).map_err(|what| damaged(format!("a command: {what}"))),
+            kind => Err(damaged(format!("an entry has the unknown type {kind}"))),
+        }
     }
 
     /// Reads the data of an entry.
@@ -440,65 +349,10 @@ impl EtcdLog {
         entry.map(|entry| entry.data).map_err(|err| self.damaged(file, at, &err.to_string()))
     }
 
-    fn decode(&self, location: Location) -> Result<ConfChange> {
-        ConfChange::decode(self.data(location)?)
-            .map_err(|err| self.damaged(location.file, location.at, &format!("a membership change: {err}")))
+    fn conf_change(&self, location: Location) -> Result<ConfChange> {
+        ConfChange::parse(self.data(location)?)
+            .map_err(|what| self.damaged(location.file, location.at, &format!("a membership change: {what}")))
     }
-}
-
-/// Converts a request to the command that etcd applied. `None` if etcd rejected it because of an alarm, or if it is not imported.
-fn command(request: InternalRequest, term: u64, alarms: &mut Vec<AlarmMember>) -> Option<Command> {
-    let caller = request.header.filter(|header| !header.username.is_empty());
-    let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
-    if let Some(alarm) = &request.alarm {
-        if alarm.action == AlarmAction::Get as i32 {
-            return None;
-        }
-        let member = AlarmMember { member_id: alarm.member_id, alarm: alarm.alarm };
-        alarms.retain(|raised| *raised != member);
-        if alarm.action == AlarmAction::Activate as i32 {
-            alarms.push(member);
-        }
-        return Some(Command { op: request.alarm.map(Op::Alarm), ..Command::default() });
-    }
-    if let Some(Checkpoints { checkpoints }) = request.lease_checkpoint {
-        let checkpoints = LeaseCheckpoints { term, checkpoints };
-        return Some(Command { op: Some(Op::LeaseCheckpoints(checkpoints)), ..Command::default() });
-    }
-    let has = |alarm: AlarmType| alarms.iter().any(|raised| raised.alarm == alarm as i32);
-    let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
-    let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
-    if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
-        let takes_space = match &op {
-            Op::Put(_) | Op::LeaseGrant(_) => true,
-            Op::Txn(txn) => has_put(txn),
-            _ => false,
-        };
-        let is_refused = has(AlarmType::Corrupt) || (takes_space && has(AlarmType::Nospace));
-        let id = if matches!(op, Op::Txn(_) | Op::DeleteRange(_)) { FROM_ETCD } else { 0 };
-        return (!is_refused).then(|| Command { id, op: Some(op), caller, ..Command::default() });
-    }
-    let change = request.auth_enable.map(Change::Enable).or(request.auth_disable.map(Change::Disable));
-    let change = change.or(request.user_add.map(|mut request| {
-        request.hashed_password = decode_hash(&request.hashed_password);
-        Change::UserAdd(request)
-    }));
-    let change = change.or(request.user_change_password.map(|mut request| {
-        request.hashed_password = decode_hash(&request.hashed_password);
-        Change::UserChangePassword(request)
-    }));
-    let change = change.or(request.user_delete.map(Change::UserDelete)).or(request.user_grant_role.map(Change::UserGrantRole));
-    let change = change.or(request.user_revoke_role.map(Change::UserRevokeRole)).or(request.role_add.map(Change::RoleAdd));
-    let change = change.or(request.role_delete.map(Change::RoleDelete));
-    let change = change.or(request.role_grant_permission.map(Change::RoleGrantPermission));
-    let change = change.or(request.role_revoke_permission.map(Change::RoleRevokePermission))?;
-    Some(Command { users: Some(Users::AuthChange(AuthChange { change: Some(change) })), caller, ..Command::default() })
-}
-
-/// Whether a command targets the v2 store, like the commands with which etcd 3.5 publishes member attributes. Field 2 of a v2 request is a
-/// method name; in other commands that field is a message.
-fn is_v2_request(command: &[u8]) -> bool {
-    V2Request::decode(command).is_ok_and(|request| !request.method.is_empty())
 }
 
 /// Whether any non-zero bytes remain.
@@ -513,20 +367,6 @@ fn has_data(reader: &mut impl BufRead) -> std::io::Result<bool> {
     Ok(false)
 }
 
-/// Decodes a password hash, which etcd's WAL stores in base64.
-fn decode_hash(hash: &str) -> String {
-    BASE64_STANDARD.decode(hash).ok().and_then(|hash| String::from_utf8(hash).ok()).unwrap_or_default()
-}
-
-/// Whether either branch of a Txn contains a put.
-fn has_put(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(txn)) => has_put(txn),
-        _ => false,
-    })
-}
-
 /// Whether these bytes, at file offset `at`, are all zero within any one sector, which indicates a torn write.
 fn has_empty_sector(bytes: &[u8], at: u64) -> bool {
     let first = (SECTOR_BYTES - at % SECTOR_BYTES) as usize;
@@ -537,7 +377,11 @@ fn has_empty_sector(bytes: &[u8], at: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::super::commands::encode_command;
     use super::*;
+    use crate::proto::etcdserverpb::PutRequest;
+    use crate::proto::internal::Command;
+    use crate::proto::internal::command::Op;
 
     /// Writes a WAL with these entries, and returns the keys put after entry `after`.
     fn imported(entries: &[(u64, &'static str)], after: u64) -> Result<Vec<Bytes>> {
@@ -548,14 +392,14 @@ mod tests {
     fn imported_after(entries: &[(u64, &'static str)], after: u64, term: Option<u64>) -> Result<Vec<Bytes>> {
         let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
         for &(index, key) in entries {
-            let request = InternalRequest { put: Some(PutRequest { key: key.into(), ..PutRequest::default() }), ..Default::default() };
+            let put = Command { op: Some(Op::Put(PutRequest::new(key, ""))), ..Command::default() };
             let command = match key {
                 "a hole" => {
                     file.extend(ZEROS);
                     continue;
                 }
                 "for v2" => b"\x08\x07\x12\x03PUT\x22\x02{}\x28\x00".to_vec(),
-                _ => request.encode_to_vec(),
+                _ => encode_command(put).unwrap().to_vec(),
             };
             let data = Entry { kind: COMMAND, term: 2, index, data: command.into() }.encode_to_vec();
             crc = crc32c::crc32c_append(crc, &data);

@@ -1,4 +1,4 @@
-//! The member list of an etcd cluster, read from its database and updated by the entries in its WAL.
+//! The member list of an etcd cluster, read from its database or its v2 store, and updated by the entries in its WAL.
 //!
 //! etcd validates a membership change when it applies the entry, so its log also contains changes that were rejected.
 //! [`EtcdMembers::change`] rejects the same changes.
@@ -9,10 +9,15 @@ use bytes::Bytes;
 use prost::Message;
 use serde_json::Value;
 
+use super::records::Configuration;
 use crate::error::{Error, Result};
+use crate::proto::etcdserverpb;
 use crate::proto::internal::{Member, MemberAttributes};
 use crate::raft::Membership;
 use crate::raft::members::{Members, can_be_stored};
+
+/// Maximum size of the JSON that describes a member or a configuration. Parsed JSON can take sixteen times its size.
+const JSON_BYTES_MAX: usize = 1 << 20;
 
 /// The kinds of a [`ConfChange`].
 const ADD: i32 = 0;
@@ -32,11 +37,27 @@ pub(crate) struct ConfChange {
     context: Bytes,
 }
 
+impl ConfChange {
+    pub(super) fn parse(data: Bytes) -> Result<ConfChange, String> {
+        let change = ConfChange::decode(data).map_err(|err| err.to_string())?;
+        check_json_size(&change.context).map(|()| change)
+    }
+}
+
+fn check_json_size(json: &[u8]) -> Result<(), String> {
+    if json.len() > JSON_BYTES_MAX { Err(format!("it has {} bytes; at most {JSON_BYTES_MAX} are allowed", json.len())) } else { Ok(()) }
+}
+
+pub(super) fn parse_json(json: &[u8]) -> Result<Value, String> {
+    check_json_size(json)?;
+    serde_json::from_slice(json).map_err(|err| err.to_string())
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct EtcdMembers {
     pub members: BTreeMap<u64, Member>,
     pub learners: BTreeSet<u64>,
-    pub(super) removed: BTreeSet<u64>,
+    pub removed: BTreeSet<u64>,
 }
 
 impl EtcdMembers {
@@ -48,6 +69,40 @@ impl EtcdMembers {
         if json["isLearner"] == true {
             self.learners.insert(id);
         }
+    }
+
+    /// Sets the name and client URLs of a member, from their JSON.
+    pub(super) fn publish(&mut self, id: u64, json: &Value) {
+        if let Some(member) = self.members.get_mut(&id) {
+            member.name = json["name"].as_str().unwrap_or_default().to_owned();
+            member.client_urls = urls(json, "clientURLs");
+        }
+    }
+
+    /// The ids about which this list and Raft disagree. Raft's configuration was `base`, and `changes` were proposed since.
+    ///
+    /// Which of the changes etcd accepted does not matter here: a member must at least have been proposed, and a missing member's removal
+    /// likewise. An added member that is among the `configured` ones was accepted.
+    pub(super) fn disputed(&self, base: &Configuration, changes: &[ConfChange], configured: &[u64]) -> BTreeSet<u64> {
+        let was_proposed = |id: u64, kinds: &[i32]| changes.iter().any(|change| change.member_id == id && kinds.contains(&change.kind));
+        let base: BTreeSet<u64> = base.voters.iter().chain(&base.learners).copied().collect();
+        let surplus = self.members.keys().filter(|id| !base.contains(id) && !was_proposed(**id, &[ADD, ADD_LEARNER]));
+        let added = configured.iter().filter(|id| was_proposed(**id, &[ADD, ADD_LEARNER]));
+        let missing = base.iter().chain(added).filter(|id| !self.members.contains_key(id) && !was_proposed(**id, &[REMOVE]));
+        surplus.chain(missing).copied().collect()
+    }
+
+    pub(super) fn configuration(&self) -> Configuration {
+        Configuration { voters: self.voters().into_iter().collect(), learners: self.learners.iter().copied().collect() }
+    }
+
+    /// The members, as `MemberList` returns them.
+    pub fn list(&self) -> Vec<etcdserverpb::Member> {
+        let members = self.members.iter().map(|(&id, member)| {
+            let Member { name, peer_urls, client_urls, .. } = member.clone();
+            etcdserverpb::Member { id, name, peer_urls, client_urls, is_learner: self.learners.contains(&id) }
+        });
+        members.collect()
     }
 
     /// Promotes the learners that `configuration`, Raft's configuration in JSON, lists as voters. Up to 3.5.19, etcd did not store
@@ -107,6 +162,11 @@ impl EtcdMembers {
     }
 }
 
+/// Parses a member id, as etcd writes it in keys and paths.
+pub(super) fn parse_id(text: &[u8]) -> Result<u64, String> {
+    std::str::from_utf8(text).ok().and_then(|id| u64::from_str_radix(id, 16).ok()).ok_or_else(|| "the key is not a member id".into())
+}
+
 fn urls(member: &Value, field: &str) -> Vec<String> {
     member[field].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
 }
@@ -123,6 +183,20 @@ mod tests {
         }
         members.promote_voters_of(&serde_json::json!({"voters": [1, 7, u64::MAX], "learners": [2]}));
         assert_eq!(members.voters(), [1, u64::MAX].into());
+    }
+
+    #[test]
+    fn members_that_raft_never_knew_or_still_knows_are_disputed() {
+        let mut members = EtcdMembers::default();
+        [1, 2, 3].into_iter().for_each(|id| members.insert(id, &Value::Null));
+        let base = Configuration { voters: vec![1, 4], learners: vec![5] };
+        assert_eq!(members.disputed(&base, &[], &[]), [2, 3, 4, 5].into());
+        let changes =
+            [(ADD_LEARNER, 2), (UPDATE, 3), (REMOVE, 4)].map(|(kind, member_id)| ConfChange { kind, member_id, context: "".into() });
+        assert_eq!(members.disputed(&base, &changes, &[1, 2, 9]), [3, 5].into());
+        members.members.remove(&2);
+        assert_eq!(members.disputed(&base, &changes, &[1]), [3, 5].into());
+        assert_eq!(members.disputed(&base, &changes, &[1, 2]), [2, 3, 5].into());
     }
 
     #[test]

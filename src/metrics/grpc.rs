@@ -1,4 +1,4 @@
-//! Per-method gRPC metrics.
+//! gRPC metrics, for each method and for each version of the clients.
 
 use std::fmt;
 use std::sync::Arc;
@@ -139,6 +139,37 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.finish(tonic::Code::Cancelled);
+    }
+}
+
+/// The values of the label `client_api_version`. A client that sends none of them counts as the last, as one that sends nothing does.
+const CLIENT_VERSIONS: [&str; 8] = ["3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9", "unknown"];
+
+/// The number of unary and of streaming calls, for each of [`CLIENT_VERSIONS`].
+#[derive(Default)]
+pub(crate) struct ClientRequests([[Counter; 2]; CLIENT_VERSIONS.len()]);
+
+impl ClientRequests {
+    pub fn count(&self, version: Option<&[u8]>, is_stream: bool) {
+        let known = CLIENT_VERSIONS.iter().position(|known| Some(known.as_bytes()) == version);
+        self.0[known.unwrap_or(CLIENT_VERSIONS.len() - 1)][usize::from(is_stream)].inc();
+    }
+
+    /// As in etcd, a series appears with its first call.
+    pub(super) fn encode(&self, page: &mut Page<'_>) -> fmt::Result {
+        let series = CLIENT_VERSIONS.iter().zip(&self.0).flat_map(|(version, counters)| {
+            ["unary", "stream"]
+                .into_iter()
+                .zip(counters)
+                .map(|(kind, counter)| ([("client_api_version", *version), ("type", kind)], counter))
+        });
+        let series: Vec<_> = series.filter(|(_, counter)| counter.get() > 0).collect();
+        if series.is_empty() {
+            return Ok(());
+        }
+        let mut family =
+            page.family("etcd_server_client_requests", "The total number of client requests per client version", MetricType::Counter)?;
+        series.iter().try_for_each(|(labels, counter)| encode_counter(&mut family, labels, counter))
     }
 }
 

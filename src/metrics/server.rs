@@ -7,7 +7,9 @@ use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 
 use super::backups::Backups;
-use super::instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
+use super::instruments::{
+    COMPACTION_BUCKETS, COMPACTION_STEP_BUCKETS, Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS,
+};
 use super::node::NodeFigures;
 use super::peers::Peers;
 use super::text::Page;
@@ -128,7 +130,7 @@ gauges! {
     snapshot_apply_in_progress: bool = "etcd_server_snapshot_apply_in_progress_total",
         "1 if the server is applying the incoming snapshot. 0 if none";
     quota_bytes: u64 = "etcd_server_quota_backend_bytes", "Current backend storage quota size in bytes";
-    db_total_bytes: u64 = "etcd_mvcc_db_total_size_in_bytes", "Total size of the underlying database physically allocated in bytes";
+    db_total_bytes: u64 = "etcd_mvcc_db_total_size_in_bytes", "The bytes in use, plus the waste that only a defragmentation frees";
     db_in_use_bytes: u64 = "etcd_mvcc_db_total_size_in_use_in_bytes", "Total size of the underlying database logically in use in bytes";
     defrag_inflight: bool = "etcd_disk_defrag_inflight", "Whether or not defrag is active on the member. 1 means active, 0 means not";
     open_reads: u64 = "etcd_mvcc_db_open_read_transactions", "The number of currently open read transactions";
@@ -175,8 +177,8 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     Ok(())
 }
 
-/// Conditions that block or slow writes even with a leader. They are separate from [`Gauges`] because programs may construct that struct
-/// field by field.
+/// Conditions that block or slow writes even with a leader, and the work of the background writer. They are separate from [`Gauges`]
+/// because programs may construct that struct field by field.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteGauges {
     pub nospace: bool,
@@ -188,12 +190,31 @@ pub(crate) struct WriteGauges {
     pub write_rate: Option<f64>,
     /// The total time for which writes were delayed.
     pub write_delay: Duration,
+    /// The size of the state's files.
+    pub disk_bytes: u64,
+    /// How long compactions and their steps took, in milliseconds.
+    pub compactions: Histogram,
+    pub compaction_steps: Histogram,
+    pub auth_revision: u64,
+    /// Why the member has not converted etcd's data directory yet.
+    pub conversion: Option<&'static str>,
 }
 
 pub(super) fn encode_write_gauges(page: &mut Page<'_>, gauges: &WriteGauges) -> fmt::Result {
     page.gauge("quorate_alarm_nospace", "Whether a NOSPACE alarm is raised in the cluster", i64::from(gauges.nospace))?;
     page.gauge("quorate_alarm_corrupt", "Whether a CORRUPT alarm is raised in the cluster", i64::from(gauges.corrupt))?;
     page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(gauges.disk_full))?;
+    page.gauge("quorate_state_disk_bytes", "Size of the state's files, in bytes", gauges.disk_bytes)?;
+    page.gauge("etcd_debugging_auth_revision", "The current revision of auth store", gauges.auth_revision)?;
+    let help = "Bucketed histogram of db compaction total duration";
+    let compactions = Histogram { bounds: &COMPACTION_BUCKETS, ..gauges.compactions.clone() };
+    page.histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", help, &compactions)?;
+    let help = "Bucketed histogram of db compaction pause duration";
+    let steps = Histogram { bounds: &COMPACTION_STEP_BUCKETS, ..gauges.compaction_steps.clone() };
+    page.histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", help, &steps)?;
+    if let Some(reason) = gauges.conversion {
+        page.info("quorate_conversion_pending", "1 until the member has converted etcd's data directory", "reason", reason)?;
+    }
     let mut debts = page.family("quorate_debt_bytes", "Work that writes have left for the background, in bytes", MetricType::Gauge)?;
     gauges.debts.iter().try_for_each(|(kind, bytes, _)| debts.encode_family(&[("kind", *kind)])?.encode_gauge(bytes))?;
     let mut limits = page.family("quorate_debt_limit_bytes", "The debt at which writes are slowed the most", MetricType::Gauge)?;

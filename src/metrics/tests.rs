@@ -107,6 +107,12 @@ fn values() {
     drop(call);
     drop(put.start());
     metrics.counters.puts.add(3);
+    metrics.count_client_request(Some(b"3.5"), false);
+    metrics.count_client_request(Some(b"any text"), true);
+    metrics.count_client_request(None, true);
+    let steps = MillisecondLatency::of_compaction_steps();
+    steps.observe(Duration::from_millis(3));
+    metrics.set_write_source(Arc::new(move || WriteGauges { compaction_steps: steps.histogram(), ..WriteGauges::default() }));
     metrics.counters.backend_commit.observe(Duration::from_millis(3));
     metrics.counters.backend_commit.observe(Duration::from_secs(100));
     metrics.counters.health_failures.inc();
@@ -127,6 +133,10 @@ fn values() {
         "etcd_network_client_grpc_received_bytes_total 100",
         "etcd_network_client_grpc_sent_bytes_total 30",
         "etcd_mvcc_put_total 3",
+        r#"etcd_server_client_requests_total{client_api_version="3.5",type="unary"} 1"#,
+        r#"etcd_server_client_requests_total{client_api_version="unknown",type="stream"} 2"#,
+        r#"etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds_bucket{le="2"} 0"#,
+        r#"etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds_bucket{le="4"} 1"#,
         r#"etcd_disk_backend_commit_duration_seconds_bucket{le="0.002"} 0"#,
         r#"etcd_disk_backend_commit_duration_seconds_bucket{le="0.004"} 1"#,
         r#"etcd_disk_backend_commit_duration_seconds_bucket{le="+Inf"} 2"#,

@@ -84,6 +84,10 @@ impl Members {
         self.removed.contains(&id)
     }
 
+    pub fn removed(&self) -> &BTreeSet<u64> {
+        &self.removed
+    }
+
     /// The number of members that were ever removed.
     pub fn removals(&self) -> usize {
         self.removed.len()

@@ -2,13 +2,13 @@
 //!
 //! quorate and etcd cannot replicate to each other, so all members of a cluster must migrate together. A member leaves etcd's directory
 //! untouched, and serves no clients, until a majority of the voters runs quorate and no member responds as etcd. Until then, etcd can still
-//! be restarted on the directory. While waiting and converting, the member answers `Members` on its peer port, so that the other members
-//! can count it.
+//! be restarted on the directory. A peer counts only if the two members confirm each other's ids. Meanwhile, the member's
+//! [listeners](waiting) say why it waits.
+//!
+//! `--force-new-cluster` skips the wait, so that a copy of a directory can be tried while its cluster runs on.
 //!
 //! Safety does not depend on this wait: a directory takes part either in etcd's elections or in quorate's, never in both.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,17 +19,16 @@ use hyper_util::client::legacy::connect::dns::GaiResolver;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::DRAIN;
-use super::bind::bind_all;
-use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
+use self::waiting::{Reason, Waiting};
 use crate::channel::ChannelConnector;
-use crate::config::{Config, ETCD_VERSION, Url};
+use crate::config::{Config, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
-use crate::metrics::Metrics;
 use crate::peer::unary::known_members_at;
-use crate::proto::peer::{MembersRequest, MembersResponse};
+use crate::proto::peer::MembersResponse;
 use crate::tls::Tls;
+
+mod waiting;
 
 /// The delay between rounds of probes, and the timeout for probing whether a peer runs etcd.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,13 +37,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an unchanged reason for waiting is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum size of a request to a waiting member.
-const REQUEST_BYTES_MAX: usize = 4 << 10;
-
 /// Which program responds at a member's peer URLs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Peer {
     Unreachable,
+    /// quorate, but of another cluster, as another member, or without this member in its list.
+    Stranger,
     Quorate,
     Etcd,
 }
@@ -54,23 +52,35 @@ enum Peer {
 /// # Errors
 /// `Locked` while etcd uses the directory; `Stopped` if startup was cancelled; the errors of the conversion.
 pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-    let (path, wal_dir) = (config.effective_data_dir(), config.wal_dir.clone());
-    let etcd = EtcdDirectory::open(&path, wal_dir.as_deref(), config.max_learners)?;
+    let path = config.effective_data_dir();
+    let etcd = EtcdDirectory::open(&path, config.wal_dir.as_deref(), config.max_learners)?;
+    etcd.check_data()?;
     etcd.check_member()?;
+    tracing::info!(version = ?etcd.version, "found etcd's data directory");
+    etcd.notes.iter().for_each(|note| tracing::warn!("{note}"));
     tls.open_generated(config)?;
-    let listeners = bind_all(&config.listen_peer_urls, &tls.peer, config.socket_reuse_port, false).await;
-    let serving = serve_members(listeners.map_err(|err| err.of_setting("listen-peer-urls"))?, etcd.cluster_id);
+    let mut waiting = Waiting::start(config, tls, &etcd).await?;
     let converted = async {
-        let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
-        wait_for_peers(&etcd, config.force_new_cluster, &connector, given_up).await?;
-        let (cluster, member) = (format!("{:x}", etcd.cluster_id), format!("{:x}", etcd.member_id));
-        tracing::info!(cluster, member, "converting etcd's data directory");
-        let (path, name) = (path.clone(), config.name.clone());
-        let name = etcd.members.members.get(&etcd.member_id).map(|own| own.name.clone()).filter(|name| !name.is_empty()).unwrap_or(name);
+        let mut etcd = etcd;
+        if !config.force_new_cluster && etcd.members.members.len() > 1 {
+            // The others convert on this member's word, so it must not fail afterwards.
+            let wal_dir = config.wal_dir.clone();
+            let checked = tokio::task::spawn_blocking(move || etcd.check_feasible(wal_dir.as_deref()).map(|()| etcd));
+            etcd = checked.await.map_err(Error::failed)??;
+            waiting.serve_peers(config, tls, &etcd).await?;
+            let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
+            wait_for_peers(&etcd, &waiting, &connector, given_up).await?;
+        }
+        const CONVERTING: &str = "converting etcd's data directory";
+        tracing::info!(cluster = format!("{:x}", etcd.cluster_id), member = format!("{:x}", etcd.member_id), "{CONVERTING}");
+        waiting.set_reason(&Reason { label: "converting", text: CONVERTING.into() });
+        let path = path.clone();
+        let wal_dir = config.wal_dir.clone();
+        let name = etcd.name().unwrap_or(&config.name).to_owned();
         tokio::task::spawn_blocking(move || etcd.convert(&path, wal_dir.as_deref(), &name, None)).await.map_err(Error::failed)?
     };
     let converted = converted.await;
-    join_all(serving.iter().map(|serving| serving.stop(DRAIN))).await;
+    waiting.stop().await;
     let converted = converted?;
     tracing::warn!(
         keys = converted.keys,
@@ -81,31 +91,21 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
     Ok(())
 }
 
-fn serve_members(listeners: Vec<Listener>, cluster_id: u64) -> Vec<Serving> {
-    let members = |cluster_id, _, _: MembersRequest| async move { Ok::<_, Error>(MembersResponse { cluster_id, ..Default::default() }) };
-    let router = Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, ""));
-    let app = App { grpc: Some(Arc::new(router.unary("quorate.peer.Peer", "Members", &cluster_id, members))), ..App::default() };
-    let limits = Limits::for_monitoring(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None });
-    let addresses: Vec<SocketAddr> = listeners.iter().filter_map(Listener::local_addr).collect();
-    tracing::info!(peers = ?addresses, "found etcd's data directory");
-    listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())).collect()
-}
-
-/// Waits until no member runs etcd and, unless `is_forced`, a majority of the voters runs quorate.
+/// Waits until no member runs etcd, and a majority of the voters runs quorate.
 async fn wait_for_peers(
     etcd: &EtcdDirectory,
-    is_forced: bool,
+    waiting: &Waiting,
     connector: &ChannelConnector,
     given_up: &(dyn Fn() -> bool + Sync),
 ) -> Result<()> {
     let voters = etcd.members.voters();
-    let mut logged: Option<(String, Instant)> = None;
+    let mut logged_at = Instant::now();
     loop {
         let probes = etcd.members.members.iter().map(async |(&id, member)| {
             if id == etcd.member_id {
                 return (id, Peer::Quorate, member);
             }
-            let found = join_all(member.peer_urls.iter().map(|url| probe(url, etcd.cluster_id, connector))).await;
+            let found = join_all(member.peer_urls.iter().map(|url| probe(url, etcd, id, connector))).await;
             (id, found.into_iter().max().unwrap_or(Peer::Unreachable), member)
         });
         let peers = join_all(probes).await;
@@ -114,16 +114,26 @@ async fn wait_for_peers(
             urls.map(String::as_str).collect::<Vec<_>>().join(", ")
         };
         let ready = peers.iter().filter(|(id, peer, _)| *peer == Peer::Quorate && voters.contains(id)).count();
-        let reason = if peers.iter().any(|(_, peer, _)| *peer == Peer::Etcd) {
-            format!("etcd still runs at {}, and quorate cannot replicate with etcd: stop etcd on all members", urls_of(Peer::Etcd))
-        } else if ready * 2 <= voters.len() && !is_forced {
-            format!("{ready} of {} voters run quorate: start it at {}", voters.len(), urls_of(Peer::Unreachable))
-        } else {
+        let runs = |kind| peers.iter().any(|(_, peer, _)| *peer == kind);
+        let so_far = format!("{ready} of {} voters run quorate", voters.len());
+        let reason = if runs(Peer::Etcd) {
+            let text =
+                format!("etcd still runs at {}, and quorate cannot replicate with etcd: stop etcd on all members", urls_of(Peer::Etcd));
+            Reason { label: "etcd_running", text }
+        } else if ready * 2 > voters.len() {
             return Ok(());
+        } else if runs(Peer::Stranger) {
+            let urls = urls_of(Peer::Stranger);
+            let text =
+                format!("{so_far}; the members at {urls} disagree about the ids: compare `quorate import --check` of all directories");
+            Reason { label: "members_differ", text }
+        } else {
+            Reason { label: "no_majority", text: format!("{so_far}: start it at {}", urls_of(Peer::Unreachable)) }
         };
-        if logged.as_ref().is_none_or(|(before, at)| *before != reason || at.elapsed() >= LOG_INTERVAL) {
+        if waiting.set_reason(&reason) || logged_at.elapsed() >= LOG_INTERVAL {
+            let reason = reason.text;
             tracing::warn!(reason, "waiting to convert etcd's data directory; it is unchanged, and etcd can still be started on it");
-            logged = Some((reason, Instant::now()));
+            logged_at = Instant::now();
         }
         if given_up() {
             return Err(Error::Stopped);
@@ -132,14 +142,25 @@ async fn wait_for_peers(
     }
 }
 
-async fn probe(url: &str, cluster_id: u64, connector: &ChannelConnector) -> Peer {
+/// Probes a URL of the member `id`.
+async fn probe(url: &str, etcd: &EtcdDirectory, id: u64, connector: &ChannelConnector) -> Peer {
     // Probe for etcd first, because etcd logs a warning for each gRPC connection to its peer port.
     if runs_etcd(url, connector).await {
         return Peer::Etcd;
     }
     match known_members_at(url, connector).await {
-        Ok(reply) if reply.cluster_id == cluster_id => Peer::Quorate,
-        _ => Peer::Unreachable,
+        Ok(reply) if reply.cluster_id == etcd.cluster_id && confirms(&reply, id, etcd.member_id) => Peer::Quorate,
+        Ok(_) => Peer::Stranger,
+        Err(_) => Peer::Unreachable,
+    }
+}
+
+/// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send no id, and no list until they serve.
+fn confirms(reply: &MembersResponse, id: u64, own: u64) -> bool {
+    let lists = |id| reply.members.iter().any(|member| member.id == id);
+    match reply.member_id {
+        0 => reply.members.is_empty() || (lists(id) && lists(own)),
+        responder => responder == id && lists(own),
     }
 }
 
@@ -167,4 +188,24 @@ async fn runs_etcd(url: &str, connector: &ChannelConnector) -> bool {
         tokio::join!(ask, connection).0
     };
     timeout(PROBE_TIMEOUT, ask).await == Ok(Some(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::peer::ListedMember;
+
+    #[test]
+    fn peer_must_have_the_expected_id_and_know_this_member() {
+        for (member_id, listed, is_confirmed) in
+            [(2, &[1, 2][..], true), (7, &[1, 2, 7], false), (2, &[2, 3], false), (0, &[], true), (0, &[1, 2], true), (0, &[1, 7], false)]
+        {
+            let members = listed.iter().map(|&id| ListedMember { id, ..ListedMember::default() }).collect();
+            assert_eq!(
+                confirms(&MembersResponse { member_id, members, ..Default::default() }, 2, 1),
+                is_confirmed,
+                "{member_id} {listed:?}"
+            );
+        }
+    }
 }

@@ -7,7 +7,17 @@ use crate::api::Limits;
 use crate::member::Member;
 use crate::metrics::{Gauges, Histogram, SYNC_BUCKETS, WriteGauges};
 use crate::proto::etcdserverpb::AlarmType;
-use crate::util::sync::lock;
+use crate::util::sync::{lock, read};
+
+/// A member keeps its state's files below this multiple of the bytes in use, plus this margin.
+const NORMAL_SIZE_FACTOR: u64 = 3;
+const NORMAL_SIZE_MARGIN: u64 = 100 << 20;
+
+/// The database's size in the sense of etcd's alerts. They compare it with the quota, and take its excess over the bytes in use for waste
+/// that needs a defragmentation. Normal overhead is neither.
+fn etcd_total_bytes(in_use: u64, disk: u64) -> u64 {
+    in_use + disk.saturating_sub(NORMAL_SIZE_FACTOR * in_use + NORMAL_SIZE_MARGIN)
+}
 
 /// Returns the function that reads a member's gauges. `limits` holds the limits of all listeners.
 pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
@@ -27,8 +37,8 @@ pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at
             proposals_committed: member.committed().max(applied),
             proposals_applied: applied,
             proposals_pending: member.waiting() as u64,
-            quota_bytes: member.options.quota_bytes.unwrap_or(0),
-            db_total_bytes: history.disk_bytes,
+            quota_bytes: member.options.quota_bytes.unwrap_or(u64::MAX),
+            db_total_bytes: etcd_total_bytes(history.in_use_bytes(), history.disk_bytes),
             db_in_use_bytes: history.in_use_bytes(),
             defrag_inflight: member.background().is_rewriting(),
             open_reads: store.open_reads() as u64,
@@ -65,6 +75,33 @@ pub(super) fn write_gauges(member: &Arc<Member>) -> Arc<dyn Fn() -> WriteGauges 
         let [nospace, corrupt] = [AlarmType::Nospace, AlarmType::Corrupt].map(|alarm| member.machine.has_alarm(alarm));
         let debts = member.debts().map(|(debt, bytes, limit)| (debt.label(), bytes, limit)).into();
         let (write_rate, write_delay) = member.background().pacing();
-        WriteGauges { nospace, corrupt, disk_full: member.is_disk_full(), debts, write_rate, write_delay }
+        let (compactions, compaction_steps) = member.background().compaction_times();
+        let auth_revision = read(&member.machine.auth).revision();
+        WriteGauges {
+            nospace,
+            corrupt,
+            disk_full: member.is_disk_full(),
+            debts,
+            write_rate,
+            write_delay,
+            disk_bytes: member.store().history().stats().disk_bytes,
+            compactions,
+            compaction_steps,
+            auth_revision,
+            conversion: None,
+        }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn total_size_has_only_abnormal_waste() {
+        const MIB: u64 = 1 << 20;
+        assert_eq!(etcd_total_bytes(100 * MIB, 50 * MIB), 100 * MIB);
+        assert_eq!(etcd_total_bytes(100 * MIB, 400 * MIB), 100 * MIB);
+        assert_eq!(etcd_total_bytes(100 * MIB, 501 * MIB), 201 * MIB);
+    }
 }

@@ -18,7 +18,7 @@ use crate::background::BackgroundWriter;
 use crate::channel::ChannelConnector;
 use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
-use crate::etcd_data::EtcdDirectory;
+use crate::etcd_data::{EtcdDirectory, remove_stray_database};
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
 use crate::metrics::Metrics;
 use crate::peer::Transport;
@@ -31,7 +31,7 @@ use crate::raft::members::can_be_stored;
 use crate::raft::network::Network;
 use crate::storage::dir::{DataDir, Identity, lost_entries};
 use crate::storage::history::{HistoryOptions, LogBarrier};
-use crate::storage::replace::check_not_interrupted;
+use crate::storage::replace::{check_not_interrupted, finish_interrupted};
 use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
 use crate::util::sync::lock;
@@ -100,11 +100,13 @@ impl OpenMember {
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
         let path = config.effective_data_dir();
+        finish_interrupted(&path)?;
         check_not_interrupted(&path)?;
         if matches!(origin, Origin::Configured) && EtcdDirectory::exists(&path) {
             from_etcd::convert(config, &mut tls, given_up).await?;
         }
         let mut dir = DataDir::open(&path, config.wal_dir.as_deref())?;
+        remove_stray_database(&path);
         if uses_files {
             tls.open_generated(config)?;
         }

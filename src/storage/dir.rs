@@ -97,6 +97,7 @@ pub(crate) struct DataDir {
     member: PathBuf,
     wal: PathBuf,
     identity: Option<Identity>,
+    _log_lock: Option<DirLock>,
     _lock: DirLock,
 }
 
@@ -113,7 +114,7 @@ impl DataDir {
         let member = absolute(&dir.join("member"))?;
         make_dir(&member)?;
         let lock = lock_file_in(&member, dir)?;
-        if member.join(REMOVED).exists() {
+        if is_removed(&member) {
             return Err(Error::Removed);
         }
         let identity = identity_in(&member)?;
@@ -125,11 +126,12 @@ impl DataDir {
             return Err(Error::Format { path: dir.to_owned(), what });
         }
         let wal = absolute(&log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?)?;
+        let log_lock = log_dir::lock(&member, &wal)?;
         // Interrupted snapshot transfers restart from the beginning.
         for (_, path) in list_with_prefix(&member, INCOMING)? {
             fs::remove_file(&path).map_err(|err| Error::io("remove the partially received snapshot", &path, err))?;
         }
-        Ok(DataDir { member, wal, identity, _lock: lock })
+        Ok(DataDir { member, wal, identity, _log_lock: log_lock, _lock: lock })
     }
 
     /// The member's identity, or `None` in a new directory.
@@ -219,7 +221,7 @@ impl DataDir {
     /// `Io`.
     pub fn set_state_aside(&self) -> Result<Option<PathBuf>> {
         let state = self.state();
-        if self.is_rebuilding() {
+        if is_rebuilding(&self.member) {
             // An earlier start has set the damaged state aside.
             return remove_tree(&state).map(|()| None);
         }
@@ -239,16 +241,12 @@ impl DataDir {
         Ok(Some(aside))
     }
 
-    fn is_rebuilding(&self) -> bool {
-        self.member.join(REBUILDING).exists()
-    }
-
     /// Records that the state is complete again, if it was set aside.
     ///
     /// # Errors
     /// `Io`.
     pub fn set_rebuilt(&self) -> Result<()> {
-        if !self.is_rebuilding() {
+        if !is_rebuilding(&self.member) {
             return Ok(());
         }
         let path = self.member.join(REBUILDING);
@@ -278,6 +276,16 @@ impl DataDir {
     pub fn member(&self) -> &Path {
         &self.member
     }
+}
+
+/// Whether the member in a `member` directory was removed from its cluster.
+pub(crate) fn is_removed(member: &Path) -> bool {
+    member.join(REMOVED).exists()
+}
+
+/// Whether the state in a `member` directory is incomplete, because it is being fetched from another member.
+pub(crate) fn is_rebuilding(member: &Path) -> bool {
+    member.join(REBUILDING).exists()
 }
 
 /// Whether a path is a file, or a directory with content. Deployment tools create and mount empty directories in advance.

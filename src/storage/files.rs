@@ -9,7 +9,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::error::{Error, Result};
 
-/// An exclusive lock on a directory, held until it is dropped.
+/// A lock on a directory, held until it is dropped.
 #[derive(Debug)]
 pub(crate) struct DirLock {
     file: File,
@@ -35,20 +35,21 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock> {
 /// is held.
 ///
 /// # Errors
-/// `Locked`, `Io`. A file system that cannot lock directories, such as NFS, also causes `Io`.
+/// `Locked`, `Io`. On NFS, the lock excludes only the processes of this machine.
 pub(crate) fn lock_dir_itself(dir: &Path) -> Result<DirLock> {
     make_dir(dir)?;
-    lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, dir, dir)
+    lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockExclusive, dir, dir)
 }
 
-/// As [`lock_dir`], but creates nothing, and so works on a read-only disk. Returns `None` if the directory has never been locked.
+/// Keeps [`lock_dir`] from locking a directory. Needs no write access, so it works on a read-only disk and on NFS, which grants an exclusive
+/// lock only to a writer. Returns `None` if the directory has never been locked.
 ///
 /// # Errors
 /// `Locked`, `Io`.
 pub(crate) fn lock_if_used(dir: &Path) -> Result<Option<DirLock>> {
     let path = dir.join("LOCK");
     match File::open(&path) {
-        Ok(file) => lock(file, &path, dir).map(Some),
+        Ok(file) => lock(file, FlockOperation::NonBlockingLockShared, &path, dir).map(Some),
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(err) => Err(Error::io("open", &path, err)),
     }
@@ -58,11 +59,11 @@ pub(crate) fn lock_if_used(dir: &Path) -> Result<Option<DirLock>> {
 pub(super) fn lock_file_in(dir: &Path, shown: &Path) -> Result<DirLock> {
     let path = dir.join("LOCK");
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
-    lock(file.map_err(|err| Error::io("open", &path, err))?, &path, shown)
+    lock(file.map_err(|err| Error::io("open", &path, err))?, FlockOperation::NonBlockingLockExclusive, &path, shown)
 }
 
-fn lock(file: File, path: &Path, shown: &Path) -> Result<DirLock> {
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+fn lock(file: File, operation: FlockOperation, path: &Path, shown: &Path) -> Result<DirLock> {
+    match flock(&file, operation) {
         Ok(()) => Ok(DirLock { file }),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: shown.to_owned() }),
         Err(errno) => Err(Error::io("lock", path, errno.into())),
@@ -154,6 +155,35 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
 pub(crate) fn free_bytes(path: &Path) -> u64 {
     let stat = rustix::fs::statvfs(path).ok().filter(|stat| stat.f_blocks > 0);
     stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
+}
+
+/// The disk space that the files in a directory take, in bytes.
+pub(crate) fn allocated_bytes(path: &Path) -> Result<u64> {
+    let meta = path.symlink_metadata().map_err(|err| Error::io("read the size of", path, err))?;
+    if !meta.is_dir() {
+        return Ok(meta.blocks() * 512);
+    }
+    list_with_prefix(path, "")?.iter().map(|(_, entry)| allocated_bytes(entry)).sum()
+}
+
+/// Gives the files that belong to root, at or below a path, to this user and group. Other users may not give files away.
+pub(crate) fn set_owner(path: &Path, user: u32, group: u32) -> Result<()> {
+    let failed = |err| Error::io("change the owner of", path, err);
+    let meta = path.symlink_metadata().map_err(failed)?;
+    if meta.is_dir() {
+        list_with_prefix(path, "")?.iter().try_for_each(|(_, entry)| set_owner(entry, user, group))?;
+    }
+    if meta.uid() == 0 && user != 0 { std::os::unix::fs::lchown(path, Some(user), Some(group)).map_err(failed) } else { Ok(()) }
+}
+
+/// Whether a path exists, and is on another mount than its parent.
+pub(crate) fn is_mount_point(path: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+    let mount = |path: &Path| {
+        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
+        Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
+    };
+    mount(path).is_some_and(|own| Some(own) != mount(&path.join("..")))
 }
 
 /// Makes btrfs overwrite an empty file's future content in place, so that allocated space is really reserved. This also turns off btrfs'

@@ -20,7 +20,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::files::{if_existing, move_into, read_existing, sync_dir, write_whole};
+use super::files::{DirLock, if_existing, lock_dir_itself, move_into, read_existing, resolved, sync_dir, write_whole};
 use super::wal::{GUARD_NAME, OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
 
@@ -73,6 +73,17 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
         ),
     };
     Err(Error::Config(what))
+}
+
+/// Locks a log directory that is separate from the member's, because a copy of the data directory refers to the same log.
+///
+/// # Errors
+/// `Locked`, `Io`.
+pub(crate) fn lock(member: &Path, wal: &Path) -> Result<Option<DirLock>> {
+    let member = resolved(member);
+    let wal = resolved(wal);
+    let is_separate = !wal.starts_with(&member) && !member.starts_with(&wal);
+    is_separate.then(|| lock_dir_itself(&wal)).transpose()
 }
 
 /// Checks that the log in a directory is not marked as belonging to another member.

@@ -1,4 +1,4 @@
-//! Replaces the member in a data directory with a restored or converted one, and keeps the previous member.
+//! Replaces the member in a data directory with a restored, converted or exported one, and keeps the previous member.
 //!
 //! ```text
 //! <data-dir>/restoring/member/              identity, log and state: written and synced
@@ -6,6 +6,9 @@
 //! <data-dir>/member/                        the new member, after an atomic exchange with the previous member
 //! <data-dir>/old-20261123T050000Z/          the final name of changing-..., which now holds the previous member
 //! ```
+//!
+//! If `member` cannot be renamed, its [contents] are exchanged instead. If it is a mount point or a link, the directories above are inside
+//! it, so that the data stays on its disk.
 //!
 //! # Invariants
 //! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
@@ -28,13 +31,16 @@ use super::dir::DataDir;
 use super::{files, log_dir};
 use crate::error::{Error, Result};
 
+mod contents;
+
 pub(crate) const MEMBER: &str = "member";
 
 /// The subdirectory for a member while it is being written.
 pub(crate) const RESTORING: &str = "restoring";
 
-/// The prefix of the directory that is being exchanged.
+/// The prefixes of the directory that is being exchanged, and of its final name.
 const CHANGING: &str = "changing-";
+const OLD: &str = "old-";
 
 /// Calls `write` to fill an empty directory durably, then installs that directory as the member of `data_dir`. Returns the result of
 /// `write` and the previous member's new location.
@@ -47,12 +53,12 @@ pub(crate) fn replace_member<T>(
     wal_dir: Option<&Path>,
     write: impl FnOnce(&mut DataDir) -> Result<T>,
 ) -> Result<(T, Option<PathBuf>)> {
-    let (member, working, is_new) = (data_dir.join(MEMBER), data_dir.join(RESTORING), !data_dir.exists());
-    // Treat a `wal-dir` at the default location as unset, because the previous member's log occupies that location until the exchange.
-    let wal_dir = wal_dir.filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
-    if wal_dir.is_some_and(|wal| [&member, &working].iter().any(|own| files::resolved(wal).starts_with(files::resolved(own)))) {
-        return Err(Error::Config(format!("wal-dir is within {}, which a restore replaces: choose another directory", member.display())));
-    }
+    finish_interrupted(data_dir)?;
+    let member = data_dir.join(MEMBER);
+    let is_fixed = member.exists() && (member.is_symlink() || files::is_mount_point(&member));
+    let working = if is_fixed { &member } else { data_dir }.join(RESTORING);
+    let is_new = !data_dir.exists();
+    let wal_dir = separate_log(data_dir, wal_dir)?;
     // Only one restore at a time may create and remove files here.
     let _restore_lock = files::lock_dir_itself(data_dir)?;
     let _previous_lock = if member.exists() { Some(files::lock_dir(&member)?) } else { None };
@@ -62,11 +68,13 @@ pub(crate) fn replace_member<T>(
         files::remove_tree(&working)?;
     }
     let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        let written = write(&mut dir).inspect_err(|_| drop(log_dir::remove_log(dir.wal())))?;
+        // A log inside the working directory is removed with it. If that log is a link, its target may hold the previous member's log.
+        let remove_log = || drop(wal_dir.map(log_dir::remove_log));
+        let written = write(&mut dir).inspect_err(|_| remove_log())?;
         let aside = swap_in(data_dir, &working).inspect_err(|err| {
             // After `Failed`, the restored member may already be in place.
             if !matches!(err, Error::Failed(_)) {
-                let _ = log_dir::remove_log(dir.wal());
+                remove_log();
             }
         })?;
         Ok((written, aside))
@@ -78,6 +86,36 @@ pub(crate) fn replace_member<T>(
             let _ = fs::remove_dir(data_dir);
         }
     })
+}
+
+/// The log directory of a member that is to replace the one in `data_dir`. A `wal_dir` at the default location counts as unset, because the
+/// previous member's log occupies that location until the exchange.
+///
+/// # Errors
+/// `Config` if the directory would be replaced too.
+pub(crate) fn separate_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> Result<Option<&'a Path>> {
+    let member = data_dir.join(MEMBER);
+    let wal_dir = wal_dir.filter(|wal| files::resolved(wal) != files::resolved(&member).join("wal"));
+    let replaced = [&member, &data_dir.join(RESTORING)].map(|own| files::resolved(own));
+    if wal_dir.is_some_and(|wal| replaced.iter().any(|own| files::resolved(wal).starts_with(own))) {
+        return Err(Error::Config(format!("wal-dir is within {}, which is to be replaced: choose another directory", member.display())));
+    }
+    Ok(wal_dir)
+}
+
+/// Completes an interrupted exchange of [contents], if there is one.
+///
+/// # Errors
+/// `Locked` if the exchange is still running; `Io`.
+pub(crate) fn finish_interrupted(data_dir: &Path) -> Result<()> {
+    let member = data_dir.join(MEMBER);
+    let found = [data_dir, &member].map(|parent| files::list_with_prefix(parent, CHANGING).unwrap_or_default());
+    for (time, changing) in found.into_iter().flatten().filter(|(_, changing)| contents::is_unfinished(changing)) {
+        let _lock = files::lock_dir(&member)?;
+        contents::finish(&changing, &member)?;
+        name_previous(changing.clone(), changing.with_file_name(format!("{OLD}{time}")))?;
+    }
+    Ok(())
 }
 
 /// Fails if an interrupted exchange has left the data directory without a member. A new, empty member must not start in such a directory.
@@ -109,9 +147,17 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     }
     // After the exchange, `working` will hold the previous member. Rename `working` first, so that a later restore does not remove it. The
     // directory gets the name `old-...` only after the exchange, because until then it holds the restored member.
-    let (changing, old) = free_names(data_dir);
+    let parent = working.parent().unwrap_or(data_dir);
+    let (changing, old) = free_names(parent);
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
-    match exchange(&changing.join(MEMBER), &member) {
+    let begin_contents = || contents::begin(&changing).map_err(ExchangeError::Unchanged);
+    let exchanged = match if parent == member { begin_contents() } else { exchange(&changing.join(MEMBER), &member) } {
+        Err(ExchangeError::Unchanged(err)) if err.kind() == io::ErrorKind::CrossesDevices => begin_contents(),
+        exchanged => exchanged,
+    };
+    match exchanged {
+        Ok(()) if contents::is_unfinished(&changing) => contents::finish(&changing, &member)
+            .map_err(|err| Error::Failed(format!("moving the new member into place failed, and the next start continues it: {err}")))?,
         Ok(()) => {}
         Err(ExchangeError::Unchanged(err)) => {
             // Rename the directory back, because the caller removes it under its original name.
@@ -126,6 +172,11 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
             return Err(Error::Failed(what));
         }
     }
+    name_previous(changing, old).map(Some)
+}
+
+/// Gives the directory of the previous member its final name, and makes the exchange durable. Returns the directory's path.
+fn name_previous(changing: PathBuf, old: PathBuf) -> Result<PathBuf> {
     let aside = match fs::rename(&changing, &old) {
         Ok(()) => old,
         Err(error) => {
@@ -133,11 +184,13 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
             changing
         }
     };
-    files::sync_dir(&aside).and_then(|()| files::sync_dir(data_dir)).map_err(|err| {
+    aside.ancestors().take(2).try_for_each(files::sync_dir).map_err(|err| {
         let aside = aside.display();
-        Error::Failed(format!("the backup is restored, and the previous member is in {aside}, but this may not survive a power cut: {err}"))
+        Error::Failed(format!(
+            "the new member is in place, and the previous one is in {aside}, but this may not survive a power cut: {err}"
+        ))
     })?;
-    Ok(Some(aside))
+    Ok(aside)
 }
 
 /// Why two directories were not exchanged.
@@ -184,7 +237,7 @@ fn exchange_in_steps(
 /// Returns two unused, timestamped names for a member that is moved aside: one for use during the exchange, and one as the final name.
 pub(crate) fn free_names(data_dir: &Path) -> (PathBuf, PathBuf) {
     let now = DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%SZ").to_string();
-    let names = |end: &str| (data_dir.join(format!("{CHANGING}{now}{end}")), data_dir.join(format!("old-{now}{end}")));
+    let names = |end: &str| (data_dir.join(format!("{CHANGING}{now}{end}")), data_dir.join(format!("{OLD}{now}{end}")));
     let mut free = names("");
     let mut count = 1;
     while free.0.exists() || free.1.exists() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use harness::etcd_tools::{etcdctl, restore};
 use harness::moving::run;
-use harness::{Client, Cluster, Member, Process, eventually, free_addresses, setting};
+use harness::{Client, Cluster, Member, Process, eventually, free_addresses, http1, setting};
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -32,7 +32,7 @@ fn switch(member: &mut Member, binary: &Path) {
 }
 
 /// The cluster's id, and each member's id, name, URLs and role.
-async fn membership(client: &Client) -> (u64, Vec<String>) {
+pub async fn membership(client: &Client) -> (u64, Vec<String>) {
     let list = async || ClusterClient::new(client.channel()).member_list(MemberListRequest { linearizable: true }).await;
     let list = eventually("the member list", TIMEOUT, list).await.into_inner();
     (list.header.unwrap().cluster_id, list.members.iter().map(|member| format!("{member:?}")).collect())
@@ -40,7 +40,7 @@ async fn membership(client: &Client) -> (u64, Vec<String>) {
 
 /// Waits until the membership equals `expected`. If etcd's database lacks a member's name and client URLs, the member publishes them
 /// only after it has started.
-async fn until_membership_is(client: &Client, expected: &(u64, Vec<String>)) {
+pub async fn until_membership_is(client: &Client, expected: &(u64, Vec<String>)) {
     let compare = async || match membership(client).await {
         found if found == *expected => Ok(()),
         found => Err(format!("{found:?} instead of {expected:?}")),
@@ -49,7 +49,7 @@ async fn until_membership_is(client: &Client, expected: &(u64, Vec<String>)) {
 }
 
 /// Writes keys until a request fails. Returns the acknowledged keys, with their revisions and leases.
-async fn write_until_killed(client: Client, writer: usize) -> Vec<(String, i64, i64)> {
+pub async fn write_until_killed(client: Client, writer: usize) -> Vec<(String, i64, i64)> {
     let (mut written, mut lease) = (Vec::new(), 0);
     for number in 0.. {
         if number % 8 == 7 {
@@ -120,11 +120,17 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
         interrupted += usize::from(!cluster[at].log().contains(CONVERTED));
         cluster[at].start();
     }
-    cluster.wait_until_ready().await;
+    assert_kept(&cluster, &written, &expected, seed).await;
+    (written.len(), interrupted)
+}
 
-    let (revision, mut hashes) = (cluster[0].client().put("last", "").await.unwrap(), Vec::new());
+/// Checks that all members have the writes of [`write_until_killed`], the expected membership, and the same hash.
+pub async fn assert_kept(cluster: &Cluster, written: &[(String, i64, i64)], expected: &(u64, Vec<String>), seed: u64) {
+    cluster.wait_until_ready().await;
+    let revision = eventually("a write", TIMEOUT, async || cluster[0].client().put("last", "").await).await;
+    let mut hashes = Vec::new();
     for client in cluster.clients(&cluster.all()) {
-        until_membership_is(&client, &expected).await;
+        until_membership_is(&client, expected).await;
         let found = KvClient::new(client.channel()).range(RangeRequest::prefix("load/")).await.unwrap().into_inner().kvs;
         let found = found.iter().map(|pair| pair.decode().unwrap()).filter(|pair| pair.key == pair.value);
         let found: std::collections::BTreeSet<_> =
@@ -132,8 +138,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
         assert_eq!(written.iter().find(|write| !found.contains(write)), None, "seed {seed}: an acknowledged write is lost");
         hashes.push(MaintenanceClient::new(client.channel()).hash_kv(HashKvRequest { revision }).await.unwrap().into_inner().hash);
     }
-    assert_eq!(hashes, [hashes[0]; 3], "seed {seed}");
-    (written.len(), interrupted)
+    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "seed {seed}: {hashes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -156,6 +161,17 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
     until_logged(&cluster[0], "etcd still runs at", 1).await;
     eventually("a write", TIMEOUT, async || cluster[1].client().put("key", "value").await).await;
     assert!(cluster[0].client().status().await.is_err());
+    for (path, status, text) in [
+        ("/health", 503, "etcd still runs at"),
+        ("/readyz", 503, "etcd still runs at"),
+        ("/livez", 200, "ok"),
+        ("/health?serializable=true", 200, "true"),
+        ("/metrics", 200, "quorate_conversion_pending{reason=\"etcd_running\"} 1"),
+    ] {
+        let response = http1::request(cluster[0].client().address(), &http1::get(path), "").unwrap();
+        assert_eq!(response.status, status, "{path}");
+        assert!(response.body.contains(text), "{path}: {}", response.body);
+    }
 
     // A member without data must refuse to join the etcd members, or to bootstrap a cluster with them.
     for state in ["existing", "new"] {
@@ -242,7 +258,109 @@ async fn log_entries_are_exempt_from_response_limits_and_etcd_leaves_the_result_
 
     switch(&mut cluster[0], &reference().etcd);
     assert!(!cluster[0].wait_for_exit().await.success());
+    let stray_database = cluster[0].data_dir().join("member/snap/db");
+    assert!(stray_database.exists());
     switch(&mut cluster[0], &quorate());
     cluster.wait_until_ready().await;
     assert_eq!(cluster[0].client().get("acknowledged").await.unwrap().unwrap(), "yes");
+    assert!(!stray_database.exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn forced_copy_serves_while_its_etcd_cluster_runs_on() {
+    let mut cluster = etcd_cluster().await;
+    cluster[2].client().put("key", "value").await.unwrap();
+    let expected = membership(cluster[2].client()).await;
+    cluster[2].kill();
+    let dir = tempfile::tempdir().unwrap();
+    let copy = dir.path().join("copy").display().to_string();
+    run(Path::new("cp"), &["-a", "--sparse=always", cluster[2].data_dir().to_str().unwrap(), &copy]);
+    cluster[2].start();
+
+    let addresses = free_addresses(2);
+    let urls = [format!("--listen-client-urls=http://{}", addresses[0]), format!("--listen-peer-urls=http://{}", addresses[1])];
+    let args = [&urls[..], &[format!("--data-dir={copy}"), "--force-new-cluster".into()]].concat();
+    let _rehearsal = Process::spawn(&quorate(), &args, &dir.path().join("log"));
+    let client = Client::at(addresses[0]);
+    eventually("a write", TIMEOUT, async || client.put("rehearsed", "").await).await;
+    assert_eq!(client.get("key").await.unwrap().unwrap(), "value");
+    cluster.wait_until_ready().await;
+    until_membership_is(cluster[0].client(), &expected).await;
+    assert_eq!(cluster[0].client().get("rehearsed").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn copy_that_links_to_a_running_wal_is_refused() {
+    let cluster = Cluster::builder(reference().etcd).size(1).start().await;
+    let copy = tempfile::tempdir().unwrap();
+    let member = cluster[0].data_dir().join("member");
+    std::fs::create_dir_all(copy.path().join("member/snap")).unwrap();
+    std::os::unix::fs::symlink(member.join("wal"), copy.path().join("member/wal")).unwrap();
+    let saved = etcdctl(cluster[0].client().address()).args(["snapshot", "save"]).arg(copy.path().join("member/snap/db")).output().unwrap();
+    assert!(saved.status.success(), "{saved:?}");
+    let output = std::process::Command::new(quorate()).arg("import").arg(copy.path()).arg("--data-dir").arg(copy.path()).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("in use"), "{output:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn partly_finished_moves_are_undone_without_loss() {
+    let mut cluster = etcd_cluster().await;
+    let expected = membership(cluster[0].client()).await;
+    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    let dirs: Vec<String> = cluster.all().into_iter().map(|at| cluster[at].data_dir().display().to_string()).collect();
+
+    // Exported alone, the member would seem to be ahead of the others.
+    run(&quorate(), &["import", &dirs[0], "--data-dir", &dirs[0]]);
+    let refused = std::process::Command::new(quorate()).args(["export", &dirs[0]]).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("put etcd's files back"), "{refused:?}");
+
+    // The third member is never converted.
+    [0, 1].into_iter().for_each(|at| switch(&mut cluster[at], &quorate()));
+    for at in [0, 1] {
+        until_logged(&cluster[at], "published local member", 1).await;
+    }
+    let key = "load/moved";
+    let revision = eventually("a write", TIMEOUT, async || cluster[0].client().put(key, key).await).await;
+    for at in [0, 1] {
+        cluster[at].terminate().await;
+    }
+    for at in [2, 1, 0] {
+        run(&quorate(), &["export", &dirs[at]]);
+        switch(&mut cluster[at], &reference().etcd);
+    }
+    assert_kept(&cluster, &[(key.into(), revision, 0)], &expected, 0).await;
+}
+
+/// Converts and exports a copy of etcd's directory in a mount namespace. `mount` makes `data` from `etcd`, which are both on a tmpfs.
+/// `old` is the directory in which the previous members are then kept.
+async fn convert_on_mount(mount: &str, old: &str) {
+    let mut cluster = Cluster::builder(reference().etcd).size(1).start().await;
+    cluster[0].client().put("key", "value").await.unwrap();
+    cluster[0].terminate().await;
+    let script = format!(
+        r#"mount -t tmpfs none "$1" && cd "$1" && cp -a --sparse=always "$2" etcd && {mount}
+        "$3" import data --data-dir data && "$3" inspect data && "$3" export data && "$3" import --check data
+        "$3" import --check "$(ls -d {old}/old-* | head -n 1)" && "$3" inspect "$(ls -d {old}/old-* | tail -n 1)""#
+    );
+    let dir = tempfile::tempdir().unwrap();
+    let binary = quorate();
+    let paths = [dir.path(), cluster[0].data_dir(), &binary].map(|path| path.to_str().unwrap());
+    let output = run(Path::new("unshare"), &[&["--mount", "bash", "-ec", &script.replace(" && ", "\n"), "bash"], &paths[..]].concat());
+    assert_eq!(output.matches("keys 2,").count(), 6, "{output}");
+}
+
+#[tokio::test]
+#[ignore = "needs etcd and mount namespaces: set QUORATE_REFERENCE_DIR"]
+async fn member_directory_may_be_a_volume_or_a_link() {
+    convert_on_mount("mkdir -p data/member && mount --bind etcd/member data/member", "etcd/member").await;
+    convert_on_mount("mkdir data && ln -s ../etcd/member data/member", "etcd/member").await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd, mount namespaces and overlayfs: set QUORATE_REFERENCE_DIR"]
+async fn directory_may_be_in_an_image_layer() {
+    convert_on_mount("mkdir data upper work && mount -t overlay -o lowerdir=etcd,upperdir=upper,workdir=work none data", "data").await;
 }

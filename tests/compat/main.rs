@@ -9,6 +9,7 @@ mod certificates;
 mod clients;
 mod directories;
 mod field;
+mod histories;
 mod openssl;
 mod regressions;
 mod settings;

@@ -387,7 +387,7 @@ tests:
         values: 94+0x60
       - series: etcd_server_quota_backend_bytes{job="quorate", cluster="y", instance="a"}
         values: 100+0x60
-      - series: etcd_mvcc_db_total_size_in_bytes{job="quorate", cluster="y", instance="a"}
+      - series: quorate_state_disk_bytes{job="quorate", cluster="y", instance="a"}
         values: 250+0x60
       - series: etcd_mvcc_db_total_size_in_use_in_bytes{job="quorate", cluster="z", instance="a"}
         values: 96+0x60
@@ -429,15 +429,15 @@ tests:
       - *target
       - series: etcd_mvcc_db_total_size_in_use_in_bytes{job="quorate", cluster="x", instance="a"}
         values: 1e9+0x60
-      - series: etcd_mvcc_db_total_size_in_bytes{job="quorate", cluster="x", instance="a"}
+      - series: quorate_state_disk_bytes{job="quorate", cluster="x", instance="a"}
         values: 5e9+0x60
       - series: etcd_mvcc_db_total_size_in_use_in_bytes{job="quorate", cluster="x", instance="b"}
         values: 1e9+0x60
-      - series: etcd_mvcc_db_total_size_in_bytes{job="quorate", cluster="x", instance="b"}
+      - series: quorate_state_disk_bytes{job="quorate", cluster="x", instance="b"}
         values: 3.5e9+0x60
       - series: etcd_mvcc_db_total_size_in_use_in_bytes{job="quorate", cluster="y", instance="a"}
         values: 1000+0x60
-      - series: etcd_mvcc_db_total_size_in_bytes{job="quorate", cluster="y", instance="a"}
+      - series: quorate_state_disk_bytes{job="quorate", cluster="y", instance="a"}
         values: 7e7+0x60
     promql_expr_test:
       - expr: *firing

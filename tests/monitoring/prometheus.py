@@ -61,6 +61,10 @@ class Prometheus:
     def query(self, query):
         return self.get("query", query=query)["result"]
 
+    def promtool(self, query):
+        """The samples of a query, as promtool prints them."""
+        return subprocess.check_output(["promtool", "query", "instant", f"http://127.0.0.1:{self.port}", query], text=True).strip()
+
     def alerts(self, **labels):
         """The pending and firing alerts that have these labels."""
         return [alert for alert in self.get("alerts")["alerts"] if labels.items() <= alert["labels"].items()]

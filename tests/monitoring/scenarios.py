@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import faults
-from nodes import command, embedded, members, url
-from waiting import repeating, until
+from nodes import command, embedded, encoded, members, url
+from waiting import repeating, say, until
 
 MIB = 1 << 20
 # Seconds of samples after which every shortened rule could be pending.
@@ -144,6 +144,31 @@ def quota(cluster):
 
 
 @scenario
+def stock_rules(cluster):
+    """The conditions of etcd's own alerts on space, which kube-prometheus installs, mean for quorate what they mean for etcd."""
+    quota_bytes, value_bytes = 300 * MIB, 1_000_000
+    [node] = cluster.start(members(cluster.name, 1, f"--quota-backend-bytes={quota_bytes}"))
+    names = "mvcc_db_total_size_in_bytes", "mvcc_db_total_size_in_use_in_bytes", "server_quota_backend_bytes"
+    total, used, limit = (f'etcd_{name}{{cluster="{cluster.name}"}}' for name in names)
+    low_space = f"{total} / {limit} > 0.95"
+    fragmented = f"{used} / {total} < 0.5 and {used} > {100 * MIB}"
+
+    def write(keys):
+        return [node.insist("kv/put", key=encoded(str(key)), value=encoded("v" * value_bytes)) for key in keys][-1]
+
+    write(range(120))
+    for turn in range(10):
+        node.compact(write(range(turn, 120, 4))["header"]["revision"])
+    until("a sample of the live data", lambda: cluster.prometheus.promtool(f"{used} > {100 * MIB}"))
+    for condition in low_space, fragmented:
+        assert not cluster.prometheus.promtool(f"count_over_time(({condition})[1h:1s])"), condition
+    say("etcd's stock rules have been quiet under churn")
+    write(range(120, int(quota_bytes * 0.96 / value_bytes)))
+    until("etcd's stock quota rule to fire", lambda: cluster.prometheus.promtool(low_space))
+    say("etcd's stock quota rule fires near the quota")
+
+
+@scenario
 def full_disk(cluster):
     node, other = members(cluster.name, 2, *RELAXED, "--quota-backend-bytes=-1")
     node.directory.mkdir()
@@ -169,6 +194,8 @@ def fragmentation(cluster):
     (node.directory / "member/state/gen-0000001/waste").write_bytes(bytes(120 * MIB))
     node.start()
     cluster.fires("etcdDatabaseHighFragmentationRatio", node)
+    own = f'{{cluster="{cluster.name}"}}'
+    assert cluster.prometheus.promtool(f"etcd_mvcc_db_total_size_in_use_in_bytes{own} / etcd_mvcc_db_total_size_in_bytes{own} < 0.5")
     for obstacle in obstacles:
         obstacle.unlink(missing_ok=True)
     node.insist("maintenance/defragment")

@@ -168,6 +168,8 @@ async fn requests_create_no_metric_series() {
         let text = server.metrics.text();
         text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| Some(line.rsplit_once(' ')?.0.to_owned())).collect()
     };
+    // The count of requests by client version appears with the first call.
+    post(&client, request(PUT), vec![message(&put("k", ""))]).await.unwrap();
     let before = series();
     for number in 0..50 {
         for path in [format!("/etcdserverpb.KV/Put{number}"), format!("/service{number}/Put"), format!("/{number}"), PUT.into()] {

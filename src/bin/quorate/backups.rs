@@ -1,21 +1,26 @@
-//! The commands `quorate backup`, `restore`, `import` and `inspect`.
+//! The commands `quorate backup`, `restore`, `import`, `export` and `inspect`.
 //!
 //! The exit code is 1 if the command failed, or if a listed backup or the inspected directory is damaged.
 
+mod import_check;
 mod inspection;
 
 use std::fmt::Write as _;
 use std::io::Write as _;
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Listing, Restored, Soundness};
+use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, Restored, Soundness};
 use quorate::cli::{BackupCommand, RestoreCommand};
 use quorate::client::{RemoteOptions, Secret};
 use quorate::embed::EmbedConfig;
 use quorate::{Client, Error};
 
 use super::progress::with_progress;
+
+/// The exit code of `import --check` if the move would be refused.
+const EXIT_REFUSED: u8 = 3;
 
 /// The text to print, and whether the command succeeded.
 type CommandOutcome = Result<(String, bool), Error>;
@@ -45,8 +50,33 @@ pub fn backup(command: BackupCommand) -> ExitCode {
             let saved = options.save.as_deref().filter(|_| found.recoverable.is_some());
             (if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved) }, found.damage.is_empty())
         }),
+        BackupCommand::CheckImport { etcd_dir, mut options, refused, ignored, json, .. } => {
+            let check = with_progress("checking", |progress| {
+                options.progress = progress;
+                backup::check_import(etcd_dir, &options)
+            });
+            let report = check.map(|check| import_check::Report { check, refused_settings: refused, ignored_settings: ignored });
+            let is_refused = report.as_ref().is_ok_and(|report| !report.is_convertible());
+            let code = finish(report.map(|report| (if json { report.as_json() } else { report.as_text() }, true)));
+            return if is_refused { ExitCode::from(EXIT_REFUSED) } else { code };
+        }
+        BackupCommand::Export { data_dir, .. } => export(&data_dir).map(|text| (text, true)),
         _ => Err(super::unsupported()),
     })
+}
+
+fn export(data_dir: &Path) -> Result<String, Error> {
+    let Some(Exported { cluster_id, member_id, revision, database_bytes, aside, .. }) = backup::export(data_dir)? else {
+        return Ok(format!("{} is already a data directory of etcd\n", data_dir.display()));
+    };
+    let kept = aside.map(|aside| format!("the previous data is kept in {}\n", aside.display())).unwrap_or_default();
+    let size = format!("etcd's database has {database_bytes} bytes; its quota must be larger");
+    Ok(format!("exported member {member_id:x} of cluster {cluster_id:x}, at revision {revision}\n{size}\n{kept}"))
+}
+
+/// Formats a report with a label on each line.
+fn as_columns(lines: &[(&str, String)]) -> String {
+    lines.iter().map(|(name, text)| format!("{name:<12} {text}\n")).collect()
 }
 
 /// Reads credentials from etcdctl's environment variables; `ETCDCTL_USER` may include the password. Credentials are not taken as arguments,

@@ -1,7 +1,7 @@
 //! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
 //!
-//! `quorate backup`, `restore`, `import` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node` in
-//! `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate test-server` in `test_server.rs`.
+//! `quorate backup`, `restore`, `import`, `export` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node`
+//! in `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate test-server` in `test_server.rs`.
 //!
 //! Exit codes: 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1
 //! if the server failed to start or failed later; 2 if the configuration is invalid, in which case nothing was changed. On a second signal,

@@ -68,8 +68,9 @@ impl ClusterMembership {
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
         });
-        let (cluster_id, unix_ms) = (self.ctx.identity.cluster_id, wall_clock_ms());
-        Ok(MembersResponse { cluster_id, members: members.collect(), newest, knows_users: true, applied, unix_ms })
+        let dir::Identity { cluster_id, member_id, .. } = self.ctx.identity;
+        let unix_ms = wall_clock_ms();
+        Ok(MembersResponse { cluster_id, member_id, members: members.collect(), newest, knows_users: true, applied, unix_ms })
     }
 
     /// Asks another member how much of the log it has applied.

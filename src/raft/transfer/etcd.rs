@@ -4,11 +4,11 @@
 //! |---|---|
 //! | `key` | the history since the last compaction: `main _ sub`, with a `t` suffix for a deletion, and the encoded key-value |
 //! | `meta` | the compaction revision and the applied log position |
-//! | `lease`, `auth`, `authUsers`, `authRoles`, `alarm`, `members` | the metadata |
-//! | `cluster`, `members_removed` | nothing: a restored cluster starts with these empty |
+//! | `lease`, `auth`, `authUsers`, `authRoles`, `alarm`, `members`, `members_removed` | the metadata |
+//! | `cluster` | nothing: etcd decides its cluster version anew |
 //!
 //! ```text
-//! writer = EtcdSnapshotWriter::new(machine.begin_snapshot()?, &members, "3.7.0")?
+//! writer = EtcdSnapshotWriter::new(machine.begin_snapshot()?, &raft)?
 //! while !writer.is_finished() { send(writer.step()?) }
 //! ```
 //!
@@ -16,7 +16,7 @@
 //! - The snapshot has the same history as a snapshot [for a member](super::write): the records that the last compaction keeps.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one record.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use prost::Message;
@@ -52,6 +52,15 @@ pub(crate) struct StoredLease {
     pub remaining_ttl: i64,
 }
 
+/// The parts of an etcd database that describe the member rather than the store.
+pub(crate) struct RaftMetadata<'a> {
+    pub members: &'a [Member],
+    pub removed: &'a BTreeSet<u64>,
+    /// The term and index of the last applied entry, for a database that etcd starts on. A restore replaces those of a snapshot.
+    pub position: Option<(u64, u64)>,
+    pub storage_version: Option<&'a str>,
+}
+
 /// Produces a snapshot in etcd's format, in bounded steps.
 pub(crate) struct EtcdSnapshotWriter {
     bolt: BoltWriter,
@@ -80,19 +89,19 @@ enum Progress {
 type Bucket = (&'static str, VecDeque<(Vec<u8>, Vec<u8>)>);
 
 impl EtcdSnapshotWriter {
-    /// Starts a snapshot with these members and this etcd storage version. Encodes all metadata up front.
+    /// Starts a snapshot. Encodes all metadata up front.
     ///
     /// # Errors
     /// Stored metadata is damaged.
-    pub fn new(start: SnapshotStart, members: &[Member], version: &str) -> Result<EtcdSnapshotWriter> {
-        let buckets = metadata_buckets(&start.metas, members).map_err(Error::Failed)?;
+    pub fn new(start: SnapshotStart, raft: &RaftMetadata<'_>) -> Result<EtcdSnapshotWriter> {
+        let buckets = metadata_buckets(&start.metas, raft.members, raft.removed).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
         let history = BucketSize {
             entries: stats.live_records,
             bytes: stats.live_bytes + (REVISION_BYTES as u64) * stats.live_records - RECORD_OVERHEAD * stats.live_records,
             longest_key: REVISION_BYTES,
         };
-        let meta = meta(&start, version);
+        let meta = meta(&start, raft);
         let meta_size = BucketSize::of(meta.iter().map(|(name, value)| (name.as_bytes(), &value[..])));
         let sizes = buckets.iter().map(|(_, entries)| BucketSize::of(entries.iter().map(|(key, value)| (&key[..], &value[..]))));
         let bolt = BoltWriter::new(sizes.chain([history, meta_size]));
@@ -193,13 +202,18 @@ impl EtcdSnapshotWriter {
 }
 
 /// The entries of the `meta` bucket, in key order.
-fn meta(start: &SnapshotStart, version: &str) -> Vec<(&'static str, Vec<u8>)> {
-    let (term, index) = start.position.log_id.map_or((0, 0), |id| (*id.leader_id, id.index));
+fn meta(start: &SnapshotStart, raft: &RaftMetadata<'_>) -> Vec<(&'static str, Vec<u8>)> {
+    let (term, index) = raft.position.or(start.position.log_id.map(|id| (*id.leader_id, id.index))).unwrap_or_default();
+    let ids = |is_learner| raft.members.iter().filter(|member| member.is_learner == is_learner).map(|member| member.id).collect::<Vec<_>>();
+    let configuration =
+        raft.position.map(|_| ("confState", json!({ "voters": ids(false), "learners": ids(true) }).to_string().into_bytes()));
     let compaction = (start.compacted > 0).then(|| revision_key(start.compacted, 0, false));
     let compaction = ["finishedCompactRev", "scheduledCompactRev"].into_iter().filter_map(|name| Some((name, compaction.clone()?)));
-    let mut meta = vec![("consistent_index", index.to_be_bytes().to_vec())];
+    let mut meta = Vec::from_iter(configuration);
+    meta.push(("consistent_index", index.to_be_bytes().to_vec()));
     meta.extend(compaction);
-    meta.extend([("storageVersion", version.as_bytes().to_vec()), ("term", term.to_be_bytes().to_vec())]);
+    meta.extend(raft.storage_version.map(|version| ("storageVersion", version.as_bytes().to_vec())));
+    meta.push(("term", term.to_be_bytes().to_vec()));
     meta
 }
 
@@ -210,7 +224,11 @@ fn revision_key(main: i64, sub: u32, tombstone: bool) -> Vec<u8> {
 }
 
 /// Builds all buckets except `key` (the history) and `meta`.
-fn metadata_buckets(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std::result::Result<Vec<Bucket>, String> {
+fn metadata_buckets(
+    metas: &BTreeMap<Vec<u8>, Bytes>,
+    members: &[Member],
+    removed: &BTreeSet<u64>,
+) -> std::result::Result<Vec<Bucket>, String> {
     let (mut auth, mut leases, mut alarms) = (AuthStore::default(), Vec::new(), Vec::new());
     for (name, value) in metas {
         if name.starts_with(META_LEASE) {
@@ -246,6 +264,8 @@ fn metadata_buckets(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std
     });
     let mut members: Vec<_> = members.collect();
     members.sort();
+    let mut removed: Vec<_> = removed.iter().map(|id| (format!("{id:x}").into_bytes(), b"removed".to_vec())).collect();
+    removed.sort();
     Ok(vec![
         ("alarm", alarms.into()),
         ("auth", settings.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value)).collect()),
@@ -254,7 +274,7 @@ fn metadata_buckets(metas: &BTreeMap<Vec<u8>, Bytes>, members: &[Member]) -> std
         ("cluster", VecDeque::new()),
         ("lease", leases.into()),
         ("members", members.into()),
-        ("members_removed", VecDeque::new()),
+        ("members_removed", removed.into()),
     ])
 }
 
@@ -267,7 +287,7 @@ mod tests {
     fn lease_is_written_without_checkpoint() {
         let lease = Lease { id: 7, ttl: 3600, remaining_ttl: 300 };
         let metas = BTreeMap::from([(lease_name(7), Bytes::copy_from_slice(&lease.encode()))]);
-        let (_, leases) = metadata_buckets(&metas, &[]).unwrap().into_iter().find(|(name, _)| *name == "lease").unwrap();
+        let (_, leases) = metadata_buckets(&metas, &[], &BTreeSet::new()).unwrap().into_iter().find(|(name, _)| *name == "lease").unwrap();
         let stored: Vec<StoredLease> = leases.iter().map(|(_, value)| StoredLease::decode(&value[..]).unwrap()).collect();
         assert_eq!(stored, [StoredLease { id: 7, ttl: 3600, remaining_ttl: 0 }]);
     }

@@ -18,7 +18,12 @@ pub fn run(program: &Path, args: &[&str]) -> String {
 
 /// Everything that can be read from a member, except its own IDs.
 pub async fn content(member: &Standalone) -> Vec<String> {
-    let Clients { mut kv, mut lease, mut maintenance, channel, .. } = member.clients().await;
+    content_at(&member.url()).await
+}
+
+/// As [`content`], for the member at a URL.
+pub async fn content_at(url: &str) -> Vec<String> {
+    let Clients { mut kv, mut lease, mut maintenance, channel, .. } = Clients::connect(url).await;
     let all = |revision| RangeRequest { key: vec![0].into(), range_end: vec![0].into(), revision, ..Default::default() };
     let newest = kv.range(all(0)).await.unwrap().into_inner().header.unwrap().revision;
     let mut content = Vec::new();

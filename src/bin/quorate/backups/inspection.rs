@@ -19,7 +19,7 @@ pub fn as_text(found: &Inspection, saved: Option<&Path>) -> String {
     lines.extend(found.damage.iter().map(|damage| ("DAMAGE", damage.clone())));
     lines.extend(saved.map(|file| ("saved", file.display().to_string())));
     lines.push(("result", advice(found, saved.is_some())));
-    lines.iter().map(|(name, text)| format!("{name:<12} {text}\n")).collect()
+    super::as_columns(&lines)
 }
 
 fn describe(contents: &Contents) -> String {

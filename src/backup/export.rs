@@ -1,0 +1,303 @@
+//! Turns the data directory of a stopped member into etcd's, with the same cluster and member IDs. The previous member is
+//! [kept](crate::storage::replace).
+//!
+//! Like the [conversion](crate::etcd_data), the export keeps Raft's state, so that each member can be exported on its own. The committed
+//! entries become etcd's database. The later ones become WAL entries of the same terms, which etcd's next leader commits or replaces.
+//!
+//! An entry of ours is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
+//! alike: an entry ends at `index * SLOTS + revision`. That leaves a slot for each request that creates a revision, and [`SLOTS`] more for
+//! others, such as lease grants. Unused slots are filled with empty entries.
+//!
+//! ```text
+//! quorate   7, revision 50   8: put, put, grant         9: failed txn
+//! etcd      162              163 164 165, 166..180      181..196
+//!           database         requests, then empty       empty
+//! ```
+//!
+//! # Invariants
+//! - Two logs match at an etcd index if, and only if, they matched at the entry that it comes from. So etcd elects a member that quorate
+//!   could have elected, and that member has every acknowledged write.
+//! - A majority of the voters has been converted, so a member that still has etcd's directory, with its smaller indexes, is never elected.
+//! - Only requests that succeed here are written, and only if etcd cannot reject them. Otherwise the export is refused.
+
+use std::io::Write;
+use std::os::unix::fs::{MetadataExt, symlink};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+
+use super::offline::{OfflineState, Replay, entries_from, scratch_dir};
+use crate::error::{Error, Result};
+use crate::etcd_data::{
+    Alarms, DATABASE, EtcdDirectory, EtcdLogWriter, EtcdMembers, EtcdPosition, encode_command, linked_log, segments, write_snap_file,
+};
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest, TxnResponse};
+use crate::proto::internal::Command;
+use crate::proto::internal::command::Op;
+use crate::raft::machine::StateMachine;
+use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
+use crate::raft::{RaftEntry, Reply, log, vote_to_proto};
+use crate::storage::dir::{self, Identity};
+use crate::storage::replace::{MEMBER, finish_interrupted, free_names, replace_member};
+use crate::storage::wal::{self, Wal};
+use crate::storage::{files, log_dir};
+use crate::util::sync::lock;
+
+/// The number of etcd indexes that each entry gets, in addition to one for each revision that it creates.
+const SLOTS: u64 = 16;
+
+/// The remedy if the log's uncommitted entries cannot be exported.
+const COMMIT_FIRST: &str = "start the members that are not exported yet, stop the clients, and stop the members with SIGTERM. If a majority \
+                            is exported already, replace this member with `etcdctl member remove` and `member add`";
+
+/// The remedy if the move to quorate may not have been completed.
+const NEVER_SERVED: &str = "the member does not know that a majority has run quorate. If the cluster has never served since the move, put \
+                            etcd's files back from `old-<time>` on each converted member. Otherwise";
+
+/// The result of an [`export`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Exported {
+    /// The cluster's ID, which is unchanged.
+    pub cluster_id: u64,
+    /// The member's ID, which is unchanged.
+    pub member_id: u64,
+    /// The revision at the end of the member's log.
+    pub revision: i64,
+    /// The size of etcd's database file, which counts against etcd's quota.
+    pub database_bytes: u64,
+    /// The new location of the previous member, which is an unchanged data directory.
+    pub aside: Option<PathBuf>,
+}
+
+/// Turns the data directory of a stopped member into that of an etcd member, in place; see the [module docs](self). etcd 3.5 or later then
+/// starts on it with the same flags. Export all members of a cluster. Blocks on disk I/O, and needs space for two more copies of the state.
+///
+/// Returns `None` if the directory is already etcd's, so an interrupted export can be repeated.
+///
+/// # Errors
+/// `Locked` while the member is running; `Format` if it cannot be exported, with the remedy; `Removed`; `Corrupt`; `Io`. These errors leave
+/// the member as it was. `Failed` is as for a [restore](super::restore()).
+pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
+    let data_dir = data_dir.as_ref();
+    finish_interrupted(data_dir)?;
+    if EtcdDirectory::exists(data_dir) {
+        return Ok(None);
+    }
+    let member = data_dir.join(MEMBER);
+    let identity = dir::identity_in(&member)?.ok_or_else(|| refused(data_dir, "it is not the data directory of a standalone member"))?;
+    // A volume's top directory may belong to root, but the files in it belong to the server's user.
+    let state = member.join("state");
+    let owner = state.metadata().map_err(|err| Error::io("read the owner of", &state, err))?;
+    let wal_dir = log_dir::last_used(&member)?;
+    let is_default = wal_dir == member.join("wal");
+    if !is_default && files::resolved(&wal_dir).starts_with(files::resolved(&member)) {
+        return Err(refused(data_dir, "its --wal-dir is within the directory `member`, which an export replaces: move the log first"));
+    }
+    let linked = if is_default { linked_log(data_dir)? } else { None };
+    // A log directory outside the member is shared with etcd's WAL for a moment. Each program ignores the other's files.
+    let shared = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
+    // This directory may be a copy, whose original is running on the same log.
+    let _log_lock = shared.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
+    let source = Source { data_dir, identity: &identity, wal_dir: &wal_dir };
+    let (revision, aside) = replace_member(data_dir, None, |dir| {
+        if let Some(target) = &linked {
+            symlink(target, dir.wal()).map_err(|err| Error::io("create the link", dir.wal(), err))?;
+        }
+        let (revision, segment) = source.write(dir.member(), shared.as_deref().unwrap_or(dir.wal()))?;
+        [dir.member(), &segment].into_iter().try_for_each(|path| files::set_owner(path, owner.uid(), owner.gid()))?;
+        files::sync_dir(dir.member()).map(|()| revision)
+    })?;
+    if let Some(wal) = &shared {
+        log_dir::set_log_aside(wal, &free_names(wal).1)?;
+    }
+    let database_bytes = data_dir.join(DATABASE).metadata().map_or(0, |meta| meta.len());
+    Ok(Some(Exported { cluster_id: identity.cluster_id, member_id: identity.member_id, revision, database_bytes, aside }))
+}
+
+fn refused(data_dir: &Path, why: &str) -> Error {
+    Error::Format { path: data_dir.to_owned(), what: format!("cannot export it, and left it unchanged: {why}") }
+}
+
+/// The member that is exported. Its directory is locked.
+struct Source<'a> {
+    data_dir: &'a Path,
+    identity: &'a Identity,
+    wal_dir: &'a Path,
+}
+
+impl Source<'_> {
+    /// Writes etcd's files into the directories `target` and `target_wal`. Returns the last revision, and the WAL's file.
+    fn write(&self, target: &Path, target_wal: &Path) -> Result<(i64, PathBuf)> {
+        let member = self.data_dir.join(MEMBER);
+        let log = self.read_log(&member)?;
+        let scratch = scratch_dir(target)?;
+        let state = OfflineState::open_copy(&member.join("state"), &scratch.path().join("state"))?;
+        let uncommitted = state.replay(&log, self.wal_dir, Replay::Committed)?;
+        let machine = &state.machine;
+        let position = self.position(machine)?;
+
+        let database = target.with_file_name(DATABASE);
+        let snap_dir = database.with_file_name("");
+        files::make_dir(&snap_dir)?;
+        write_database(machine, &position, &snap_dir)?;
+        write_snap_file(&snap_dir, &position)?;
+
+        // An interrupted export may have left a WAL.
+        if target_wal.exists() {
+            files::move_into(segments(target_wal)?, &free_names(target_wal).1)?;
+        }
+        let mut wal = EtcdLogWriter::create(target_wal, self.identity.cluster_id, self.identity.member_id, &position)?;
+        let mut term = log::vote(&log).map_err(Error::failed)?.map_or(0, |vote| vote_to_proto(&vote).term).max(position.term);
+        for entry in uncommitted.into_iter().flat_map(|first| entries_from(&log, first)) {
+            let entry = entry?;
+            term = term.max(*entry.log_id.leader_id);
+            self.translate(&entry, machine, &mut wal)?;
+            state.write_if_due()?;
+        }
+        Ok((machine.store().revision(), wal.finish(term)?))
+    }
+
+    fn read_log(&self, member: &Path) -> Result<Wal> {
+        if dir::is_removed(member) {
+            return Err(Error::Removed);
+        }
+        if dir::lost_entries(member)?.is_some() || dir::is_rebuilding(member) {
+            return Err(refused(self.data_dir, "the member lacks data that it has acknowledged: start it, and let it catch up"));
+        }
+        if !log_dir::has_log(self.wal_dir)? {
+            return Err(Error::Corrupt { path: self.wal_dir.to_owned(), offset: None, what: "the member's log is missing".into() });
+        }
+        log_dir::check_owner(self.wal_dir, Some(self.identity.as_log_owner()))?;
+        let (log, damage) = wal::readable_part(self.wal_dir);
+        damage.map_or(Ok(log), Err)
+    }
+
+    /// etcd's index for the last entry that was applied.
+    fn mapped_index(&self, machine: &StateMachine) -> Result<u64> {
+        let index = machine.applied_log_id().map_or(0, |id| id.index);
+        let mapped = index.checked_mul(SLOTS).and_then(|slots| slots.checked_add_signed(machine.store().revision()));
+        mapped.filter(|mapped| *mapped < 1 << 63).ok_or_else(|| refused(self.data_dir, "its Raft index is too large: move by snapshot"))
+    }
+
+    fn position(&self, machine: &StateMachine) -> Result<EtcdPosition> {
+        let applied = machine.applied();
+        let membership = applied.membership.membership();
+        let term = applied.log_id.map_or(0, |id| *id.leader_id);
+        if term == 0 || membership.get_node(&self.identity.member_id).is_none() || membership.get_joint_config().len() > 1 {
+            return Err(refused(self.data_dir, &format!("the member is joining, or the members are changing: {COMMIT_FIRST}")));
+        }
+        let known = lock(&machine.members);
+        // Only quorate publishes incarnations, so one that is committed shows that a majority has followed a leader of quorate.
+        if membership.nodes().count() > 1 && membership.nodes().all(|(id, _)| known.incarnation(*id).is_none()) {
+            return Err(refused(self.data_dir, &format!("{NEVER_SERVED} {COMMIT_FIRST}")));
+        }
+        let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
+        if let Some((id, _)) = membership.nodes().find(|(id, member)| member.voter_to_be && !is_voter(**id)) {
+            return Err(refused(
+                self.data_dir,
+                &format!("the added member {id:x} has not caught up: start the cluster with it, or remove it"),
+            ));
+        }
+        let mut members = EtcdMembers { removed: known.removed().clone(), ..EtcdMembers::default() };
+        for (&id, member) in membership.nodes() {
+            let mut member = member.clone();
+            if let Some(published) = known.attributes(id) {
+                member.name.clone_from(&published.name);
+                member.client_urls.clone_from(&published.client_urls);
+            }
+            members.members.insert(id, member);
+        }
+        members.learners = members.members.keys().copied().filter(|id| !is_voter(*id)).collect();
+        Ok(EtcdPosition { term, index: self.mapped_index(machine)?, members })
+    }
+
+    /// Applies an uncommitted entry, and appends the entries that have the same effect in etcd.
+    fn translate(&self, entry: &RaftEntry, machine: &StateMachine, wal: &mut EtcdLogWriter) -> Result<()> {
+        let cannot =
+            |what: &str| refused(self.data_dir, &format!("entry {} is not committed, and {what}: {COMMIT_FIRST}", entry.log_id.index));
+        let commands = match &entry.payload {
+            EntryPayload::Membership(_) => return Err(cannot("changes the members")),
+            EntryPayload::Normal(proposal) => proposal.commands(),
+            EntryPayload::Blank => &[],
+        };
+        let before = machine.alarms();
+        let outcomes = machine.apply_entry(entry, true)?;
+        let after = machine.alarms();
+        let effective = commands.iter().zip(outcomes).filter_map(|(command, outcome)| effective_command(command, &outcome.ok()?));
+        let effective: Vec<Command> = effective.collect();
+        // Alarms are cleared first and raised last, so that only those that last throughout can make etcd reject a request.
+        let lasting = Alarms(before.iter().filter(|alarm| after.contains(alarm)).copied().collect());
+        if effective.iter().filter_map(|command| command.op.as_ref()).any(|op| lasting.may_reject(op)) {
+            return Err(cannot("writes during an alarm"));
+        }
+        let cleared = alarm_commands(&before, &after, AlarmAction::Deactivate);
+        let raised = alarm_commands(&after, &before, AlarmAction::Activate);
+        let mut requests = cleared.chain(effective).chain(raised).filter_map(encode_command);
+        let end = self.mapped_index(machine)?;
+        while wal.last() < end {
+            wal.append(*entry.log_id.leader_id, requests.next().unwrap_or_default())?;
+        }
+        if requests.next().is_some() { Err(cannot(&format!("has more than {SLOTS} changes of leases or users"))) } else { Ok(()) }
+    }
+}
+
+/// Writes etcd's database. It has no version, so that every etcd from 3.5 on accepts it.
+fn write_database(machine: &StateMachine, position: &EtcdPosition, snap_dir: &Path) -> Result<()> {
+    let raft = RaftMetadata {
+        members: &position.members.list(),
+        removed: &position.members.removed,
+        position: Some((position.term, position.index)),
+        storage_version: None,
+    };
+    let mut writer = EtcdSnapshotWriter::new(machine.begin_snapshot()?, &raft)?;
+    let mut failure = None;
+    let written = files::write_whole_with(snap_dir, "db", |file| {
+        while !writer.is_finished() {
+            let mut chunks = writer.step().map_err(|err| std::io::Error::other(failure.insert(err).to_string()))?;
+            if writer.is_finished() {
+                // Only a snapshot ends with a checksum.
+                chunks.pop_back();
+            }
+            chunks.iter().try_for_each(|chunk: &Bytes| file.write_all(chunk))?;
+        }
+        Ok(())
+    });
+    failure.map_or(written, Err)
+}
+
+/// The command with which etcd repeats the effect of one that has succeeded. `None` if it had no effect, or concerns alarms.
+fn effective_command(command: &Command, reply: &Reply) -> Option<Command> {
+    let op = match (&command.op, reply) {
+        (Some(Op::Alarm(_)), _) => return None,
+        (_, Reply::DeleteRange(response)) if response.deleted == 0 => return None,
+        (_, Reply::Txn(response)) if !has_written(response) => return None,
+        (_, Reply::LeaseGrant(granted)) => Op::LeaseGrant(LeaseGrantRequest { id: granted.id, ttl: granted.ttl }),
+        (Some(Op::LeaseExpiry(expiry)), _) => Op::LeaseRevoke(LeaseRevokeRequest { id: expiry.id }),
+        _ => return Some(command.clone()),
+    };
+    Some(Command { op: Some(op), ..Command::default() })
+}
+
+fn has_written(txn: &TxnResponse) -> bool {
+    txn.responses.iter().any(|op| match &op.response {
+        Some(Response::ResponsePut(_)) => true,
+        Some(Response::ResponseDeleteRange(response)) => response.deleted > 0,
+        Some(Response::ResponseTxn(nested)) => has_written(nested),
+        Some(Response::ResponseRange(_)) | None => false,
+    })
+}
+
+/// A command for each of `alarms` that is not among `others`.
+fn alarm_commands(alarms: &[AlarmMember], others: &[AlarmMember], action: AlarmAction) -> impl Iterator<Item = Command> {
+    alarms.iter().filter(|alarm| !others.contains(alarm)).map(move |&AlarmMember { member_id, alarm }| Command {
+        op: Some(Op::Alarm(AlarmRequest { action: action.into(), member_id, alarm })),
+        ..Command::default()
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,181 @@
+//! Finds the entries, among those that the database lacks, whose outcome depends on etcd's patch release.
+//!
+//! etcd's files record only the minor version. An entry that one patch release applies and another rejects cannot be replayed safely: a
+//! client may have been told either outcome, and other members may have it in their databases.
+//!
+//! | entry | applied before |
+//! |---|---|
+//! | a Txn whose only puts are nested, under a NOSPACE alarm | 3.5.33, 3.6.14, 3.7.1 |
+//! | a Txn without permission for its nested operations, or for the lease or the previous value of a put | 3.5.30, 3.6.11 |
+//! | the grant of an empty range | 3.5.8 |
+//! | a password in plain text | 3.5: each member hashed it with its own salt |
+//!
+//! The first kind is applied if the member is alone and nothing else is written afterwards. That keeps a write that may have been
+//! acknowledged, and breaks no promise: etcd also applies writes that it answers with `database space exceeded`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::commands::{Alarms, Payload, puts};
+use super::database::EtcdSnapshot;
+use super::log::EtcdLog;
+use crate::auth::Caller;
+use crate::auth::store::AuthStore;
+use crate::error::{ApplyError, Error, Result};
+use crate::lease::{Lessor, LessorOptions};
+use crate::proto::KeyValueRef;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{PutRequest, TxnRequest};
+use crate::proto::internal::auth_change::Change;
+use crate::proto::internal::command::{Op, Users};
+use crate::proto::internal::{AuthChange, Command};
+use crate::snapshot::Item;
+
+/// The remedy for a WAL that cannot be replayed: after a clean stop, the database has every entry.
+pub(super) const STOP_CLEANLY: &str = "start etcd, and stop it with SIGTERM once it serves";
+
+/// The first minor version in which all patch releases check permissions alike.
+const STRICT_PERMISSIONS: (u32, u32) = (3, 7);
+
+#[derive(Default)]
+pub(super) struct Ambiguity {
+    pub refusal: Option<String>,
+    pub note: Option<String>,
+}
+
+/// Examines the log of the data directory `dir`. `is_alone` is set if the cluster has no other member.
+///
+/// # Errors
+/// `Corrupt` if a file is damaged; `Io`.
+pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_alone: bool) -> Result<Ambiguity> {
+    let is_strict = version.is_some_and(|version| version >= STRICT_PERMISSIONS);
+    let mut permissions = Permissions::load(dir, log, is_strict)?;
+    let mut alarms = Alarms(log.alarms().to_vec());
+    let mut over_quota = None;
+    for entry in commands(log) {
+        let (index, command) = entry?;
+        let is_over_quota = command.op.as_ref().is_some_and(|op| alarms.may_reject(op));
+        if let Some(Op::Alarm(request)) = &command.op {
+            alarms.apply(request);
+        }
+        if is_over_quota {
+            over_quota.get_or_insert(index);
+        }
+        let depends_on_keys =
+            matches!(command.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Compaction(_)));
+        let found = match over_quota {
+            Some(first) if !is_alone || (depends_on_keys && !is_over_quota) => Some((first, "a nested put under a NOSPACE alarm")),
+            _ => permissions.apply(&command).map(|kind| (index, kind)),
+        };
+        if let Some((index, kind)) = found {
+            let refusal = format!("entry {index} of its WAL is {kind}, whose outcome depends on etcd's release: {STOP_CLEANLY}");
+            return Ok(Ambiguity { refusal: Some(refusal), note: None });
+        }
+    }
+    let note = over_quota.map(|index| format!("entry {index} of the WAL is a nested put under a NOSPACE alarm; it is applied"));
+    Ok(Ambiguity { refusal: None, note })
+}
+
+fn commands(log: &EtcdLog) -> impl Iterator<Item = Result<(u64, Box<Command>)>> {
+    log.entries(None).filter_map(|entry| match entry {
+        Ok((id, Payload::Command(command))) => Some(Ok((id.index, command))),
+        Ok(_) => None,
+        Err(err) => Some(Err(err)),
+    })
+}
+
+/// The users and roles along the log.
+struct Permissions {
+    auth: AuthStore,
+    is_strict: bool,
+    /// The keys that were ever attached to each lease that a user's Txn names. A superset of the attached keys only adds refusals.
+    attached: BTreeMap<i64, BTreeSet<Bytes>>,
+}
+
+impl Permissions {
+    fn load(dir: &Path, log: &EtcdLog, is_strict: bool) -> Result<Permissions> {
+        let mut attached: BTreeMap<i64, BTreeSet<Bytes>> = BTreeMap::new();
+        for entry in commands(log) {
+            if let Command { op: Some(Op::Txn(txn)), caller: Some(_), .. } = *entry?.1 {
+                attached.extend(puts(&txn).iter().filter(|put| put.lease != 0 && !is_strict).map(|put| (put.lease, BTreeSet::new())));
+            }
+        }
+        let mut auth = AuthStore::default();
+        let mut database = EtcdSnapshot::open(dir, false)?;
+        while let Some(item) = database.next_item()? {
+            match item {
+                Item::Meta { key, value } => {
+                    auth.load(&key, &value).map_err(|what| Error::Corrupt { path: dir.to_owned(), offset: None, what })?;
+                }
+                Item::Record { .. } if attached.is_empty() => break,
+                Item::Record { bytes, .. } => {
+                    if let Ok(pair) = KeyValueRef::parse(&bytes)
+                        && let Some(keys) = attached.get_mut(&pair.lease)
+                    {
+                        keys.insert(Bytes::copy_from_slice(pair.key));
+                    }
+                }
+            }
+        }
+        auth.loaded();
+        Ok(Permissions { auth, is_strict, attached })
+    }
+
+    /// Follows a command. Returns a description of the command if it is ambiguous.
+    fn apply(&mut self, command: &Command) -> Option<&'static str> {
+        let caller = command.caller.clone().unwrap_or_default();
+        let written = match (&command.op, &command.users) {
+            (Some(Op::Put(put)), _) => vec![put],
+            (Some(Op::Txn(txn)), _) if self.is_ambiguous(&caller, txn) => return Some("a transaction that lacks a permission"),
+            (Some(Op::Txn(txn)), _) => puts(txn),
+            (None, Some(Users::AuthChange(AuthChange { change: Some(change) }))) if self.auth.check_admin(&caller).is_ok() => {
+                return self.change(change);
+            }
+            _ => Vec::new(),
+        };
+        for put in written {
+            if let Some(keys) = self.attached.get_mut(&put.lease) {
+                keys.insert(Bytes::copy_from_slice(&put.key));
+            }
+        }
+        None
+    }
+
+    fn change(&mut self, change: &Change) -> Option<&'static str> {
+        let has_plain_password = match change {
+            Change::UserAdd(add) => !add.password.is_empty() && !add.options.is_some_and(|options| options.no_password),
+            Change::UserChangePassword(change) => !change.password.is_empty() && change.hashed_password.is_empty(),
+            _ => false,
+        };
+        match (change, self.auth.change(change)) {
+            _ if has_plain_password => Some("a password in plain text"),
+            (Change::RoleGrantPermission(_), Err(ApplyError::InvalidAuthMgmt)) if !self.is_strict => Some("the grant of an empty range"),
+            _ => None,
+        }
+    }
+
+    /// Whether earlier releases permit a Txn that later ones may deny.
+    fn is_ambiguous(&self, caller: &Caller, txn: &TxnRequest) -> bool {
+        if self.is_strict || !self.auth.is_enabled() {
+            return false;
+        }
+        let no_leases = Lessor::new(LessorOptions::default());
+        let mut lenient = txn.clone();
+        for op in lenient.success.iter_mut().chain(&mut lenient.failure) {
+            match &mut op.request {
+                Some(Request::RequestTxn(_)) => op.request = None,
+                Some(Request::RequestPut(put)) => put.prev_kv = false,
+                _ => {}
+            }
+        }
+        if self.auth.check_txn(caller, &lenient, &no_leases).is_err() {
+            return false;
+        }
+        let leases: BTreeSet<i64> = puts(txn).iter().map(|put| put.lease).collect();
+        let mut shared_keys = leases.iter().filter_map(|lease| self.attached.get(lease)).flatten();
+        self.auth.check_txn(caller, txn, &no_leases).is_err()
+            || shared_keys.any(|key| self.auth.check_put(caller, &PutRequest::new(key.clone(), ""), &no_leases).is_err())
+    }
+}

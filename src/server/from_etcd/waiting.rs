@@ -1,0 +1,130 @@
+//! The listeners of a member that waits to convert etcd's data directory, or is converting it.
+//!
+//! | port | serves |
+//! |---|---|
+//! | peer | `Members`, so that the other members can count this one |
+//! | metrics, client HTTP | health checks and metrics, with the reason for waiting |
+//! | client | the same, over HTTP/1 only: a gRPC client must not take this member for a usable endpoint |
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+
+use super::super::DRAIN;
+use super::super::bind::bind_all;
+use crate::api::http::{Access, Checks, Http, Versions};
+use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
+use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
+use crate::error::{Error, Result};
+use crate::etcd_data::EtcdDirectory;
+use crate::metrics::{Gauges, Metrics, WriteGauges};
+use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
+use crate::tls::Tls;
+use crate::util::sync::lock;
+
+/// Maximum size of a request to a waiting member.
+const REQUEST_BYTES_MAX: usize = 4 << 10;
+
+/// Why a member does not serve yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Reason {
+    /// The label of the metric.
+    pub label: &'static str,
+    pub text: String,
+}
+
+pub(super) struct Waiting {
+    reason: Arc<Mutex<Reason>>,
+    serving: Vec<Serving>,
+}
+
+impl Waiting {
+    /// # Errors
+    /// `Io` if a port cannot be opened.
+    pub async fn start(config: &Config, tls: &Tls, etcd: &EtcdDirectory) -> Result<Waiting> {
+        let reason = Arc::new(Mutex::new(Reason { label: "converting", text: "checking etcd's data directory".into() }));
+        let metrics = Metrics::new(ETCD_VERSION, STORAGE_VERSION);
+        let gauges = Gauges { member_id: etcd.member_id, quota_bytes: config.quota().unwrap_or(u64::MAX), ..Gauges::default() };
+        metrics.set_source(Some(Arc::new(move || gauges.clone())));
+        let current = reason.clone();
+        metrics.set_write_source(Arc::new(move || WriteGauges { conversion: Some(lock(&current).label), ..WriteGauges::default() }));
+        let http = |hosts: &[String]| {
+            let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
+            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
+            Http::new(reason.clone(), metrics.clone(), versions).with_access(access)
+        };
+        let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
+        let mut waiting = Waiting { reason: reason.clone(), serving: Vec::new() };
+        for (urls, app, setting) in [
+            (&config.listen_client_urls, app(http(&config.host_whitelist).without_http2()), "listen-client-urls"),
+            (&config.listen_client_http_urls, app(http(&config.host_whitelist)), "listen-client-http-urls"),
+            (&config.listen_metrics_urls, app(http(&[])), "listen-metrics-urls"),
+        ] {
+            waiting.serve(bind_all(urls, &tls.client, config.socket_reuse_port, false).await.map_err(|err| err.of_setting(setting))?, &app);
+        }
+        Ok(waiting)
+    }
+
+    /// Lets the other members count this one.
+    ///
+    /// # Errors
+    /// `Io` if a port cannot be opened.
+    pub async fn serve_peers(&mut self, config: &Config, tls: &Tls, etcd: &EtcdDirectory) -> Result<()> {
+        let bound = bind_all(&config.listen_peer_urls, &tls.peer, config.socket_reuse_port, false).await;
+        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, &peer_app(etcd));
+        Ok(())
+    }
+
+    fn serve(&mut self, listeners: Vec<Listener>, app: &App) {
+        let limits = Limits::for_monitoring(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None });
+        self.serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
+    }
+
+    /// Returns whether the reason has changed.
+    pub fn set_reason(&self, reason: &Reason) -> bool {
+        std::mem::replace(&mut *lock(&self.reason), reason.clone()) != *reason
+    }
+
+    pub async fn stop(self) {
+        join_all(self.serving.iter().map(|serving| serving.stop(DRAIN))).await;
+    }
+}
+
+fn peer_app(etcd: &EtcdDirectory) -> App {
+    let members = etcd.members.list().into_iter().map(|member| ListedMember {
+        id: member.id,
+        published: !member.client_urls.is_empty(),
+        name: member.name,
+        peer_urls: member.peer_urls,
+        votes: !member.is_learner,
+    });
+    let response =
+        MembersResponse { cluster_id: etcd.cluster_id, member_id: etcd.member_id, members: members.collect(), ..Default::default() };
+    let respond = |response, _, _: MembersRequest| async move { Ok::<MembersResponse, Error>(response) };
+    let router = Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, ""));
+    App { grpc: Some(Arc::new(router.unary("quorate.peer.Peer", "Members", &response, respond))), ..App::default() }
+}
+
+/// Liveness probes pass, because a restart would not end the wait, and would repeat a conversion.
+impl Checks for Mutex<Reason> {
+    fn alarms(&self) -> Vec<i32> {
+        Vec::new()
+    }
+
+    fn has_leader(&self) -> bool {
+        false
+    }
+
+    fn is_learner(&self) -> bool {
+        false
+    }
+
+    fn startup_delay(&self) -> Option<String> {
+        Some(lock(self).text.clone())
+    }
+
+    fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(std::future::ready(if serializable { Ok(()) } else { Err(Error::Stopped) }))
+    }
+}
