@@ -8,6 +8,7 @@
 //! | `limits` | resource limits of connections |
 //! | `grpc/` | dispatch from HTTP/2 streams to handlers, and back |
 //! | `kv`, `lease`, `watch`, `cluster`, `maintenance`, `downgrade`, `auth`, `health` | etcd's services |
+//! | `methods` | the table of methods: which are reads, and which may be repeated |
 //! | `permissions` | authentication and authorization of callers |
 //! | `services`, `peer` | the methods of the client port and of the peer port |
 //! | `body`, `upgrade` | the bodies of plain HTTP messages; upgrades to WebSockets and to streams between members |
@@ -40,6 +41,7 @@ pub(crate) mod kv;
 mod lease;
 mod limits;
 pub(crate) mod maintenance;
+pub(crate) mod methods;
 pub(crate) mod peer;
 mod permissions;
 pub(crate) mod services;

@@ -119,7 +119,6 @@ pub use mirror::{Mirror, MirrorRead, MirrorView};
 pub(crate) use queue::QueueCalls;
 #[cfg(feature = "serde")]
 pub use records::{Record, Records};
-pub(crate) use remote::CallKind;
 pub use remote::{Endpoints, RemoteOptions, Secret};
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;

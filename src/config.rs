@@ -37,6 +37,7 @@ use crate::error::Result;
 mod access;
 mod address;
 pub(crate) mod backup;
+pub(crate) mod credentials;
 mod discovery;
 mod duration;
 mod memory;

@@ -6,6 +6,8 @@ pub use crate::api::gateway::fuzz::json_gateway;
 pub use crate::api::transport::fuzz::grpc_frames;
 pub use crate::auth::fuzz::token_parse;
 pub use crate::storage::history::fuzz::block_decode;
+#[cfg(feature = "tls")]
+pub use crate::tls::fuzz::certificate_chain;
 
 use crate::embed::bootstrap::state_file;
 use crate::embed::config::EmbedConfig;

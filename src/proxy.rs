@@ -13,6 +13,7 @@
 //!
 //! # Invariants
 //! - The proxy never uses its own credentials on behalf of a caller.
+//! - Web pages are refused unless their origin is named, because the store may admit the proxy by its certificate or its address.
 //! - No write is executed twice: if the outcome of a write is unknown, the call fails, as it would on a member.
 //! - The revision of serializable reads within the mirror does not fall when they move between the mirror and a server. The exceptions are
 //!   a restore, and a mirror that is behind when the store is lost.
@@ -98,7 +99,7 @@ impl Proxy {
             .then(|| crate::api::gateway::Gateway::new(crate::api::transport::pipe_server(grpc.clone()), config.max_request_bytes));
         #[cfg(not(feature = "gateway"))]
         let gateway: Option<Result<_>> = None;
-        let access = Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone() };
+        let access = Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone(), refuses_pages: true };
         let http_of_clients = Arc::new(http().with_access(access).with_gateway(gateway.transpose()?));
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let ports = [

@@ -11,8 +11,8 @@
 //! URL    -> Connector: TCP, handshake, server's certificate: CA, host of the URL, names                          -> bytes
 //! ```
 //!
-//! Files are reloaded when they change ([`files`]). A new certificate or CA applies from the next handshake on; open connections are
-//! unaffected.
+//! Files are reloaded when they change ([`files`]). A new certificate or CA applies from the next handshake on. Accepted connections are
+//! verified again, and end if their CA is gone or their certificate is revoked.
 //!
 //! # Invariants
 //! - If a CA is configured, a client completes the handshake only with a certificate that the CA issued, or a certificate that is itself in
@@ -20,6 +20,7 @@
 //!   CA was removed.
 //! - A handshake takes at most [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT). When too many handshakes are in progress, the oldest are
 //!   aborted rather than the newest.
+//! - The server side of a handshake runs on the acceptor's own [threads](workers).
 //! - Startup errors name the setting, its file and the problem. Keys never appear in logs or errors.
 //! - Plaintext connections never use this module.
 //!
@@ -38,14 +39,19 @@
 //! - Revocation lists are matched by serial number only ([`revocation`]), and apply only to client certificates.
 
 mod accept;
+mod admitted;
 pub(crate) mod certificate;
 mod chain;
 mod connect;
 mod constraints;
+mod encoding;
 mod files;
+#[cfg(fuzzing)]
+pub(crate) mod fuzz;
 mod generated;
 mod identity;
 pub(crate) mod key;
+mod names;
 mod node;
 mod node_config;
 mod peer_address;
@@ -57,6 +63,7 @@ pub(crate) mod signature;
 #[cfg(test)]
 mod tests;
 mod verify;
+mod workers;
 
 use std::time::SystemTime;
 
@@ -68,7 +75,7 @@ pub(crate) use accept::{Acceptor, ServerStream, written};
 pub(crate) use connect::Connector;
 pub(crate) use files::read_up_to;
 pub(crate) use identity::{ClientCertificate, NodeIdentity, Subject, Trust};
-pub(crate) use node::{NodeKey, NodeTls, certificate_pem, create_authority, is_derived, issue};
+pub(crate) use node::{NodeKey, NodeTls, certificate_pem, create_authority, derived_id, is_derived, issue};
 use settings::Settings;
 
 /// Creates a client's connector. `names` are the names of its file settings, for errors.

@@ -2,8 +2,10 @@
 
 use tonic::Status;
 
+use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
 use crate::member::is_learner;
+use crate::member::membership::checked_urls;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
@@ -39,14 +41,17 @@ impl Api {
 
 // The response headers of this service carry no revision.
 impl Api {
-    pub async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse> {
+    pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse> {
+        checked_urls(&request.peer_urls)?;
+        self.check_admin(caller)?;
         let id = self.member.membership.add(&request.peer_urls, request.is_learner).await?;
         let members = self.members();
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(MemberAddResponse { header: Some(self.member.header(0)), member, members })
     }
 
-    pub async fn member_remove(&self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
+    pub async fn member_remove(&self, caller: &Caller, request: MemberRemoveRequest) -> Result<MemberRemoveResponse> {
+        self.check_admin(caller)?;
         self.member.membership.remove(request.id).await?;
         let mut members = self.members();
         // If this member was itself removed, it may not have applied the change yet.
@@ -54,19 +59,22 @@ impl Api {
         Ok(MemberRemoveResponse { header: Some(self.member.header(0)), members })
     }
 
-    pub async fn member_update(&self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
+    pub async fn member_update(&self, caller: &Caller, request: MemberUpdateRequest) -> Result<MemberUpdateResponse> {
+        self.check_admin(caller)?;
         self.member.membership.update(request.id, &request.peer_urls).await?;
         Ok(MemberUpdateResponse { header: Some(self.member.header(0)), members: self.members() })
     }
 
-    pub(super) async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse> {
+    pub async fn member_list(&self, caller: &Caller, request: MemberListRequest) -> Result<MemberListResponse> {
+        self.check_known(caller)?;
         if request.linearizable {
             self.member.reads.barrier().await?;
         }
         Ok(MemberListResponse { header: Some(self.member.header(0)), members: self.members() })
     }
 
-    pub async fn member_promote(&self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
+    pub async fn member_promote(&self, caller: &Caller, request: MemberPromoteRequest) -> Result<MemberPromoteResponse> {
+        self.check_admin(caller)?;
         self.member.membership.promote(request.id).await?;
         Ok(MemberPromoteResponse { header: Some(self.member.header(0)), members: self.members() })
     }

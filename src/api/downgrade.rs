@@ -13,6 +13,7 @@
 use tonic::Code;
 
 use super::Api;
+use crate::auth::Caller;
 use crate::config::ETCD_VERSION;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
@@ -22,7 +23,8 @@ use crate::proto::etcdserverpb::{DowngradeInfo, DowngradeRequest, DowngradeRespo
 type Version = (i64, i64);
 
 impl Api {
-    pub(super) async fn downgrade(&self, request: DowngradeRequest) -> Result<DowngradeResponse> {
+    pub(super) async fn downgrade(&self, caller: &Caller, request: DowngradeRequest) -> Result<DowngradeResponse> {
+        self.check_admin(caller)?;
         let own = own_version()?;
         match DowngradeAction::try_from(request.action) {
             Ok(DowngradeAction::Validate) => {

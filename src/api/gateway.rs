@@ -137,7 +137,10 @@ impl Gateway {
 
     async fn call(&self, route: &Route, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Result<Call, Status> {
         let (head, body) = request.into_parts();
-        let metadata = metadata::metadata(&head.headers)?;
+        let mut metadata = metadata::metadata(&head.headers)?;
+        if usage.certificate().is_some_and(|certificate| certificate.is_read_only()) {
+            metadata.insert(super::methods::READ_ONLY_CALLER, http::HeaderValue::from_static("true"));
+        }
         let mut requests = Requests::new(body, self.limit, usage);
         let path = route.grpc_path();
         if route.takes_stream() {

@@ -45,6 +45,7 @@ use tracing::Instrument;
 
 use super::intercept::Interceptor;
 use super::limits::OpenStream;
+use super::methods::{OnlyReads, READ_ONLY_CALLER};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::metrics::{MethodKind, MethodMetrics, Metrics};
@@ -322,15 +323,21 @@ impl Router {
         self
     }
 
+    pub fn has_method(&self, path: &str) -> bool {
+        self.methods.contains_key(path)
+    }
+
     /// Whether a request is for this router, on a port that also serves plain HTTP.
     pub(super) fn takes<T>(&self, request: &Request<T>) -> bool {
-        is_grpc(request.headers()) || self.methods.contains_key(request.uri().path())
+        is_grpc(request.headers()) || self.has_method(request.uri().path())
     }
 
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
         if self.request_streams.iter().any(|path| path == head.uri.path()) {
-            if let Some(interference) = self.interceptor.as_ref().and_then(|interceptor| interceptor.intercept(head.uri.path(), None)) {
+            if let Some(interference) =
+                self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
+            {
                 let router = self.clone();
                 return RequestBody::buffered(body, |body| {
                     Box::pin(async move {
@@ -344,6 +351,11 @@ impl Router {
             return RequestBody::buffered(body, |body| self.admit(head, body, respond, open));
         }
         self.admit(head, RequestBody::Direct(body), respond, open)
+    }
+
+    fn interceptor_of(&self, head: &Parts, open: &OpenStream) -> Option<Arc<dyn Interceptor>> {
+        let is_read_only = open.usage.certificate().is_some_and(|it| it.is_read_only()) || head.headers.contains_key(READ_ONLY_CALLER);
+        if is_read_only { Some(Arc::new(OnlyReads)) } else { self.interceptor.clone() }
     }
 
     fn admit(self: &Arc<Self>, head: Parts, body: RequestBody, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
@@ -390,7 +402,7 @@ impl Router {
         }
         let call = match handler {
             Some(Handler::Direct(_, serve)) => {
-                let intercepted = self.interceptor.clone().map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
+                let intercepted = self.interceptor_of(&head, &open).map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
                 let guard = self.guard.clone().filter(|_| caller != Caller::default());
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));
                 serve(ServerCall {

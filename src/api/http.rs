@@ -148,6 +148,10 @@ fn variables() -> Response<Bytes> {
     respond(StatusCode::OK, JSON, serde_json::json!({ "file_descriptor_limit": files }).to_string())
 }
 
+fn refuse_page() -> Response<ResponseBody> {
+    plain_text(StatusCode::FORBIDDEN, "web pages of this origin are not allowed: see --cors\n").map(ResponseBody::whole)
+}
+
 /// A handler that adds paths or overrides built-in ones. It is called first, and returns the content type and the body.
 pub(crate) type ExtraPaths = Arc<dyn Fn(&str) -> Option<(HeaderValue, String)> + Send + Sync>;
 
@@ -228,6 +232,9 @@ impl Http {
             let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
             return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
         }
+        if self.access.is_refused_page(request.headers()) {
+            return refuse_page();
+        }
         let origin = self.access.origin(request.headers());
         let gateway = self.gateway.as_ref().filter(|_| request.method() != Method::OPTIONS);
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
@@ -242,7 +249,7 @@ impl Http {
             }
             // Check the origin here, because browsers let any page open a WebSocket and read from it.
             Some(_) if origin.is_none() && request.headers().contains_key(ORIGIN) && request.headers().contains_key(UPGRADE) => {
-                plain_text(StatusCode::FORBIDDEN, "web pages of this origin are not allowed: see --cors\n").map(ResponseBody::whole)
+                refuse_page()
             }
             Some((gateway, path)) => match gateway::upgrade(gateway, &path, &mut request, usage) {
                 Some(response) => response,

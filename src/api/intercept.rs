@@ -1,5 +1,5 @@
-//! Hooks through which the test server injects faults into the calls and connections of a member's clients. An ordinary member has no
-//! [`Interceptor`].
+//! Hooks through which the test server injects faults into the calls and connections of a member's clients. Otherwise an [`Interceptor`]
+//! applies only to [read-only callers](super::methods::OnlyReads).
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;

@@ -1,31 +1,53 @@
-//! The Lease methods that build their own response. The other methods go directly to the member.
+//! The Lease service.
 
+use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{
-    LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeRequest,
+    LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::util::sync::lock;
 
 use super::Api;
 
 impl Api {
+    pub async fn lease_grant(&self, caller: &Caller, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
+        self.check_known(caller)?;
+        self.member.lease_grant(request).await
+    }
+
+    pub async fn lease_revoke(&self, caller: Caller, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
+        self.check_known(&caller)?;
+        self.member.lease_revoke(caller, request).await
+    }
+
     /// Renews a lease. Handles one message of a LeaseKeepAlive stream.
-    pub async fn keep_alive(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
+    pub async fn keep_alive(&self, caller: &Caller, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
         let id = request.id;
+        if self.member.machine.is_auth_enabled() {
+            self.check_known(caller)?;
+            self.member.auth().check_lease_write(caller, id, &lock(&self.member.machine.lessor))?;
+        }
         // Take the revision before the renewal, so that a client that sees the lease alive in the response can rely on the lease from that
         // revision on.
         let header = Some(self.member.header_now());
-        let ttl = self.member.leases.renew(id).await.map_err(|err| self.leaderless(err))?;
+        let ttl = self.member.leases.renew(id).await?;
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
 
-    pub async fn time_to_live(&self, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse> {
-        let remaining = async {
-            self.member.reads.barrier().await?;
-            self.member.leases.remaining(request.id).await
-        };
-        let remaining = remaining.await.map_err(|err| self.leaderless(err))?;
+    pub async fn time_to_live(&self, caller: &Caller, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse> {
+        self.check_known(caller)?;
+        if request.keys {
+            self.member.auth().check_lease_read(caller, request.id, &lock(&self.member.machine.lessor))?;
+        }
+        self.member.reads.barrier().await?;
+        let remaining = self.member.leases.remaining(request.id).await?;
         let found = lock(&self.member.machine.lessor).time_to_live(request.id, self.member.machine.expiry_time(), request.keys);
+        // Also check the returned keys: this member may have been lagging, or keys may have been attached to the lease in the meantime.
+        if self.check_admin(caller).is_err() {
+            let auth = self.member.auth();
+            found.iter().flat_map(|found| &found.keys).try_for_each(|key| auth.check_range(caller, key, &[]))?;
+        }
         let header = Some(self.member.header_now());
         // If only one of the two lookups above found the lease, it was granted or revoked between them.
         Ok(match found.filter(|_| remaining >= 0) {
@@ -35,14 +57,21 @@ impl Api {
     }
 
     /// Lists the leases that this member knows. As in etcd, no other member is consulted, so it works without a quorum but may miss the
-    /// newest leases.
-    pub async fn leases(&self) -> Result<LeaseLeasesResponse> {
-        let leases = lock(&self.member.machine.lessor).leases().into_iter().map(|id| LeaseStatus { id }).collect();
-        Ok(LeaseLeasesResponse { header: Some(self.member.header_now()), leases })
+    /// newest leases. The caller needs the permission to read the keys of every lease.
+    pub fn leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse> {
+        let header = Some(self.member.header_now());
+        let auth = self.member.auth();
+        auth.check_known(caller)?;
+        let lessor = lock(&self.member.machine.lessor);
+        let ids = lessor.leases();
+        if auth.check_admin(caller).is_err() {
+            ids.iter().try_for_each(|id| auth.check_lease_read(caller, *id, &lessor))?;
+        }
+        Ok(LeaseLeasesResponse { header, leases: ids.into_iter().map(|id| LeaseStatus { id }).collect() })
     }
 
     /// For requests that only the leader serves: maps a timeout to `NoLeader` if there is no leader, as in etcd.
-    fn leaderless(&self, err: Error) -> Error {
+    pub(super) fn leaderless(&self, err: Error) -> Error {
         match err {
             Error::Timeout if !self.member.leadership.has_leader() => ApplyError::NoLeader.into(),
             err => err,

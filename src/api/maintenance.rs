@@ -1,4 +1,4 @@
-//! The Maintenance service: Status, Hash, HashKV and Snapshot. The other methods go directly to the member.
+//! The Maintenance service, and compaction.
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
 //! [backup format](crate::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed the
@@ -13,17 +13,22 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http::HeaderMap;
 
+use crate::auth::Caller;
 use crate::config::{ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
 use crate::peer::unary::CLUSTER;
-use crate::proto::etcdserverpb::{self, AlarmType, HashKvResponse, HashResponse, SnapshotResponse, StatusResponse};
+use crate::proto::etcdserverpb::{
+    self, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, HashResponse,
+    MoveLeaderRequest, SnapshotResponse, StatusResponse,
+};
 use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
 use crate::raft::transfer::write::SnapshotWriter;
 use crate::util::throttle::Activity;
 
 use super::Api;
 use super::grpc::Responses;
+use super::methods::CallKind;
 
 /// The header with which this crate's clients request the native backup format.
 pub(crate) const BACKUP: &str = "quorate-backup";
@@ -68,9 +73,35 @@ impl Api {
         }
     }
 
+    pub fn status(&self, caller: &Caller) -> Result<StatusResponse> {
+        self.check_known(caller)?;
+        Ok(self.status_now())
+    }
+
+    pub async fn compact(&self, caller: &Caller, request: CompactionRequest) -> Result<CompactionResponse> {
+        self.check_admin(caller)?;
+        self.member.compact(request).await
+    }
+
+    pub async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse> {
+        if CallKind::of_alarm(&request).is_read { self.check_known(caller) } else { self.check_admin(caller) }?;
+        self.member.alarm(request).await
+    }
+
+    pub async fn defragment(&self, caller: &Caller) -> Result<()> {
+        self.check_admin(caller)?;
+        self.member.background().defragment().await
+    }
+
+    pub async fn move_leader(&self, caller: &Caller, request: MoveLeaderRequest) -> Result<()> {
+        self.check_admin(caller)?;
+        self.member.transfer.move_leader(request.target_id).await
+    }
+
     /// A hash of the history up to a revision (0: the newest).
-    pub async fn hash_of(&self, revision: i64) -> Result<HashKvResponse> {
-        let hash = self.member.hash_kv(revision).await?;
+    pub async fn hash_kv(&self, caller: &Caller, request: HashKvRequest) -> Result<HashKvResponse> {
+        self.check_admin(caller)?;
+        let hash = self.member.hash_kv(request.revision).await?;
         Ok(HashKvResponse {
             header: Some(self.member.header(hash.revision)),
             hash: hash.hash,
@@ -80,17 +111,24 @@ impl Api {
     }
 
     /// A hash of the whole history.
-    pub(super) async fn hash(&self) -> Result<HashResponse> {
-        let hash = self.member.hash_kv(0).await?;
-        Ok(HashResponse { header: Some(self.member.header(hash.revision)), hash: hash.hash })
+    pub(super) async fn hash(&self, caller: &Caller) -> Result<HashResponse> {
+        let HashKvResponse { header, hash, .. } = self.hash_kv(caller, HashKvRequest::default()).await?;
+        Ok(HashResponse { header, hash })
     }
 
-    pub(super) async fn snapshot(&self, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
+    /// Starts a backup in the native format; see [`Backup::start`].
+    pub async fn backup(&self, caller: &Caller, newest: bool) -> Result<Backup> {
+        self.check_admin(caller)?;
+        Backup::start(self.member.clone(), newest).await
+    }
+
+    pub(super) async fn snapshot(&self, caller: &Caller, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
+        self.check_admin(caller)?;
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
         // Embedded nodes, including those of the first release, send the cluster header instead of the backup header.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
         let mut backup = match is_backup {
-            true => Backup::start(self.member.clone(), false).await?,
+            true => self.backup(caller, false).await?,
             false => {
                 // The previous etcd release accepts only snapshots with its own storage version. Enabling a downgrade selects that version.
                 let downgrade = self.downgrade_info();

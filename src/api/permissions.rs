@@ -1,4 +1,4 @@
-//! Identifies callers, and performs the permission checks that are not made when a command is applied.
+//! Identifies callers. Each method of [`Api`] checks its caller itself, so all entrances apply the same rule.
 //!
 //! | request | needs |
 //! |---|---|
@@ -17,16 +17,11 @@ use tonic::Status;
 use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
 use crate::member::{Member, Unidentified};
-use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::{AlarmRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
-use crate::util::sync::lock;
 
 use super::grpc::{Admission, Credentials};
+use super::methods::AUTHENTICATE;
 use super::{Api, status};
 use crate::tls::ClientCertificate;
-
-/// The login method. It ignores credentials, because a client may still send its old token.
-const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
 /// Identifies the caller. An invalid token is rejected only by methods that require a token.
 pub(super) fn admit(
@@ -36,7 +31,8 @@ pub(super) fn admit(
     certificate: Option<&Arc<ClientCertificate>>,
 ) -> Result<Admission, Status> {
     let is_enabled = member.machine.is_auth_enabled();
-    if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE || path.starts_with("/grpc.") {
+    // A login ignores credentials, because a client may still send its old token.
+    if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE.path || path.starts_with("/grpc.") {
         return Ok(Admission::Admitted(Caller::default()));
     }
     let credentials = Credentials::new(headers, certificate);
@@ -100,42 +96,11 @@ impl Credentials {
 }
 
 impl Api {
-    pub fn check_admin(&self, caller: &Caller) -> Result<(), ApplyError> {
+    pub(super) fn check_admin(&self, caller: &Caller) -> Result<(), ApplyError> {
         self.member.auth().check_admin(caller)
     }
 
-    pub fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {
+    pub(super) fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {
         self.member.auth().check_known(caller)
-    }
-
-    pub fn check_alarm(&self, caller: &Caller, request: &AlarmRequest) -> Result<(), ApplyError> {
-        if request.action == AlarmAction::Get as i32 { self.check_known(caller) } else { self.check_admin(caller) }
-    }
-
-    pub(super) fn check_time_to_live(&self, caller: &Caller, request: &LeaseTimeToLiveRequest) -> Result<(), ApplyError> {
-        let auth = self.member.auth();
-        auth.check_known(caller)?;
-        if request.keys { auth.check_lease_read(caller, request.id, &lock(&self.member.machine.lessor)) } else { Ok(()) }
-    }
-
-    /// Checks that the caller may read the keys of every lease, which listing the leases requires.
-    pub fn check_leases(&self, caller: &Caller, leases: &[i64]) -> Result<(), ApplyError> {
-        let auth = self.member.auth();
-        auth.check_known(caller)?;
-        if auth.check_admin(caller).is_ok() {
-            return Ok(());
-        }
-        let lessor = lock(&self.member.machine.lessor);
-        leases.iter().try_for_each(|lease| auth.check_lease_read(caller, *lease, &lessor))
-    }
-
-    pub(super) fn check_keep_alive(&self, credentials: &Credentials, request: &LeaseKeepAliveRequest) -> Result<(), ApplyError> {
-        if !self.member.machine.is_auth_enabled() {
-            return Ok(());
-        }
-        let caller = credentials.caller(&self.member)?;
-        let auth = self.member.auth();
-        auth.check_known(&caller)?;
-        auth.check_lease_write(&caller, request.id, &lock(&self.member.machine.lessor))
     }
 }

@@ -7,14 +7,13 @@ use http::HeaderMap;
 use tonic::Status;
 use tonic::service::Routes;
 
+use crate::auth::Caller;
 use crate::error::{Error, Result};
-use crate::member::membership::checked_urls;
 use crate::metrics::Metrics;
 use crate::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
-    DefragmentRequest, DefragmentResponse, HashKvRequest, HashRequest, LeaseLeasesRequest, MemberAddRequest, MoveLeaderRequest,
-    MoveLeaderResponse, SnapshotRequest, StatusRequest,
+    DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
 };
 use crate::proto::health::{HealthCheckRequest, HealthListRequest};
 
@@ -72,93 +71,38 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(KV, "Put", api, |api, call, request| async move { api.member.put(call.caller, request).await })
         .unary(KV, "DeleteRange", api, |api, call, request| async move { api.member.delete_range(call.caller, request).await })
         .unary(KV, "Txn", api, |api, call, request| kv::txn(api.member.clone(), call, request))
-        .unary(KV, "Compact", api, |api, call, request| async move {
-            api.check_admin(&call.caller)?;
-            api.member.compact(request).await
-        })
+        .unary(KV, "Compact", api, |api, call, request| async move { api.compact(&call.caller, request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.member.clone(), call, request))
         .service_stream("etcdserverpb.Watch", "Watch")
-        .unary(LEASE, "LeaseGrant", api, |api, call, request| async move {
-            api.check_known(&call.caller)?;
-            api.member.lease_grant(request).await
-        })
-        .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move {
-            api.check_known(&call.caller)?;
-            api.member.lease_revoke(call.caller, request).await
-        })
+        .unary(LEASE, "LeaseGrant", api, |api, call, request| async move { api.lease_grant(&call.caller, request).await })
+        .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move { api.lease_revoke(call.caller, request).await })
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
-            api.check_time_to_live(&call.caller, &request)?;
-            let response = api.time_to_live(request).await?;
-            // Also check the returned keys: this member may have been lagging, or keys may have been attached to the lease in the meantime.
-            let auth = api.member.auth();
-            if auth.check_admin(&call.caller).is_err() {
-                response.keys.iter().try_for_each(|key| auth.check_range(&call.caller, key, &[]))?;
-            }
-            drop(auth);
-            Ok::<_, Error>(response)
+            api.time_to_live(&call.caller, request).await.map_err(|err| api.leaderless(err))
         })
-        .unary(LEASE, "LeaseLeases", api, |api, call, _: LeaseLeasesRequest| async move {
-            let response = api.leases().await?;
-            api.check_leases(&call.caller, &response.leases.iter().map(|lease| lease.id).collect::<Vec<_>>())?;
-            Ok::<_, Error>(response)
-        })
+        .unary(LEASE, "LeaseLeases", api, |api, call, _: LeaseLeasesRequest| async move { api.leases(&call.caller) })
         .bidi_stream(LEASE, "LeaseKeepAlive", api, |api, credentials, request| async move {
-            api.check_keep_alive(&credentials, &request)?;
-            api.keep_alive(request).await
+            let caller = if api.member.machine.is_auth_enabled() { credentials.caller(&api.member)? } else { Caller::host() };
+            api.keep_alive(&caller, request).await.map_err(|err| api.leaderless(err))
         })
-        .unary(CLUSTER, "MemberAdd", api, |api, call, request: MemberAddRequest| async move {
-            checked_urls(&request.peer_urls)?;
-            api.check_admin(&call.caller)?;
-            api.member_add(request).await
-        })
-        .unary(CLUSTER, "MemberRemove", api, |api, call, request| async move {
-            api.check_admin(&call.caller)?;
-            api.member_remove(request).await
-        })
-        .unary(CLUSTER, "MemberUpdate", api, |api, call, request| async move {
-            api.check_admin(&call.caller)?;
-            api.member_update(request).await
-        })
-        .unary(CLUSTER, "MemberList", api, |api, call, request| async move {
-            api.check_known(&call.caller)?;
-            api.member_list(request).await
-        })
-        .unary(CLUSTER, "MemberPromote", api, |api, call, request| async move {
-            api.check_admin(&call.caller)?;
-            api.member_promote(request).await
-        })
-        .unary(MAINTENANCE, "Alarm", api, |api, call, request| async move {
-            api.check_alarm(&call.caller, &request)?;
-            api.member.alarm(request).await
-        })
-        .unary(MAINTENANCE, "Status", api, |api, call, _: StatusRequest| async move {
-            api.check_known(&call.caller)?;
-            Ok::<_, Error>(api.status_now())
-        })
+        .unary(CLUSTER, "MemberAdd", api, |api, call, request| async move { api.member_add(&call.caller, request).await })
+        .unary(CLUSTER, "MemberRemove", api, |api, call, request| async move { api.member_remove(&call.caller, request).await })
+        .unary(CLUSTER, "MemberUpdate", api, |api, call, request| async move { api.member_update(&call.caller, request).await })
+        .unary(CLUSTER, "MemberList", api, |api, call, request| async move { api.member_list(&call.caller, request).await })
+        .unary(CLUSTER, "MemberPromote", api, |api, call, request| async move { api.member_promote(&call.caller, request).await })
+        .unary(MAINTENANCE, "Alarm", api, |api, call, request| async move { api.alarm(&call.caller, request).await })
+        .unary(MAINTENANCE, "Status", api, |api, call, _: StatusRequest| async move { api.status(&call.caller) })
         // As in etcd, the responses of Defragment and MoveLeader have no header.
         .unary(MAINTENANCE, "Defragment", api, |api, call, _: DefragmentRequest| async move {
-            api.check_admin(&call.caller)?;
-            api.member.background().defragment().await.map(|()| DefragmentResponse::default())
+            api.defragment(&call.caller).await.map(|()| DefragmentResponse::default())
         })
-        .unary(MAINTENANCE, "Hash", api, |api, call, _: HashRequest| async move {
-            api.check_admin(&call.caller)?;
-            api.hash().await
+        .unary(MAINTENANCE, "MoveLeader", api, |api, call, request| async move {
+            api.move_leader(&call.caller, request).await.map(|()| MoveLeaderResponse::default())
         })
-        .unary(MAINTENANCE, "HashKV", api, |api, call, request: HashKvRequest| async move {
-            api.check_admin(&call.caller)?;
-            api.hash_of(request.revision).await
-        })
-        .unary(MAINTENANCE, "MoveLeader", api, |api, call, request: MoveLeaderRequest| async move {
-            api.check_admin(&call.caller)?;
-            api.member.transfer.move_leader(request.target_id).await.map(|()| MoveLeaderResponse::default())
-        })
-        .unary(MAINTENANCE, "Downgrade", api, |api, call, request| async move {
-            api.check_admin(&call.caller)?;
-            api.downgrade(request).await
-        })
+        .unary(MAINTENANCE, "Hash", api, |api, call, _: HashRequest| async move { api.hash(&call.caller).await })
+        .unary(MAINTENANCE, "HashKV", api, |api, call, request| async move { api.hash_kv(&call.caller, request).await })
+        .unary(MAINTENANCE, "Downgrade", api, |api, call, request| async move { api.downgrade(&call.caller, request).await })
         .server_stream(MAINTENANCE, "Snapshot", Some(STREAM_STALL), api, |api, call, _: SnapshotRequest| async move {
-            api.check_admin(&call.caller)?;
-            api.snapshot(&call.headers).await
+            api.snapshot(&call.caller, &call.headers).await
         })
         .unary(HEALTH, "Check", api, |api, _, request| async move { api.health_check(&request) })
         .unary(HEALTH, "List", api, |api, _, _: HealthListRequest| async move { Ok::<_, Error>(api.health_list()) })

@@ -308,6 +308,9 @@ impl Serving {
     pub fn start_on(threads: Arc<ConnectionThreads>, listener: Listener, limits: Arc<Limits>, app: App) -> Self {
         let serving = Serving { tasks: TaskTracker::new(), stop: CancellationToken::new(), cut: CancellationToken::new() };
         let connections = Connections { threads, tasks: serving.tasks.clone(), cut: serving.cut.clone() };
+        if let Security::Tls(tls) | Security::Either(tls) = listener.security() {
+            serving.tasks.spawn(serving.stop.clone().run_until_cancelled_owned(async move { tls.enforce_changes().await }));
+        }
         serving.tasks.spawn(accept(listener, limits, app, connections, serving.stop.clone()));
         serving
     }

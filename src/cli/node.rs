@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::args::{required, values};
 use super::flag::operand;
+use crate::config::credentials::CredentialsOptions;
 use crate::config::parse_duration;
 use crate::error::{Error, Result};
 
@@ -36,6 +37,27 @@ pub enum NodeCommand {
     Remove(String),
     /// Write client credentials into this directory.
     Credentials(PathBuf),
+    /// Write client credentials with other than the default options.
+    IssueCredentials {
+        /// The directory for the files.
+        dir: PathBuf,
+        /// Their name, lifetime and access.
+        options: CredentialsOptions,
+    },
+    /// List the credentials.
+    ListCredentials {
+        /// Whether to print JSON instead of a table.
+        json: bool,
+    },
+    /// Revoke credentials.
+    Revoke {
+        /// Their name or id.
+        name: String,
+        /// Whether to accept an id that the cluster does not know.
+        force: bool,
+    },
+    /// Print a new token.
+    Token,
     /// Replace the cluster's CA.
     RotateCa,
     /// Accept writes again.
@@ -50,13 +72,14 @@ The command reaches the cluster through JOIN, with the KV_TOKEN*, KV_PLAINTEXT a
 pub(super) fn command() -> Command {
     let named = |name| operand(name, "A node's peer address, name or id.");
     let client = || operand("NODE", "A client's peer address, host[:port].");
+    let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help).action(ArgAction::SetTrue);
     // Global, so that they may also come before the subcommand.
-    let switch = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help).action(ArgAction::SetTrue).global(true);
+    let switch = |name, help| flag(name, help).global(true);
     let command = |name: &'static str, about: &'static str| Command::new(name).about(about);
     command("node", "Manage the nodes of a cluster in embedded mode.")
         .after_help(NOTES)
         .subcommand_required(true)
-        .arg(switch("json", "With list: print JSON."))
+        .arg(switch("json", "With list and credentials --list: print JSON."))
         .arg(switch("even-alive", "With replace: replace the server even if it responds."))
         .subcommands([
             command("list", "Show every node: role, zone, address, version, last contact."),
@@ -69,13 +92,27 @@ pub(super) fn command() -> Command {
                 .arg(named("NAME")),
             command("grow", "Promote clients to servers, so that there are three or five.").arg(client().num_args(1..)),
             command("replace", "Promote a client in the place of a dead server.").args([named("SERVER"), client()]),
-            command("remove", "Remove a node for good, or revoke credentials by their id. Drain or replace a server first.")
-                .arg(named("NAME")),
-            command("credentials", "Write ca.crt, client.crt and client.key for etcdctl, in a cluster with TLS from KV_TOKEN.")
-                .arg(operand("DIR", "The directory for the files.")),
+            command("remove", "Remove a node for good. Drain or replace a server first.").arg(named("NAME")),
+            command("credentials", "Write ca.crt, client.crt and client.key for etcdctl, in a cluster with TLS from KV_TOKEN.").args([
+                operand("DIR", "The directory for the files.").required(false).required_unless_present("list"),
+                Arg::new("name").long("name").value_name("NAME").help("The name by which they are listed and revoked."),
+                Arg::new("lifetime").long("lifetime").value_name("DURATION").default_value("8760h").help("How long they are valid."),
+                flag("read-only", "Allow only reads, watches and snapshots."),
+                flag("list", "Show the valid credentials instead.").conflicts_with_all(["DIR", "name", "lifetime", "read-only"]),
+            ]),
+            command("revoke", "Revoke credentials, and end their connections.").args([
+                operand("NAME", "Their name, or their id."),
+                flag("force", "Accept an id that the cluster does not know, such as that of a client that has long been down."),
+            ]),
+            command("token", "Print a new random token for KV_TOKEN."),
             command("rotate-ca", "Replace the CA of a cluster with TLS from KV_TOKEN."),
             command("resume", "Accept writes again in a cluster that became read-only when it met an older one."),
         ])
+}
+
+fn duration(args: &ArgMatches, flag: &str) -> Result<Duration> {
+    let text: String = required(args, flag);
+    parse_duration(&text).map_err(|hint| Error::Config(format!("--{flag} is {text:?}; {hint}")))
 }
 
 pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
@@ -86,17 +123,24 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
         ("grow", false, false) => NodeCommand::Grow(values(args, "NODE").map(Into::into).collect()),
         ("replace", false, even_alive) => NodeCommand::Replace { server: required(args, "SERVER"), by: required(args, "NODE"), even_alive },
         ("remove", false, false) => NodeCommand::Remove(required(args, "NAME")),
-        ("credentials", false, false) => NodeCommand::Credentials(required(args, "DIR")),
+        ("credentials", json, false) if args.get_flag("list") => NodeCommand::ListCredentials { json },
+        ("credentials", false, false) => {
+            let name = values(args, "name").last().unwrap_or_default().into();
+            let options = CredentialsOptions { name, lifetime: duration(args, "lifetime")?, is_read_only: args.get_flag("read-only") };
+            let dir = required(args, "DIR");
+            if options == CredentialsOptions::default() {
+                NodeCommand::Credentials(dir)
+            } else {
+                NodeCommand::IssueCredentials { dir, options }
+            }
+        }
+        ("revoke", false, false) => NodeCommand::Revoke { name: required(args, "NAME"), force: args.get_flag("force") },
+        ("token", false, false) => NodeCommand::Token,
         ("rotate-ca", false, false) => NodeCommand::RotateCa,
         ("resume", false, false) => NodeCommand::Resume,
-        ("wait", false, false) => {
-            let timeout: String = required(args, "timeout");
-            NodeCommand::Wait(parse_duration(&timeout).map_err(|hint| Error::Config(format!("--timeout is {timeout:?}; {hint}")))?)
-        }
+        ("wait", false, false) => NodeCommand::Wait(duration(args, "timeout")?),
         _ => {
-            return Err(Error::Config(
-                "--json applies only to `quorate node list`, and --even-alive only to `quorate node replace`".into(),
-            ));
+            return Err(Error::Config("--json applies only to lists, and --even-alive only to `quorate node replace`".into()));
         }
     })
 }

@@ -44,6 +44,11 @@ fn prefixes(value: &str) -> Parsed<Vec<String>> {
     Ok(mirror_prefixes(value))
 }
 
+fn origins(value: &str) -> Parsed<Vec<String>> {
+    let origins = list(value)?;
+    if origins.iter().any(|origin| origin == "*") { Err("name each origin, such as https://example.org".into()) } else { Ok(origins) }
+}
+
 fn metrics_urls(value: &str) -> Parsed<Vec<Url>> {
     Some(value).filter(|value| !value.is_empty()).map(|value| url(value, false)).into_iter().collect()
 }
@@ -87,6 +92,8 @@ static FLAGS: &[Flag<ProxySettings>] = &[
     set!(LISTEN, "tls-min-version", Text, "TLS1.2", "Minimum TLS version: TLS1.2 or TLS1.3.", config.server.tls_min_version = one_of(MIN_VERSIONS)),
     set!(LISTEN, "tls-max-version", Text, "", "Maximum TLS version: TLS1.2 or TLS1.3. Empty: the newest supported.", config.server.tls_max_version = one_of(MAX_VERSIONS)),
     set!(LISTEN, "listen-cipher-suites", List, "", "Comma-separated TLS 1.2 cipher suites to allow. Empty: all supported.", config.server.cipher_suites = list),
+    set!(LISTEN, "cors", List, "", "Comma-separated origins whose web pages may send requests, such as https://example.org. Empty: none.", config.server.cors = origins),
+    set!(LISTEN, "host-whitelist", List, "", "Comma-separated host names by which HTTP clients may address the proxy without TLS. Empty: all.", config.server.host_whitelist = list),
     set!(LISTEN, "max-send-bytes", Number, "1572864", "Maximum size of a request.", config.server.max_request_bytes = uint),
     set!(LISTEN, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent streams of a connection; never more than 16384.", config.server.max_concurrent_streams = uint),
     set!(LISTEN, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.server.grpc_keepalive_interval = parse_duration),

@@ -145,7 +145,14 @@ fn node_flags_may_come_anywhere_but_only_with_their_command() {
     ] {
         assert!(matches!(invocation(line), Ok(Invocation::Node(command)) if command == expected), "{line}");
     }
-    for (line, culprit) in [("node grow", "<NODE>"), ("node remove a --json", "--json"), ("node", "rotate-ca"), ("embed now", "'now'")] {
+    for (line, culprit) in [
+        ("node grow", "<NODE>"),
+        ("node remove a --json", "--json"),
+        ("node", "rotate-ca"),
+        ("node credentials", "<DIR>"),
+        ("node credentials d --list", "--list"),
+        ("embed now", "'now'"),
+    ] {
         let error = invocation(line).err().unwrap().to_string();
         assert!(error.contains(culprit), "{line}: {error}");
     }

@@ -9,8 +9,8 @@ use super::in_process::InProcess;
 use super::remote::RemoteBackend;
 use super::runtime::Task;
 use super::{LeaseTime, Result};
+use crate::api::methods::{self, CallKind};
 use crate::error::Error;
-use crate::mvcc::txn::is_read_only;
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
@@ -30,9 +30,9 @@ pub(super) enum ClientBackend {
 }
 
 /// Defines the calls that all backends support. Remote futures are many times larger, so they are boxed. The expression after a signature
-/// says whether a call in flight is repeated when a [`Router`] changes its route.
+/// is the call's kind. An idempotent call in flight is repeated when a [`Router`] changes its route.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $call:ident($($arg:ident: $type:ty),*) -> $output:ty, $is_repeatable:expr;)*) => {
+    ($($(#[$doc:meta])* $call:ident($($arg:ident: $type:ty),*) -> $output:ty, $kind:expr;)*) => {
         impl ClientBackend {
             $($(#[$doc])*
             pub async fn $call(&self, $($arg: $type),*) -> Result<$output> {
@@ -54,7 +54,7 @@ macro_rules! calls {
                         tokio::select! {
                             biased;
                             outcome = call.instrument(span.clone()) => break outcome,
-                            () = route.replaced.cancelled(), if $is_repeatable => {}
+                            () = route.replaced.cancelled(), if $kind.is_idempotent => {}
                         }
                     },
                 }
@@ -64,36 +64,36 @@ macro_rules! calls {
 }
 
 calls! {
-    range(request: RangeRequest) -> RangeResponse, true;
-    put(request: PutRequest) -> PutResponse, false;
-    delete_range(request: DeleteRangeRequest) -> DeleteRangeResponse, false;
-    txn(request: TxnRequest) -> TxnResponse, is_read_only(&request);
-    compact(request: CompactionRequest) -> CompactionResponse, false;
-    lease_grant(request: LeaseGrantRequest) -> LeaseGrantResponse, false;
-    lease_revoke(request: LeaseRevokeRequest) -> LeaseRevokeResponse, false;
+    range(request: RangeRequest) -> RangeResponse, methods::RANGE.kind;
+    put(request: PutRequest) -> PutResponse, methods::PUT.kind;
+    delete_range(request: DeleteRangeRequest) -> DeleteRangeResponse, methods::DELETE_RANGE.kind;
+    txn(request: TxnRequest) -> TxnResponse, CallKind::of_txn(&request);
+    compact(request: CompactionRequest) -> CompactionResponse, methods::COMPACT.kind;
+    lease_grant(request: LeaseGrantRequest) -> LeaseGrantResponse, methods::LEASE_GRANT.kind;
+    lease_revoke(request: LeaseRevokeRequest) -> LeaseRevokeResponse, methods::LEASE_REVOKE.kind;
     /// Renews a lease, and returns its TTL, or 0 if the lease does not exist.
-    lease_renew(id: i64) -> i64, true;
+    lease_renew(id: i64) -> i64, methods::LEASE_KEEP_ALIVE.kind;
     /// As `lease_renew`, for a lease that is about to expire: if the current member does not respond within `timeout`, all members are
     /// tried. On a retry, all members are tried immediately.
-    lease_renew_urgently(id: i64, timeout: Duration, is_retry: bool) -> i64, true;
-    lease_time_to_live(id: i64) -> Option<LeaseTime>, true;
-    leases() -> Vec<i64>, true;
-    alarm(request: AlarmRequest) -> AlarmResponse, false;
-    member_list() -> Vec<Member>, true;
-    member_status() -> StatusResponse, true;
-    hash_kv(request: HashKvRequest) -> HashKvResponse, false;
-    defragment() -> (), false;
-    member_add(request: etcdserverpb::MemberAddRequest) -> etcdserverpb::MemberAddResponse, false;
-    member_promote(request: etcdserverpb::MemberPromoteRequest) -> etcdserverpb::MemberPromoteResponse, false;
-    member_update(request: etcdserverpb::MemberUpdateRequest) -> etcdserverpb::MemberUpdateResponse, false;
-    member_remove(request: etcdserverpb::MemberRemoveRequest) -> etcdserverpb::MemberRemoveResponse, false;
-    move_leader(request: etcdserverpb::MoveLeaderRequest) -> (), false;
-    change_auth(change: Change) -> (), false;
-    auth_status(request: etcdserverpb::AuthStatusRequest) -> etcdserverpb::AuthStatusResponse, true;
-    user_get(request: etcdserverpb::AuthUserGetRequest) -> etcdserverpb::AuthUserGetResponse, true;
-    user_list(request: etcdserverpb::AuthUserListRequest) -> etcdserverpb::AuthUserListResponse, true;
-    role_get(request: etcdserverpb::AuthRoleGetRequest) -> etcdserverpb::AuthRoleGetResponse, true;
-    role_list(request: etcdserverpb::AuthRoleListRequest) -> etcdserverpb::AuthRoleListResponse, true;
+    lease_renew_urgently(id: i64, timeout: Duration, is_retry: bool) -> i64, methods::LEASE_KEEP_ALIVE.kind;
+    lease_time_to_live(id: i64) -> Option<LeaseTime>, methods::LEASE_TIME_TO_LIVE.kind;
+    leases() -> Vec<i64>, methods::LEASE_LEASES.kind;
+    alarm(request: AlarmRequest) -> AlarmResponse, CallKind::of_alarm(&request);
+    member_list() -> Vec<Member>, methods::MEMBER_LIST.kind;
+    member_status() -> StatusResponse, methods::STATUS.kind;
+    hash_kv(request: HashKvRequest) -> HashKvResponse, methods::HASH_KV.kind;
+    defragment() -> (), methods::DEFRAGMENT.kind;
+    member_add(request: etcdserverpb::MemberAddRequest) -> etcdserverpb::MemberAddResponse, methods::MEMBER_ADD.kind;
+    member_promote(request: etcdserverpb::MemberPromoteRequest) -> etcdserverpb::MemberPromoteResponse, methods::MEMBER_PROMOTE.kind;
+    member_update(request: etcdserverpb::MemberUpdateRequest) -> etcdserverpb::MemberUpdateResponse, methods::MEMBER_UPDATE.kind;
+    member_remove(request: etcdserverpb::MemberRemoveRequest) -> etcdserverpb::MemberRemoveResponse, methods::MEMBER_REMOVE.kind;
+    move_leader(request: etcdserverpb::MoveLeaderRequest) -> (), methods::MOVE_LEADER.kind;
+    change_auth(change: Change) -> (), methods::of_auth_change(&change).kind;
+    auth_status(request: etcdserverpb::AuthStatusRequest) -> etcdserverpb::AuthStatusResponse, methods::AUTH_STATUS.kind;
+    user_get(request: etcdserverpb::AuthUserGetRequest) -> etcdserverpb::AuthUserGetResponse, methods::USER_GET.kind;
+    user_list(request: etcdserverpb::AuthUserListRequest) -> etcdserverpb::AuthUserListResponse, methods::USER_LIST.kind;
+    role_get(request: etcdserverpb::AuthRoleGetRequest) -> etcdserverpb::AuthRoleGetResponse, methods::ROLE_GET.kind;
+    role_list(request: etcdserverpb::AuthRoleListRequest) -> etcdserverpb::AuthRoleListResponse, methods::ROLE_LIST.kind;
 }
 
 /// A backend that a call can go to directly.

@@ -11,9 +11,10 @@ use tonic::metadata::MetadataMap;
 
 use super::backend::ClientBackend;
 use super::mirror::watcher::MirrorWatch;
-use super::remote::{CallKind, RemoteBackend};
+use super::remote::RemoteBackend;
 use super::watch::AnyWatch;
 use super::{Client, Gate, Mirror, Watcher};
+use crate::api::methods::Method;
 use crate::error::{ApplyError, Result};
 use crate::member::Member;
 use crate::proto::RawMessage;
@@ -41,22 +42,21 @@ impl Client {
     }
 
     /// Forwards a unary call.
-    pub(crate) async fn forward(&self, kind: CallKind, path: &str, request: RawMessage) -> Result<RawMessage> {
-        if kind.needs_leader {
+    pub(crate) async fn forward(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
+        if method.kind.needs_leader {
             self.check_writable().await?;
         }
-        self.remote_backend()?.unary(kind, path, request).await
+        self.remote_backend()?.unary(method, request).await
     }
 
     /// Forwards a call with one request and a stream of responses.
     pub(crate) async fn forward_stream(
         &self,
-        kind: CallKind,
-        path: &str,
+        method: Method,
         request: RawMessage,
         metadata: &MetadataMap,
     ) -> Result<BoxStream<'static, Result<RawMessage>>> {
-        self.remote_backend()?.stream(kind, path, request, metadata).await
+        self.remote_backend()?.stream(method, request, metadata).await
     }
 
     /// Forwards one message of a LeaseKeepAlive stream.

@@ -1,4 +1,4 @@
-//! The in-process backend: calls go directly to the member.
+//! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -23,7 +23,6 @@ use crate::proto::etcdserverpb::{
     RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use crate::proto::internal::auth_change::Change;
-use crate::util::sync::lock;
 
 #[derive(Clone)]
 pub(super) struct InProcess {
@@ -50,14 +49,6 @@ impl InProcess {
             Identity::User(name) => Caller::user(name, self.member.auth().revision()),
             Identity::Client(credentials) => credentials.caller(&self.member).unwrap_or_else(|_| Caller::invalid()),
         }
-    }
-
-    /// Checks that the caller may administer the cluster.
-    fn check_admin(&self) -> Result<()> {
-        // Get the caller first, here and below: `caller()` also locks the auth state, so calling it while holding `auth()` deadlocks if a
-        // writer is waiting.
-        let caller = self.caller();
-        Ok(self.member.auth().check_admin(&caller)?)
     }
 
     /// Makes a request on behalf of the caller. Retries if the users changed while it was queued, in which case it was not executed.
@@ -97,24 +88,19 @@ impl InProcess {
     }
 
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
-        self.check_admin()?;
-        self.written(self.member.compact(request)).await
+        self.written(self.api.compact(&self.caller(), request)).await
     }
 
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
-        let caller = self.caller();
-        self.member.auth().check_known(&caller)?;
-        self.written(self.member.lease_grant(request)).await
+        self.written(self.api.lease_grant(&self.caller(), request)).await
     }
 
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
-        self.written(self.as_caller(request, |caller, request| self.member.lease_revoke(caller, request))).await
+        self.written(self.as_caller(request, |caller, request| self.api.lease_revoke(caller, request))).await
     }
 
     pub async fn lease_renew(&self, id: i64) -> Result<i64> {
-        let caller = self.caller();
-        self.member.auth().check_lease_write(&caller, id, &lock(&self.member.machine.lessor))?;
-        self.member.leases.renew(id).await
+        Ok(self.api.keep_alive(&self.caller(), etcdserverpb::LeaseKeepAliveRequest { id }).await?.ttl)
     }
 
     /// The member forwards the renewal to the leader, and retries every few milliseconds while there is no leader.
@@ -123,55 +109,43 @@ impl InProcess {
     }
 
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
-        self.member.reads.barrier().await?;
-        let remaining = self.member.leases.remaining(id).await?;
-        // Check permissions only now, because keys may have been attached to the lease in the meantime.
-        let caller = self.caller();
-        self.member.auth().check_lease_read(&caller, id, &lock(&self.member.machine.lessor))?;
-        let found = lock(&self.member.machine.lessor).time_to_live(id, self.member.machine.now(), true);
-        Ok(found.filter(|_| remaining >= 0).map(|found| LeaseTime { granted: found.granted, remaining, keys: found.keys }))
+        let request = etcdserverpb::LeaseTimeToLiveRequest { id, keys: true };
+        let lease = self.as_caller(request, |caller, request| async move { self.api.time_to_live(&caller, request).await }).await?;
+        Ok((lease.ttl >= 0).then_some(LeaseTime { granted: lease.granted_ttl, remaining: lease.ttl, keys: lease.keys }))
     }
 
     pub async fn leases(&self) -> Result<Vec<i64>> {
         self.member.reads.barrier().await?;
-        let leases = lock(&self.member.machine.lessor).leases();
-        self.api.check_leases(&self.caller(), &leases)?;
-        Ok(leases)
+        Ok(self.api.leases(&self.caller())?.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
-        self.api.check_alarm(&self.caller(), &request)?;
-        self.written(self.member.alarm(request)).await
+        self.written(self.api.alarm(&self.caller(), request)).await
     }
 
     pub async fn member_list(&self) -> Result<Vec<etcdserverpb::Member>> {
-        self.member.reads.barrier().await?;
-        Ok(self.api.members())
+        Ok(self.api.member_list(&self.caller(), etcdserverpb::MemberListRequest { linearizable: true }).await?.members)
     }
 
     pub async fn member_status(&self) -> Result<StatusResponse> {
         self.check_running()?;
-        Ok(self.api.status_now())
+        self.api.status(&self.caller())
     }
 
     pub async fn hash_kv(&self, request: HashKvRequest) -> Result<HashKvResponse> {
-        self.check_admin()?;
-        self.api.hash_of(request.revision).await
+        self.api.hash_kv(&self.caller(), request).await
     }
 
     pub async fn defragment(&self) -> Result<()> {
-        self.check_admin()?;
-        self.member.background().defragment().await
+        self.api.defragment(&self.caller()).await
     }
 
     pub async fn backup(&self) -> Result<Backup> {
-        self.check_admin()?;
-        Backup::start(self.member.clone(), true).await
+        self.api.backup(&self.caller(), true).await
     }
 
     pub async fn move_leader(&self, request: etcdserverpb::MoveLeaderRequest) -> Result<()> {
-        self.check_admin()?;
-        self.member.transfer.move_leader(request.target_id).await
+        self.api.move_leader(&self.caller(), request).await
     }
 
     pub async fn change_auth(&self, change: Change) -> Result<()> {
@@ -220,8 +194,7 @@ macro_rules! member_changes {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         impl InProcess {
             $(pub async fn $call(&self, request: etcdserverpb::$request) -> Result<etcdserverpb::$response> {
-                self.check_admin()?;
-                self.written(self.api.$call(request)).await
+                self.written(self.api.$call(&self.caller(), request)).await
             })*
         }
     };

@@ -36,9 +36,9 @@ use tonic::{Request, Response, Status, Streaming};
 use super::runtime::{RuntimeShutdown, Task, Timers};
 use super::{LeaseTime, RETRY_BACKOFF};
 use crate::api::maintenance::BACKUP;
+use crate::api::methods::{self, CallKind};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::txn;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -48,7 +48,7 @@ use crate::proto::etcdserverpb::{
     DeleteRangeResponse, HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, Member, MemberListRequest,
     PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-    TxnRequest, TxnResponse, WatchCreateRequest, alarm_request::AlarmAction,
+    TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use crate::util::sync::lock;
 use auth::channel::{AuthChannel, Forwarded};
@@ -111,31 +111,6 @@ pub(super) struct LastKnown {
     pub members: Vec<Member>,
     pub alarms: Vec<AlarmMember>,
     pub status: StatusResponse,
-}
-
-/// How to make a call and when to repeat it.
-#[derive(Clone, Copy)]
-pub(crate) struct CallKind {
-    /// The call changes nothing, or executing it twice has the same effect as executing it once.
-    is_idempotent: bool,
-    /// The call has no timeout.
-    is_unlimited: bool,
-    /// A member without a leader rejects the call.
-    pub(super) needs_leader: bool,
-    /// Only the leader accepts the call.
-    is_for_leader: bool,
-}
-
-impl CallKind {
-    pub const WRITE: CallKind = CallKind { is_idempotent: false, is_unlimited: false, needs_leader: true, is_for_leader: false };
-    pub const FOR_LEADER: CallKind = CallKind { is_for_leader: true, ..CallKind::WRITE };
-    pub const READ: CallKind = CallKind { is_idempotent: true, ..CallKind::WRITE };
-    /// A read that one member serves without contacting other members.
-    pub const LOCAL_READ: CallKind = CallKind { needs_leader: false, ..CallKind::READ };
-
-    pub const fn unlimited(self) -> CallKind {
-        CallKind { is_unlimited: true, ..self }
-    }
 }
 
 /// Builds a request that a member will reject if it has no leader.
@@ -320,7 +295,8 @@ impl RemoteBackend {
     }
 
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
-        let response = self.call(CallKind::WRITE, request, |to, request| async move { leases(to).lease_grant(request).await }).await?;
+        let response =
+            self.call(methods::LEASE_GRANT.kind, request, |to, request| async move { leases(to).lease_grant(request).await }).await?;
         if response.error.is_empty() { Ok(response) } else { Err(Error::Refused { code: 2, message: response.error }) }
     }
 
@@ -329,7 +305,7 @@ impl RemoteBackend {
     }
 
     pub async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
-        self.call(CallKind::READ, id, |to, id| keep_alive(to, id.into_inner())).await
+        self.call(methods::LEASE_KEEP_ALIVE.kind, id, |to, id| keep_alive(to, id.into_inner())).await
     }
 
     /// Renews a lease that expires soon: see [`renew`].
@@ -376,7 +352,8 @@ impl RemoteBackend {
 
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
         let request = LeaseTimeToLiveRequest { id, keys: true };
-        let lease = self.call(CallKind::READ, request, |to, request| async move { leases(to).lease_time_to_live(request).await }).await?;
+        let kind = methods::LEASE_TIME_TO_LIVE.kind;
+        let lease = self.call(kind, request, |to, request| async move { leases(to).lease_time_to_live(request).await }).await?;
         let mut keys = lease.keys;
         keys.sort_unstable();
         Ok((lease.ttl >= 0).then_some(LeaseTime { granted: lease.granted_ttl, remaining: lease.ttl, keys }))
@@ -384,15 +361,15 @@ impl RemoteBackend {
 
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let request = LeaseLeasesRequest {};
-        let response = self.call(CallKind::READ, request, |to, request| async move { leases(to).lease_leases(request).await }).await?;
+        let kind = methods::LEASE_LEASES.kind.linearizable(true);
+        let response = self.call(kind, request, |to, request| async move { leases(to).lease_leases(request).await }).await?;
         Ok(response.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
-        let is_read = request.action == AlarmAction::Get as i32;
-        let kind = if is_read { CallKind::READ } else { CallKind::WRITE };
+        let kind = CallKind::of_alarm(&request);
         let response = self.call(kind, request, |to, request| async move { maintenance(to).alarm(request).await }).await?;
-        if is_read {
+        if kind.is_read {
             lock(&self.shared.last_known).alarms.clone_from(&response.alarms);
         }
         Ok(response)
@@ -400,7 +377,7 @@ impl RemoteBackend {
 
     pub async fn member_list(&self) -> Result<Vec<Member>> {
         let request = MemberListRequest { linearizable: !self.shared.is_pinned };
-        let kind = if request.linearizable { CallKind::READ } else { CallKind::LOCAL_READ };
+        let kind = methods::MEMBER_LIST.kind.linearizable(request.linearizable);
         let response = self.call(kind, request, |to, request| async move { ClusterClient::new(to.channel).member_list(request).await });
         let mut members = response.await?.members;
         members.sort_unstable_by_key(|member| member.id);
@@ -410,20 +387,19 @@ impl RemoteBackend {
 
     pub async fn member_status(&self) -> Result<StatusResponse> {
         let request = StatusRequest {};
-        let status = self.call(CallKind::LOCAL_READ, request, |to, request| async move { maintenance(to).status(request).await }).await?;
+        let status = self.call(methods::STATUS.kind, request, |to, request| async move { maintenance(to).status(request).await }).await?;
         self.note_revision(&status.header);
         lock(&self.shared.last_known).status.clone_from(&status);
         Ok(status)
     }
 
     pub async fn defragment(&self) -> Result<()> {
-        let (kind, request) = (CallKind::LOCAL_READ.unlimited(), DefragmentRequest {});
-        self.call(kind, request, |to, request| async move { maintenance(to).defragment(request).await }).await.map(drop)
+        let kind = methods::DEFRAGMENT.kind;
+        self.call(kind, DefragmentRequest {}, |to, request| async move { maintenance(to).defragment(request).await }).await.map(drop)
     }
 
     pub async fn backup(&self) -> Result<RemoteBackup> {
-        let (kind, request) = (CallKind::LOCAL_READ.unlimited(), SnapshotRequest {});
-        let backup = self.call(kind, request, |to, mut request: Request<_>| async move {
+        let backup = self.call(methods::SNAPSHOT.kind, SnapshotRequest {}, |to, mut request: Request<_>| async move {
             request.metadata_mut().insert(BACKUP, AsciiMetadataValue::from_static("true"));
             maintenance(to).snapshot(request).await
         });
@@ -450,17 +426,13 @@ macro_rules! calls {
 }
 
 calls! {
-    range(RangeRequest) -> RangeResponse: kv, |request| if request.serializable { CallKind::LOCAL_READ } else { CallKind::READ };
-    put(PutRequest) -> PutResponse: kv, |_| CallKind::WRITE;
-    delete_range(DeleteRangeRequest) -> DeleteRangeResponse: kv, |_| CallKind::WRITE;
-    txn(TxnRequest) -> TxnResponse: kv, |request| match (txn::is_read_only(request), txn::is_serializable(request)) {
-        (true, true) => CallKind::LOCAL_READ,
-        (true, false) => CallKind::READ,
-        (false, _) => CallKind::WRITE,
-    };
-    compact(CompactionRequest) -> CompactionResponse: kv, |request| CallKind { is_unlimited: request.physical, ..CallKind::WRITE };
-    lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse: leases, |_| CallKind::WRITE;
-    hash_kv(HashKvRequest) -> HashKvResponse: maintenance, |_| CallKind::LOCAL_READ.unlimited();
+    range(RangeRequest) -> RangeResponse: kv, CallKind::of_range;
+    put(PutRequest) -> PutResponse: kv, |_| methods::PUT.kind;
+    delete_range(DeleteRangeRequest) -> DeleteRangeResponse: kv, |_| methods::DELETE_RANGE.kind;
+    txn(TxnRequest) -> TxnResponse: kv, CallKind::of_txn;
+    compact(CompactionRequest) -> CompactionResponse: kv, CallKind::of_compaction;
+    lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse: leases, |_| methods::LEASE_REVOKE.kind;
+    hash_kv(HashKvRequest) -> HashKvResponse: maintenance, |_| methods::HASH_KV.kind;
 }
 
 // The size of responses is not limited, because it depends on what the caller requested.

@@ -24,7 +24,7 @@ pub struct ProxyConfig {
     /// Whether the endpoints' certificates are accepted without verification.
     pub insecure_skip_tls_verify: bool,
     /// The proxy's own listeners. Only the settings for client and metrics listeners apply: their URLs, TLS, limits and keepalive, and the
-    /// data directory for generated certificates.
+    /// data directory for generated certificates. Web pages are refused unless `cors` names their origin.
     pub server: Config,
     /// The address that the member list reports instead of the real members. If empty, the real members are reported.
     pub advertise_client_url: String,

@@ -14,7 +14,6 @@
 //! ```
 
 use std::collections::{BTreeSet, VecDeque};
-use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,14 +26,19 @@ use super::config::{Backend, EmbedConfig, PEER_PORT, PROMOTE_TIMEOUT, address};
 use super::probe::nodes::ADDRESSES_MAX;
 use super::security::Security;
 use crate::config::{INTERNET, source_ip};
-use crate::embed::cluster::refusal::{AMBIGUOUS, NO_OWN_CA, NOT_A_NODE, UNREACHABLE, not_embedded};
+use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_embedded};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::founding::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode, Outcome};
-use crate::storage::files::{make_dir, write_whole};
-use crate::tls::{NodeKey, certificate_pem};
+use crate::tls::NodeKey;
+
+mod credentials;
+
+pub use credentials::CredentialsSummary;
+
+pub use crate::config::credentials::CredentialsOptions;
 
 /// Timeout for a server to execute a request. It exceeds the timeout of the membership change itself.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -220,23 +224,6 @@ impl Admin {
             }
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Writes `ca.crt`, `client.crt` and `client.key` for etcd's clients into a directory. They are valid for a year, or until the CA is
-    /// rotated. Returns the id of the credentials; to revoke them, remove that id like a node.
-    ///
-    /// # Errors
-    /// See [`Admin`]; `Io`.
-    pub async fn write_credentials(&self, dir: &Path) -> Result<String> {
-        let no_ca = || ineligible(NO_OWN_CA, "credentials exist only with certificates from KV_TOKEN");
-        let key = self.dialer.tls.as_ref().ok_or_else(no_ca)?.key();
-        let Outcome { certificate, authorities, .. } = self.send_to_server(&Request::Command(Kind::Credentials(Hello {}))).await?;
-        let authorities: String = authorities.iter().map(|der| certificate_pem(der)).collect();
-        make_dir(dir)?;
-        for (name, content) in [("ca.crt", authorities), ("client.key", key.to_pem()), ("client.crt", certificate_pem(&certificate))] {
-            write_whole(dir, name, content.as_bytes())?;
-        }
-        Ok(NodeId(key.derived_id()).to_string())
     }
 
     /// Replaces the cluster's CA. Within a minute all running nodes have certificates from the new CA, and the old CA is no longer trusted.

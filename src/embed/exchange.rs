@@ -366,12 +366,12 @@ impl NodeContext {
             Some(_) => return self.log_refusal(Some(who.node), "another key is pinned to the node's id, or no more keys can be pinned"),
             None => None,
         };
-        if report.record_digest != self.record.digest() {
+        if !self.record.digest().is_reported(report) {
             let gets_keys = identity.is_some() && report.member != 0 && !response.is_member_removed && self.is_server(who.node);
             response.record = Some(self.record.get(|record| if gets_keys { record.clone() } else { record.public() }));
         }
         if let (Some(identity), Some(certificates)) = (identity.filter(|_| theirs.wants_certificate), &self.certificates) {
-            let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };
+            let subject = Subject { node: identity.node, key: identity.key.clone(), server: None, is_read_only: false };
             // Issuing fails if this server has just started and lacks the CA's key. The node then asks again in its next poll.
             response.certificate = certificates::issue(&self.record, &subject, certificates.lifetime).unwrap_or_default().into();
         }

@@ -41,7 +41,7 @@
 //! | `NotAClient` | the node is a server, or was removed |
 //! | `NotEligible` | the node has `KV_ELIGIBLE=false`, or was drained |
 //! | `NoClient` | no eligible client is up to take a drained server's place |
-//! | `NotANode` | no node has this name |
+//! | `NotANode` | no node and no credentials have this name or id |
 //! | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |
 //! | `SameNode`, `AlreadyMember`, `AddressTaken` | two addresses point to the same node; the node was already promoted; another server has the node's address |
 //! | `NotAServer`, `Ambiguous` | no server has this name; or several servers have it, so use the address, or the id |
@@ -77,7 +77,9 @@ use crate::error::{Error, Result};
 use crate::member::membership::promotion::reason;
 
 pub(super) mod commands;
+mod credentials;
 pub(super) mod promote;
+mod record_change;
 pub(super) mod requests;
 pub(super) mod sync;
 

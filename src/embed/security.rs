@@ -16,7 +16,7 @@
 //!
 //! # Invariants
 //! - A node with certificates never talks to another node in plain text, except with `KV_TLS_MODE=prepare`. That mode is the only way for a
-//!   running cluster to change its kind of transport.
+//!   running cluster to change its kind of transport, and it has no effect once the move is finished.
 //! - The files are read when the node starts, before anything else, and again when they change. Errors name the variable.
 
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use std::time::Duration;
 use super::bootstrap::client::{CONNECT_TIMEOUT, Dialer, is_tls};
 use super::bootstrap::paxos::{NodeId, NodeState, Role};
 use super::config::tls::{ETCD, NODES, PEERS, older_tokens};
-use super::config::{Backend, EmbedConfig};
+use super::config::{Backend, EmbedConfig, TlsMode};
 use crate::channel::ChannelConnector;
 use crate::client::RemoteOptions;
 use crate::config::Url;
@@ -96,6 +96,9 @@ impl Security {
             ca_setting: NODES.ca,
             tls_hint: HINT,
         };
+        if config.backend == Backend::Embedded && config.token.is_weak() {
+            tracing::warn!("KV_TOKEN is easy to guess; `quorate node token` prints a strong one");
+        }
         let dialer = Dialer { token: config.token.clone(), older_tokens: older_tokens(config), connector, tls: None };
         Ok(Security { dialer, acceptor, options, node: None })
     }
@@ -111,6 +114,17 @@ impl Security {
         (self.options.connector, self.dialer.connector.tls) = (Some(connector.clone()), Some(connector));
         (self.acceptor, self.dialer.tls, self.node) = (Some(tls.peer_acceptor()?), Some(tls), Some(node));
         Ok(())
+    }
+}
+
+/// Ignores `KV_TLS_MODE=prepare` once all servers of the node's cluster require TLS, so that a stale setting cannot reopen plain text.
+pub(super) fn keep_finished_move(config: &mut EmbedConfig, security: &mut Security, state: &NodeState) {
+    let has_moved = state.known().is_some_and(|known| known.servers.iter().all(|server| is_tls(&server.peer_url)));
+    if config.tls_mode == TlsMode::Prepare && has_moved {
+        tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
+        config.tls_mode = TlsMode::Required;
+        config.plaintext = false;
+        security.dialer.older_tokens = older_tokens(config);
     }
 }
 

@@ -13,9 +13,10 @@ use tonic::{Code, Status};
 use super::Proxy;
 use super::watch::WatchService;
 use crate::api::maintenance::BACKUP;
+use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
-use crate::client::{CallKind, Client, READ_ONLY};
+use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
@@ -32,31 +33,10 @@ const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";
 const CLUSTER: &str = "etcdserverpb.Cluster";
 const MAINTENANCE: &str = "etcdserverpb.Maintenance";
-const AUTH: &str = "etcdserverpb.Auth";
-const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// The unary methods that are forwarded unchanged, grouped by service and retry policy.
-const FORWARDED: &[(&str, CallKind, &[&str])] = &[
-    (LEASE, CallKind::WRITE, &["LeaseGrant", "LeaseRevoke"]),
-    (LEASE, CallKind::LOCAL_READ, &["LeaseLeases"]),
-    (CLUSTER, CallKind::WRITE, &["MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote"]),
-    (MAINTENANCE, CallKind::WRITE, &["Alarm", "Downgrade"]),
-    (MAINTENANCE, CallKind::FOR_LEADER, &["MoveLeader"]),
-    (MAINTENANCE, CallKind::LOCAL_READ, &["Status"]),
-    (MAINTENANCE, CallKind::LOCAL_READ.unlimited(), &["Defragment", "Hash", "HashKV"]),
-    (AUTH, CallKind::READ, &["Authenticate", "AuthStatus", "UserGet", "UserList", "RoleGet", "RoleList"]),
-    (AUTH, CallKind::WRITE, &["AuthEnable", "AuthDisable", "UserAdd", "UserDelete", "UserChangePassword", "UserGrantRole"]),
-    (AUTH, CallKind::WRITE, &["UserRevokeRole", "RoleAdd", "RoleDelete", "RoleGrantPermission", "RoleRevokePermission"]),
-    (LOCK, CallKind::WRITE.unlimited(), &["Lock"]),
-    (LOCK, CallKind::WRITE, &["Unlock"]),
-    (ELECTION, CallKind::WRITE.unlimited(), &["Campaign"]),
-    (ELECTION, CallKind::WRITE, &["Proclaim", "Resign"]),
-    (ELECTION, CallKind::READ, &["Leader"]),
-];
 
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
@@ -104,7 +84,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move {
             match &proxy.proxies {
                 Some(proxies) => Ok(RawMessage::of(&proxies.list().await)),
-                None => proxy.caller(&call).forward(CallKind::LOCAL_READ, "/etcdserverpb.Cluster/MemberList", request).await,
+                None => proxy.caller(&call).forward(methods::MEMBER_LIST, request).await,
             }
         })
         .server_stream(MAINTENANCE, "Snapshot", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
@@ -112,23 +92,21 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
             metadata
                 .as_mut()
                 .extend(call.headers.iter().filter(|(name, _)| *name == BACKUP).map(|(name, value)| (name.clone(), value.clone())));
-            let kind = CallKind::LOCAL_READ.unlimited();
-            proxy.caller(&call).forward_stream(kind, "/etcdserverpb.Maintenance/Snapshot", request, &metadata).await
+            proxy.caller(&call).forward_stream(methods::SNAPSHOT, request, &metadata).await
         })
         .server_stream(ELECTION, "Observe", None, proxy, |proxy, call, request| async move {
-            let kind = CallKind::LOCAL_READ.unlimited();
-            proxy.caller(&call).forward_stream(kind, "/v3electionpb.Election/Observe", request, &MetadataMap::new()).await
+            proxy.caller(&call).forward_stream(methods::OBSERVE, request, &MetadataMap::new()).await
         })
         .unary("grpc.health.v1.Health", "Check", proxy, |_, _, _: HealthCheckRequest| async {
             Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
         })
         .services(Routes::new(watch));
-    for &(service, kind, methods) in FORWARDED {
-        for method in methods {
-            let state = (proxy.clone(), Arc::<str>::from(format!("/{service}/{method}")));
-            router = router.unary(service, method, &state, move |(proxy, path), call, request| async move {
-                proxy.caller(&call).forward(kind, &path, request).await
-            });
+    // All other methods are unary, and are forwarded unchanged.
+    for &method in methods::ALL {
+        if !router.has_method(method.path) {
+            let forward =
+                move |proxy: Arc<Proxy>, call: CallInfo, request| async move { proxy.caller(&call).forward(method, request).await };
+            router = router.unary(method.service, method.name, proxy, forward);
         }
     }
     router
@@ -200,8 +178,8 @@ impl Proxy {
             Some(response) => response,
             None if is_mirrored || self.has_namespace || self.orders_reads || client.is_store_lost() => self.range(client, request).await?,
             None => {
-                let kind = if request.serializable { CallKind::LOCAL_READ } else { CallKind::READ };
-                return client.forward_stream(kind, "/etcdserverpb.KV/RangeStream", RawMessage::of(&request), &MetadataMap::new()).await;
+                let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
+                return client.forward_stream(method, RawMessage::of(&request), &MetadataMap::new()).await;
             }
         };
         Ok(stream::iter([Ok(RawMessage::of(&RangeStreamResponse { range_response: Some(response) }))]).boxed())
@@ -209,7 +187,7 @@ impl Proxy {
 
     async fn time_to_live(&self, client: Client, request: LeaseTimeToLiveRequest) -> Result<RawMessage> {
         if !self.has_namespace || !request.keys {
-            return client.forward(CallKind::READ, "/etcdserverpb.Lease/LeaseTimeToLive", RawMessage::of(&request)).await;
+            return client.forward(methods::LEASE_TIME_TO_LIVE, RawMessage::of(&request)).await;
         }
         let lease = client.lease_time_to_live(request.id).await?;
         let (ttl, granted_ttl, keys) = lease.map_or((-1, 0, Vec::new()), |lease| (lease.remaining, lease.granted, lease.keys));

@@ -115,7 +115,7 @@ impl OpenMember {
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
         let grpc = Arc::new(concurrency::add_methods(grpc, &api).interceptor(interceptor));
         let http = |hosts: &[String]| {
-            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
+            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
             Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)
         };
         #[cfg(feature = "gateway")]

@@ -33,6 +33,9 @@ pub(crate) enum NodeWarning {
     DuplicateNode(String),
     ClockOffset(String),
     JoinUnreachable(String),
+    TokenRefused(String),
+    /// The cluster's move from plain text to TLS is not finished.
+    TlsIncomplete(String),
     /// The cluster tolerates fewer failures than it should.
     NotRedundant(String),
     /// A change of the servers is due or in progress.
@@ -51,6 +54,8 @@ impl NodeWarning {
             NodeWarning::DuplicateNode(text) => ("duplicate-node", text),
             NodeWarning::ClockOffset(text) => ("clock-offset", text),
             NodeWarning::JoinUnreachable(text) => ("join-unreachable", text),
+            NodeWarning::TokenRefused(text) => ("token-refused", text),
+            NodeWarning::TlsIncomplete(text) => ("tls-incomplete", text),
             NodeWarning::NotRedundant(text) => ("not-redundant", text),
             NodeWarning::ServersChanging(text) => ("servers-changing", text),
         }

@@ -80,6 +80,15 @@ fn node_problem(found: &NodeWarning) -> Problem {
             let action = "Set `JOIN` to nodes that exist, or to a DNS name with their addresses, and restart the nodes one at a time.";
             warning(id, "JOIN leads to no node", detail, action)
         }
+        NodeWarning::TokenRefused(_) => {
+            let action =
+                "Restart this node with the current `KV_TOKEN`. It learns of no changes, and stops working when its certificate expires.";
+            warning(id, "This node's token is refused", detail, action)
+        }
+        NodeWarning::TlsIncomplete(_) => {
+            let action = "Finish the move: restart these nodes without `KV_TLS_MODE=prepare` and `KV_PLAINTEXT` (docs/tls.md).";
+            warning(id, "Plain text is still accepted", detail, action)
+        }
         NodeWarning::NotRedundant(_) => {
             let action = "Restart no other node until this is resolved: `quorate node wait` waits for that.";
             warning(id, "The cluster tolerates fewer failures than it should", detail, action)

@@ -7,15 +7,18 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::ServerConfig;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
@@ -23,11 +26,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
+use super::admitted::{Admitted, RevokedFlag};
 use super::certificate;
 use super::files::Watched;
 use super::peer_address::PeerAddresses;
-use super::settings::Settings;
-use super::{ClientCertificate, NodeTls, reason};
+use super::settings::{ServerSide, Settings};
+use super::verify::ClientVerifier;
+use super::workers::Workers;
+use super::{ClientCertificate, NodeIdentity, NodeTls, reason};
 use crate::dns::Resolver;
 use crate::error::Result;
 use crate::util::log_limiter::LogLimiter;
@@ -41,6 +47,9 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// other peers out.
 const HANDSHAKES_MAX: usize = 512;
 
+/// How often the files are checked for changes that end open connections.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The error when a client disconnects during the handshake, as port scanners and load balancers do. Logged only at debug level.
 const CLIENT_CLOSED: &str = "EOF";
 
@@ -50,13 +59,31 @@ pub(crate) struct Acceptor(Arc<AcceptorState>);
 
 struct AcceptorState {
     plane: &'static str,
-    config: Arc<Watched<ServerConfig>>,
+    config: Arc<Watched<ServerSide>>,
+    workers: Workers,
+    admitted: Arc<Admitted<VerifiedChain>>,
     handshakes: Mutex<Handshakes>,
     /// Set if a client's certificate has to be issued for the address that it connects from.
     addresses: Option<PeerAddresses>,
     /// Set if the cluster has its own CA.
     node: Option<NodeTls>,
     refused: LogLimiter,
+}
+
+/// The certificates that a client has presented, and their last verification.
+struct VerifiedChain {
+    certificates: Vec<CertificateDer<'static>>,
+    presented_at: UnixTime,
+    verifier: Arc<ClientVerifier>,
+}
+
+impl VerifiedChain {
+    /// As in etcd, a connection outlives the expiry of its certificate. A renewed CA, however, may not have been valid at the handshake.
+    fn is_accepted_by(&mut self, verifier: &Arc<ClientVerifier>) -> bool {
+        let is_unchanged = Arc::ptr_eq(&std::mem::replace(&mut self.verifier, verifier.clone()), verifier);
+        let Some((leaf, intermediates)) = self.certificates.split_first() else { return false };
+        is_unchanged || [self.presented_at, UnixTime::now()].iter().any(|at| verifier.verify_client_cert(leaf, intermediates, *at).is_ok())
+    }
 }
 
 /// The handshakes in progress, oldest first.
@@ -98,12 +125,40 @@ impl Acceptor {
     }
 
     pub(super) fn of_node(plane: &'static str, config: ServerConfig, node: NodeTls) -> Acceptor {
-        Acceptor::new(plane, Watched::fixed(config), false, Some(node))
+        Acceptor::new(plane, Watched::fixed(ServerSide { config: Arc::new(config), verifier: None }), false, Some(node))
     }
 
-    fn new(plane: &'static str, config: Arc<Watched<ServerConfig>>, check_address: bool, node: Option<NodeTls>) -> Acceptor {
-        let (handshakes, addresses, refused) = (Mutex::default(), check_address.then(PeerAddresses::default), LogLimiter::default());
-        Acceptor(Arc::new(AcceptorState { plane, config, handshakes, addresses, node, refused }))
+    fn new(plane: &'static str, config: Arc<Watched<ServerSide>>, check_address: bool, node: Option<NodeTls>) -> Acceptor {
+        Acceptor(Arc::new(AcceptorState {
+            plane,
+            config,
+            workers: Workers::default(),
+            admitted: Arc::default(),
+            handshakes: Mutex::default(),
+            addresses: check_address.then(PeerAddresses::default),
+            node,
+            refused: LogLimiter::default(),
+        }))
+    }
+
+    /// Ends the connections whose certificates are refused after a change of the files. Runs until the future is dropped.
+    pub async fn enforce_changes(&self) -> Infallible {
+        while self.0.config.last().verifier.is_some() {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+            let Some(verifier) = self.0.config.current().await.verifier.clone() else { continue };
+            if self.0.admitted.any(|chain| !Arc::ptr_eq(&chain.verifier, &verifier)) {
+                let admitted = self.0.admitted.clone();
+                let revoked = self.0.workers.run(move || admitted.revoke_unless(|chain| chain.is_accepted_by(&verifier))).await;
+                if let Ok(connections @ 1..) = revoked {
+                    tracing::warn!(
+                        connections,
+                        "closed connections on {} endpoint, whose certificates are no longer accepted",
+                        self.0.plane
+                    );
+                }
+            }
+        }
+        std::future::pending().await
     }
 
     /// The certificate that the client has presented, if any.
@@ -146,21 +201,43 @@ impl Acceptor {
         stream: Either<TcpStream, UnixStream>,
         remote: Option<SocketAddr>,
     ) -> std::result::Result<ServerStream, String> {
-        let config = self.0.config.current().await;
-        let stream = TlsAcceptor::from(config).accept(CountingSocket { stream, written: 0, certificate: None, is_revoked: None }).await;
-        let mut stream = stream.map_err(|err| describe(&err))?;
-        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let side = self.0.config.current().await;
+        let socket = CountingSocket { stream, written: 0, certificate: None, is_revoked: None };
+        let accepted = self.0.workers.drive(Box::pin(TlsAcceptor::from(side.config.clone()).accept(socket))).await;
+        let mut stream = accepted.and_then(|accepted| accepted).map_err(|err| describe(&err))?;
+        let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let presented = certificates.first();
         if let (Some(addresses), Some(presented), Some(remote)) = (&self.0.addresses, presented, remote) {
             let hosts = certificate::hosts(presented).ok_or("failed to parse the client's certificate")?;
             addresses.check(hosts, remote.ip(), Resolver::system).await?;
         }
         if let Some(presented) = presented {
-            let admitted = self.0.node.as_ref().map(|node| node.admit(presented)).transpose().map_err(|err| err.to_string())?;
-            let (name, (node, is_revoked)) = (certificate::common_name(presented).unwrap_or_default(), admitted.unzip());
+            let name = certificate::common_name(presented).unwrap_or_default();
+            let (node, is_revoked) = self.admit(certificates, &side).await?;
             let socket = stream.get_mut().0;
-            (socket.certificate, socket.is_revoked) = (Some(Arc::new(ClientCertificate { name, node })), is_revoked.flatten());
+            socket.certificate = Some(Arc::new(ClientCertificate { name, node }));
+            socket.is_revoked = is_revoked;
         }
         Ok(Box::new(stream))
+    }
+
+    /// Registers a client whose handshake has succeeded.
+    async fn admit(
+        &self,
+        mut certificates: Vec<CertificateDer<'static>>,
+        side: &ServerSide,
+    ) -> std::result::Result<(Option<NodeIdentity>, Option<RevokedFlag>), String> {
+        let Some(node) = self.0.node.clone() else {
+            let chain = side.verifier.clone().map(|verifier| VerifiedChain { certificates, presented_at: UnixTime::now(), verifier });
+            return Ok((None, chain.map(|chain| self.0.admitted.add(chain))));
+        };
+        let leaf = certificates.swap_remove(0);
+        let admitted = self.0.workers.run(move || node.admit(&leaf)).await.map_err(|err| err.to_string())?;
+        let (identity, is_revoked) = admitted.map_err(|err| err.to_string())?;
+        if identity.is_read_only && self.0.plane == "peer" {
+            return Err("read-only credentials do not open the peer port".into());
+        }
+        Ok((Some(identity), is_revoked))
     }
 }
 
@@ -179,14 +256,13 @@ pub(crate) struct CountingSocket {
     stream: Either<TcpStream, UnixStream>,
     written: u64,
     certificate: Option<Arc<ClientCertificate>>,
-    /// Set when the client is removed from the cluster. All reads and writes then fail.
-    is_revoked: Option<Arc<AtomicBool>>,
+    is_revoked: Option<RevokedFlag>,
 }
 
 impl CountingSocket {
     fn check_not_revoked(&self) -> io::Result<()> {
         if self.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked.load(Ordering::Relaxed)) {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client was removed from the cluster"));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's certificate is no longer accepted"));
         }
         Ok(())
     }

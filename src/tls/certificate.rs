@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Certificate};
 
+use super::NodeIdentity;
 use crate::dns::normalized;
 
 /// Parses a certificate; `None` if it is malformed, or followed by other data.
@@ -18,12 +19,21 @@ pub(super) fn common_name(der: &[u8]) -> Option<String> {
     parse(der)?.subject().iter_common_name().filter_map(text).last()
 }
 
-/// The node id, the member id and the public key in a [node's certificate](super::node).
-pub(super) fn node_fields(der: &[u8]) -> Option<(u128, Option<u64>, Vec<u8>)> {
+/// The end of the common name of read-only credentials. Releases that would not enforce it cannot read such a name, and refuse it.
+pub(super) const READ_ONLY_SUFFIX: &str = " read-only";
+
+/// The identity that a [node's certificate](super::node) claims.
+pub(super) fn node_fields(der: &[u8]) -> Option<NodeIdentity> {
     let certificate = parse(der)?;
-    let node = u128::from_str_radix(&certificate.subject().iter_common_name().filter_map(text).last()?, 16).ok()?;
+    let name = certificate.subject().iter_common_name().filter_map(text).last()?;
     let unit = certificate.subject().iter_organizational_unit().filter_map(text).last();
-    Some((node, unit.and_then(|unit| u64::from_str_radix(&unit, 16).ok()), certificate.public_key().subject_public_key.data.to_vec()))
+    Some(NodeIdentity {
+        node: u128::from_str_radix(name.strip_suffix(READ_ONLY_SUFFIX).unwrap_or(&name), 16).ok()?,
+        key: certificate.public_key().subject_public_key.data.to_vec(),
+        is_certified: false,
+        member: unit.and_then(|unit| u64::from_str_radix(&unit, 16).ok()),
+        is_read_only: name.ends_with(READ_ONLY_SUFFIX),
+    })
 }
 
 /// Whether a certificate names the subject of `authority` as its issuer. The signature is not checked.

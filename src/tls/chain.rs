@@ -1,13 +1,14 @@
 //! Verifies a certificate's chain by the rules of Go's `crypto/x509`, which etcd uses.
 //!
-//! rustls' own verifier follows the rules of the public web, and refuses certificates that private CAs commonly issue: version 1
-//! certificates, leaf certificates marked as a CA, and certificates valid for any purpose. Here `x509-validator` builds the chains, and
-//! [`GoRules`] checks each chain.
+//! webpki, which rustls uses, is not enough. It follows the rules of the public web, and refuses certificates that private CAs commonly
+//! issue and etcd accepts: those of version 1, leaves marked as a CA, certificates for any purpose, and critical policies. Nor does it
+//! check a trusted certificate's validity or its right to sign. Here `x509-validator` only builds the chains, and [`GoRules`] checks each.
 //!
 //! # Invariants
 //! - Only a CA may sign certificates. A trusted version 1 certificate counts as a CA. A certificate that is itself trusted needs no issuer.
 //! - Every certificate in a chain, including the trusted certificate, must be within its validity period and allow the requested purpose.
-//! - A verification checks at most [`SIGNATURES_MAX`] signatures, whatever certificates the other side presents.
+//! - An extension that restricts a certificate is enforced in full, or the chain is refused.
+//! - A verification checks at most [`SIGNATURES_MAX`] signatures, and none by a presented key that is oversized.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -17,17 +18,17 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{CertificateError, OtherError};
 use x509_parser::oid_registry::{self as oids, Oid};
-use x509_parser::prelude::{AlgorithmIdentifier, GeneralName, ParsedExtension, SubjectPublicKeyInfo, X509Certificate, X509Version};
+use x509_parser::prelude::{AlgorithmIdentifier, SubjectPublicKeyInfo, X509Certificate, X509Version};
 use x509_validator::store::CertificateStore;
 use x509_validator::unverified_chain::UnverifiedCertificateChain;
 use x509_validator::{CryptoError, PolicyEvaluationResult, PolicyFailureReason, SignatureVerifier, ValidationPolicy, Validator};
 
 use super::certificate::parse;
-use super::constraints;
-use super::signature::{self, Algorithm};
+use super::signature::{self, Algorithm, KeyKind, RSA_HANDSHAKE_BITS_MAX};
+use super::{constraints, encoding};
 
 /// Maximum signatures checked to verify one certificate. Beyond it, every further signature counts as invalid. A real chain needs only a
-/// few checks. Go allows 100, but any caller can trigger this work, and here it runs on a thread that serves requests.
+/// few checks. Go allows 100, but any caller can trigger this work, and other handshakes wait for it.
 const SIGNATURES_MAX: usize = 20;
 
 const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
@@ -45,6 +46,9 @@ const UNDERSTOOD: [Oid<'static>; 10] = [
     oids::OID_X509_EXT_POLICY_CONSTRAINTS,
     oids::OID_X509_EXT_INHIBIT_ANY_POLICY,
 ];
+
+/// The understood extensions that are not taken from `x509-parser`, which refuses some forms that Go accepts.
+const UNPARSED: [Oid<'static>; 2] = [oids::OID_X509_EXT_NAME_CONSTRAINTS, oids::OID_X509_EXT_CRL_DISTRIBUTION_POINTS];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -68,8 +72,11 @@ impl TrustedCertificates {
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
-        let presented = std::iter::once(leaf).chain(intermediates).map(|der| parse(der).filter(is_well_formed));
+        let presented = std::iter::once(leaf).chain(intermediates).map(|der| parse(der).filter(is_readable));
         let presented: Vec<X509Certificate<'_>> = presented.collect::<Option<_>>().ok_or(CertificateError::BadEncoding)?;
+        if presented.iter().any(|it| matches!(KeyKind::of(it.public_key()), Some(KeyKind::Rsa(bits)) if bits > RSA_HANDSHAKE_BITS_MAX)) {
+            return Err(refused(&format!("a presented certificate has an RSA key of more than {RSA_HANDSHAKE_BITS_MAX} bits")));
+        }
         let (leaf, intermediates) = presented.split_first().ok_or(CertificateError::BadEncoding)?;
         check_validity(leaf, now)?;
         if leaf.iter_extensions().any(|extension| extension.critical && !UNDERSTOOD.contains(&extension.oid)) {
@@ -83,22 +90,11 @@ impl TrustedCertificates {
     }
 }
 
-/// Whether Go's parser accepts a certificate that `x509-parser` has accepted. A negative serial number, which only newer Go versions
-/// refuse, is accepted.
-pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
-    let is_malformed = |extension: &x509_parser::prelude::X509Extension<'_>| match extension.parsed_extension() {
-        ParsedExtension::ParseError { .. } => UNDERSTOOD.contains(&extension.oid),
-        ParsedExtension::SubjectAlternativeName(names) => names.general_names.iter().any(|name| match name {
-            GeneralName::IPAddress(ip) => ![4, 16].contains(&ip.len()),
-            GeneralName::DNSName(text) | GeneralName::RFC822Name(text) | GeneralName::URI(text) => !text.is_ascii(),
-            _ => false,
-        }),
-        _ => false,
-    };
-    certificate.signature_algorithm == certificate.signature
-        && (certificate.version() == X509Version::V3 || certificate.extensions().is_empty())
-        && certificate.extensions_map().is_ok()
-        && !certificate.iter_extensions().any(is_malformed)
+/// Whether a certificate is [encoded correctly](encoding), and `x509-parser` has read the extensions that the rules take from it.
+fn is_readable(certificate: &X509Certificate<'_>) -> bool {
+    let mut enforced =
+        certificate.iter_extensions().filter(|extension| UNDERSTOOD.contains(&extension.oid) && !UNPARSED.contains(&extension.oid));
+    encoding::is_well_formed(certificate) && enforced.all(|extension| extension.parsed_extension().error().is_none())
 }
 
 /// Counts and checks the signatures of one verification.
@@ -143,6 +139,9 @@ impl ValidationPolicy for GoRules<'_> {
 impl GoRules<'_> {
     /// `chain` begins with the leaf.
     fn check(&self, chain: &[&X509Certificate<'_>]) -> Result<(), CertificateError> {
+        if !chain.last().is_some_and(|trusted| is_readable(trusted)) {
+            return Err(refused("the trusted certificate is malformed"));
+        }
         for (at, certificate) in chain.iter().enumerate() {
             check_validity(certificate, self.now)?;
             if let Some(below) = at.checked_sub(1) {

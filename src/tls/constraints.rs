@@ -1,5 +1,5 @@
 //! The constraints that a CA puts on the certificates below it: on their names, and on their policies (RFC 5280, sections 4.2.1.10 and
-//! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::chain::is_well_formed).
+//! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::encoding::is_well_formed).
 //!
 //! `x509-validator` has a policy for names too, but it refuses every chain with a constraint on e-mail addresses or on directory names. Go
 //! enforces e-mail constraints, and ignores directory name constraints unless the extension is critical.
@@ -7,7 +7,10 @@
 use std::collections::BTreeSet;
 
 use x509_parser::oid_registry as oids;
-use x509_parser::prelude::{GeneralName, GeneralSubtree, ParsedExtension, X509Certificate};
+use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate};
+
+use super::encoding;
+use super::names::{is_domain, is_mailbox};
 
 /// The DER content of the policy `anyPolicy`, 2.5.29.32.0.
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
@@ -17,16 +20,16 @@ const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
     let mut below: Vec<&GeneralName<'_>> = Vec::new();
     for certificate in chain {
-        if let Some(extension) = certificate.name_constraints().map_err(|err| err.to_string())? {
-            let (permitted, excluded) = (bases(&extension.value.permitted_subtrees), bases(&extension.value.excluded_subtrees));
-            if extension.critical && !permitted.iter().chain(&excluded).all(|base| is_enforced(base)) {
+        if let Some(extension) = certificate.iter_extensions().find(|extension| extension.oid == oids::OID_X509_EXT_NAME_CONSTRAINTS) {
+            let lists = encoding::name_constraints(extension.value);
+            if extension.critical && lists.iter().flatten().any(Option::is_none) {
                 return Err("unhandled critical extension".into());
             }
+            let [permitted, excluded] = lists.map(|list| list.into_iter().flatten().collect::<Vec<_>>());
             for name in &below {
                 let of_kind: Vec<bool> = permitted.iter().filter_map(|base| is_within(name, base, false)).collect();
                 let is_excluded = excluded.iter().any(|base| is_within(name, base, true) == Some(true));
-                let has_empty_label = matches!(name, GeneralName::DNSName(name) if name.split('.').any(str::is_empty));
-                if is_excluded || has_empty_label || !(of_kind.is_empty() || of_kind.contains(&true)) {
+                if is_excluded || !is_comparable(name) || !(of_kind.is_empty() || of_kind.contains(&true)) {
                     return Err(format!("a root or intermediate certificate is not authorized to sign for this name: {name}"));
                 }
             }
@@ -42,8 +45,19 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
     Ok(())
 }
 
-fn bases<'a>(subtrees: &'a Option<Vec<GeneralSubtree<'a>>>) -> Vec<&'a GeneralName<'a>> {
-    subtrees.iter().flatten().map(|subtree| &subtree.base).collect()
+/// Whether a name can be compared with constraints.
+fn is_comparable(name: &GeneralName<'_>) -> bool {
+    match name {
+        GeneralName::DNSName(name) => is_domain(name),
+        GeneralName::RFC822Name(address) => is_mailbox(address),
+        _ => true,
+    }
+}
+
+/// The host of a URI, unless it is an IP address.
+fn host_of(uri: &str) -> Option<String> {
+    let uri = uri.parse::<http::Uri>().ok().filter(|uri| uri.scheme().is_some())?;
+    uri.host().filter(|host| !host.starts_with('[') && host.parse::<std::net::IpAddr>().is_err()).map(str::to_owned)
 }
 
 fn is_enforced(name: &GeneralName<'_>) -> bool {
@@ -67,11 +81,7 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) 
             (Some((_, host)), None) => is_in_domain(host, base),
             (None, _) => is_excluded,
         },
-        (GeneralName::URI(uri), GeneralName::URI(base)) => {
-            let uri = uri.parse::<http::Uri>().ok().filter(|uri| uri.scheme().is_some());
-            let is_name = |host: &&str| !host.starts_with('[') && host.parse::<std::net::IpAddr>().is_err();
-            uri.as_ref().and_then(http::Uri::host).filter(is_name).map_or(is_excluded, |host| is_in_domain(host, base))
-        }
+        (GeneralName::URI(uri), GeneralName::URI(base)) => host_of(uri).map_or(is_excluded, |host| is_in_domain(&host, base)),
         _ => return None,
     })
 }

@@ -20,12 +20,17 @@ pub(crate) struct NodeIdentity {
     pub is_certified: bool,
     /// The member id that the CA has certified for this node.
     pub member: Option<u64>,
+    pub is_read_only: bool,
 }
 
 impl ClientCertificate {
     /// Whether the client has full access to the peer port, rather than only being allowed to send sealed messages.
     pub fn is_certified(&self) -> bool {
         self.node.as_ref().is_none_or(|node| node.is_certified)
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.node.as_ref().is_some_and(|node| node.is_read_only)
     }
 
     /// Checks that the client may act as a member. Certificates from files are not bound to members.
@@ -60,4 +65,5 @@ pub(crate) struct Subject {
     pub key: Vec<u8>,
     /// For a server: its member id, and the host that etcd's clients verify.
     pub server: Option<(u64, String)>,
+    pub is_read_only: bool,
 }

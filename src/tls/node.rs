@@ -11,12 +11,11 @@
 //! # Invariants
 //! - A certificate must contain its node's key, regardless of who signed it. The node id is either [derived](authority) from that key or
 //!   pinned to it.
-//! - Removing a node from the cluster also closes the connections that were accepted from the removed node.
+//! - An accepted connection [ends](NodeTls::revoke_untrusted) with the trust behind it.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, RwLock, Weak};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::SystemTime;
 
 use rustls::client::ResolvesClientCert;
@@ -28,11 +27,12 @@ use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore, SignatureScheme};
 
+use super::admitted::{Admitted, RevokedFlag};
 use super::{NodeIdentity, Trust, certificate};
 use crate::error::{Error, Result};
 use crate::util::sync::{lock, read, write};
 
-pub(crate) use authority::{NodeKey, certificate_pem, create_authority, is_derived, issue};
+pub(crate) use authority::{NodeKey, certificate_pem, create_authority, derived_id, is_derived, issue};
 
 mod authority;
 #[cfg(test)]
@@ -50,8 +50,14 @@ struct Shared {
     is_required: bool,
     certificate: RwLock<Arc<CertifiedKey>>,
     state: RwLock<State>,
-    /// A flag for each node with accepted connections. Setting the flag closes that node's connections.
-    accepted: Mutex<BTreeMap<u128, Weak<AtomicBool>>>,
+    admitted: Admitted<Grounds>,
+}
+
+/// The certificate with which a connection was accepted.
+struct Grounds {
+    node: u128,
+    authority: Vec<u8>,
+    expiry: SystemTime,
 }
 
 #[derive(Default)]
@@ -99,7 +105,7 @@ impl NodeTls {
             is_required,
             certificate,
             state: RwLock::default(),
-            accepted: Mutex::default(),
+            admitted: Admitted::default(),
         })))
     }
 
@@ -120,9 +126,22 @@ impl NodeTls {
         let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.0.provider.clone()).build().ok();
         let mut state = write(&self.0.state);
         (state.trust, state.chain) = (trust, chain);
-        let mut accepted = lock(&self.0.accepted);
-        let removed = accepted.extract_if(.., |node, _| state.trust.removed.contains(node));
-        removed.filter_map(|(_, flag)| flag.upgrade()).for_each(|flag| flag.store(true, Ordering::Relaxed));
+    }
+
+    /// Ends the accepted connections of removed nodes, and those whose CA is retired or whose certificate has expired. A node that
+    /// `knows_token` keeps its connections through a rotation and a renewal, because it would get a new certificate anyway.
+    pub fn revoke_untrusted(&self, knows_token: impl Fn(u128) -> bool) {
+        let authorities = read(&self.0.state).trust.authorities.clone();
+        let now = SystemTime::now();
+        let connections = self.0.admitted.revoke_unless(|grounds| {
+            // A client that is promoted knows no CA for a moment.
+            let is_current = (authorities.is_empty() || authorities.contains(&grounds.authority)) && now <= grounds.expiry;
+            let is_removed = read(&self.0.state).trust.removed.contains(&grounds.node);
+            !is_removed && (is_current || knows_token(grounds.node))
+        });
+        if connections > 0 {
+            tracing::info!(connections, "closed connections whose certificates are no longer accepted");
+        }
     }
 
     /// Sets the map from member ids to node ids. Even the CA cannot certify another node as one of these members.
@@ -153,10 +172,11 @@ impl NodeTls {
 
     /// Identifies the owner of a certificate, and checks that the owner satisfies `expected`.
     pub(super) fn check(&self, der: &[u8], now: UnixTime, expected: &Expected) -> Result<NodeIdentity, rustls::Error> {
-        let (node, member, key) = certificate::node_fields(der).ok_or_else(|| refusal("the certificate names no node".into()))?;
+        let named = certificate::node_fields(der).ok_or_else(|| refusal("the certificate names no node".into()))?;
+        let NodeIdentity { node, member, key, is_read_only, .. } = named;
         let state = read(&self.0.state);
         let is_own_key = match state.trust.pins.get(&node) {
-            _ if is_derived(node) => authority::derived_id(&key) == node,
+            _ if is_derived(node) => derived_id(&key) == node,
             pinned => pinned.is_none_or(|pinned| *pinned == key),
         };
         if !is_own_key {
@@ -168,7 +188,7 @@ impl NodeTls {
             None => Err(CertificateError::UnknownIssuer.into()),
         };
         let member = member.filter(|member| certified.is_ok() && state.members.get(member).is_none_or(|owner| *owner == node));
-        let identity = NodeIdentity { node, key, is_certified: certified.is_ok(), member };
+        let identity = NodeIdentity { node, key, is_certified: certified.is_ok(), member, is_read_only };
         match expected {
             Expected::AnyNode(seen) => {
                 seen.iter().for_each(|seen| *lock(seen) = Some(identity.clone()));
@@ -183,21 +203,15 @@ impl NodeTls {
         }
     }
 
-    /// Identifies the client of an accepted connection. For a certified client, also returns a flag that is set when the client is removed
-    /// from the cluster.
-    pub(super) fn admit(&self, der: &[u8]) -> Result<(NodeIdentity, Option<Arc<AtomicBool>>), rustls::Error> {
+    /// Identifies the client of an accepted connection. For a certified client, also returns the flag that ends the connection.
+    pub(super) fn admit(&self, der: &[u8]) -> Result<(NodeIdentity, Option<RevokedFlag>), rustls::Error> {
         let identity = self.check(der, UnixTime::now(), &Expected::AnyNode(None))?;
-        if !identity.is_certified {
-            return Ok((identity, None));
-        }
-        // Hold the state lock, so that a concurrent removal is either already visible here or sets the flag after it is registered.
-        let state = read(&self.0.state);
-        let mut accepted = lock(&self.0.accepted);
-        accepted.retain(|_, flag| flag.strong_count() > 0);
-        let flag = accepted.get(&identity.node).and_then(Weak::upgrade).unwrap_or_default();
-        flag.fetch_or(state.trust.removed.contains(&identity.node), Ordering::Relaxed);
-        accepted.insert(identity.node, Arc::downgrade(&flag));
-        Ok((identity, Some(flag)))
+        let flag = identity.is_certified.then(|| {
+            let authority = read(&self.0.state).trust.authorities.iter().find(|it| certificate::names_issuer(der, it)).cloned();
+            let expiry = certificate::validity(der).map_or(SystemTime::UNIX_EPOCH, |(_, until)| until);
+            self.0.admitted.add(Grounds { node: identity.node, authority: authority.unwrap_or_default(), expiry })
+        });
+        Ok((identity, flag))
     }
 
     pub(super) fn provider(&self) -> Arc<CryptoProvider> {

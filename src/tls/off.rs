@@ -67,6 +67,10 @@ impl Acceptor {
         match *self {}
     }
 
+    pub async fn enforce_changes(&self) -> std::convert::Infallible {
+        match *self {}
+    }
+
     pub fn client_certificate(_: &ServerStream) -> Option<Arc<ClientCertificate>> {
         None
     }
@@ -118,6 +122,10 @@ pub(crate) fn certificate_pem(_: &[u8]) -> String {
     String::new()
 }
 
+pub(crate) fn derived_id(_: &[u8]) -> u128 {
+    0
+}
+
 pub(crate) fn is_derived(_: u128) -> bool {
     false
 }
@@ -165,6 +173,10 @@ impl NodeKey {
 }
 
 impl NodeTls {
+    pub fn revoke_untrusted(&self, _: impl Fn(u128) -> bool) {
+        match *self {}
+    }
+
     pub fn new(_: u128, key: NodeKey, _: bool) -> Result<NodeTls> {
         match key {}
     }

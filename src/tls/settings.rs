@@ -29,6 +29,13 @@ const CRL_BYTES_MAX: u64 = 16 << 20;
 /// The protocols that listeners accept. Connections to members offer only `h2`.
 pub(super) const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
+/// The configuration of a listener.
+pub(super) struct ServerSide {
+    pub config: Arc<ServerConfig>,
+    /// Set if clients need a certificate from a CA in a file.
+    pub verifier: Option<Arc<ClientVerifier>>,
+}
+
 /// The TLS settings of one plane. Cloning is fairly cheap.
 #[derive(Clone)]
 pub(super) struct Settings {
@@ -126,21 +133,13 @@ impl Settings {
     ///
     /// # Errors
     /// `Config`, naming the file and the problem.
-    pub fn server(&self) -> Result<ServerConfig> {
+    pub fn server(&self) -> Result<ServerSide> {
         let builder = ServerConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
-        let builder = if self.files.asks_for_certificates() {
-            let trusted = self.trusted()?;
-            let named = trusted.0.iter().filter(|_| self.files.trusted_ca_file.is_some()).filter_map(|der| certificate::parse(der));
-            let hints = named.map(|authority| DistinguishedName::from(authority.subject().as_raw().to_vec())).collect();
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier {
-                trusted,
-                hints,
-                allowed: self.allowed.clone(),
-                revoked: self.revoked()?,
-            }))
-        } else {
-            builder.with_no_client_auth()
+        let verifier = self.files.asks_for_certificates().then(|| self.client_verifier()).transpose()?;
+        let builder = match &verifier {
+            Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
+            None => builder.with_no_client_auth(),
         };
         let identity = self.identity("cert-file", "key-file", self.files.cert_file.as_deref(), self.files.key_file.as_deref())?;
         let mut config = builder.with_cert_resolver(identity);
@@ -148,7 +147,14 @@ impl Settings {
         // Disable session resumption, because a certificate that was valid an hour ago may no longer be valid.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(config)
+        Ok(ServerSide { config: Arc::new(config), verifier })
+    }
+
+    fn client_verifier(&self) -> Result<Arc<ClientVerifier>> {
+        let trusted = self.trusted()?;
+        let named = trusted.0.iter().filter(|_| self.files.trusted_ca_file.is_some()).filter_map(|der| certificate::parse(der));
+        let hints = named.map(|authority| DistinguishedName::from(authority.subject().as_raw().to_vec())).collect();
+        Ok(Arc::new(ClientVerifier { trusted, hints, allowed: self.allowed.clone(), revoked: self.revoked()? }))
     }
 
     /// The rustls configuration for connections to members.

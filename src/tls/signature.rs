@@ -3,7 +3,7 @@
 //! | key | hashes | library |
 //! |---|---|---|
 //! | RSA of 2048 to 8192 bits | SHA-256, SHA-384, SHA-512, with PKCS #1 or PSS | *ring* |
-//! | RSA of up to [`RSA_BITS_MAX`], for CAs | the same | `rsa` |
+//! | RSA of up to [`RSA_BITS_MAX`], for trusted CAs | the same | `rsa` |
 //! | P-256, P-384 | SHA-256, SHA-384 | *ring* |
 //! | P-256, P-384 | SHA-512 | `p256`, `p384` |
 //! | P-521 | SHA-256, SHA-384, SHA-512 | `p521` |
@@ -21,8 +21,8 @@ use x509_parser::signature_algorithm::RsaSsaPssParams;
 
 use super::certificate::significant;
 
-/// Size limits for RSA keys. Keys below the minimum are insecure. Go limits the size of the key that signs a handshake, but not the size of
-/// a CA's key.
+/// Size limits for RSA keys. Keys below the minimum are insecure. Go limits the size of the keys that the other side presents, but not
+/// the size of a trusted CA's key.
 pub(super) const RSA_BITS_MIN: usize = 2048;
 pub(super) const RSA_HANDSHAKE_BITS_MAX: usize = 8192;
 const RSA_BITS_MAX: usize = 16_384;

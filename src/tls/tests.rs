@@ -131,6 +131,83 @@ async fn refused_client_receives_the_reason() {
     assert_eq!(refused.err().unwrap().to_string(), "remote error: tls: bad certificate");
 }
 
+#[tokio::test]
+async fn connection_ends_with_its_ca_but_not_with_another_change() {
+    let dir = tempfile::tempdir().unwrap();
+    let [kept, retired] = ["kept", "retired"].map(Ca::new);
+    let config = config(dir.path(), &kept);
+    let ca_file = dir.path().join("ca.crt");
+    replace(&ca_file, &(kept.pem.clone() + &retired.pem));
+    let acceptor = Tls::open(&config).unwrap().client.unwrap();
+    let mut trusted = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&kept.sign("a", &[])))).await;
+    let mut untrusted = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&retired.sign("b", &[])))).await;
+    replace(&ca_file, &kept.pem);
+    let write_until_refused = async {
+        while untrusted.0.as_mut().unwrap().write_all(b"x").await.is_ok() {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        never = acceptor.enforce_changes() => match never {},
+        ended = tokio::time::timeout(std::time::Duration::from_secs(60), write_until_refused) => ended.unwrap(),
+    }
+    trusted.0.as_mut().unwrap().write_all(b"x").await.unwrap();
+}
+
+#[test]
+fn name_constraints_are_enforced_in_full_or_refuse_the_chain() {
+    use rcgen::{BasicConstraints, CertificateParams, CustomExtension, IsCa, Issuer, KeyPair};
+    let der = |tag: u8, parts: &[&[u8]]| [&[tag, parts.concat().len() as u8][..], &parts.concat()].concat();
+    let subtree = |name: &str| der(0x30, &[&der(0x82, &[name.as_bytes()])]);
+    let permitted = |subtrees: &[&[u8]]| der(0xa0, subtrees);
+    let excluded = |name| der(0xa1, &[&subtree(name)]);
+    for (lists, is_accepted) in [
+        (vec![permitted(&[&subtree("db.test")])], true),
+        (vec![permitted(&[]), excluded("other.test")], true),
+        (vec![permitted(&[]), excluded("db.test")], false),
+        (vec![permitted(&[&subtree("db.test"), &der(0x30, &[])])], false),
+        (vec![excluded("other.test"), permitted(&[&subtree("db.test")])], false),
+        (vec![excluded("a..test")], false),
+        (vec![permitted(&[])], false),
+    ] {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(rcgen::DnType::CommonName, "a CA");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.custom_extensions.push(CustomExtension::from_oid_content(&[2, 5, 29, 30], der(0x30, &[&lists.concat()])));
+        let trusted = chain::TrustedCertificates(vec![params.self_signed(&key).unwrap().der().clone()]);
+        let leaf = CertificateParams::new(["db.test".into()]).unwrap();
+        let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &Issuer::new(params, key)).unwrap();
+        let verdict = trusted.verify(leaf.der(), &[], chain::Purpose::Client, rustls::pki_types::UnixTime::now());
+        assert_eq!(verdict.is_ok(), is_accepted, "{lists:x?}: {verdict:?}");
+    }
+}
+
+#[test]
+fn oversized_key_is_refused_even_if_it_is_not_needed() {
+    use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
+    struct Rsa(Vec<u8>);
+    impl rcgen::PublicKeyData for Rsa {
+        fn der_bytes(&self) -> &[u8] {
+            &self.0
+        }
+
+        fn algorithm(&self) -> &'static rcgen::SignatureAlgorithm {
+            &rcgen::PKCS_RSA_SHA256
+        }
+    }
+    let der = |tag: u8, content: &[u8]| [&[tag, 0x82][..], &(content.len() as u16).to_be_bytes(), content].concat();
+    let ca = Ca::new("a CA");
+    let trusted = chain::TrustedCertificates(vec![CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()]);
+    let leaf = CertificateDer::from_pem_slice(ca.sign("a", &[]).cert.as_bytes()).unwrap();
+    for (bytes, is_accepted) in [(1024, true), (1025, false)] {
+        let key = Rsa(der(0x30, &[der(2, &vec![0x7f; bytes]), vec![2, 1, 3]].concat()));
+        let issuer = rcgen::Issuer::new(rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
+        let other = rcgen::CertificateParams::default().signed_by(&key, &issuer).unwrap();
+        assert_eq!(trusted.verify(&leaf, &[other.der().clone()], chain::Purpose::Client, UnixTime::now()).is_ok(), is_accepted);
+    }
+}
+
 #[test]
 fn revocation_lists_in_all_forms() {
     let ca = Ca::new("a CA");

@@ -9,6 +9,7 @@ mod audit;
 mod builders;
 mod conformance;
 mod endpoint;
+mod entrances;
 mod etcd;
 mod faults;
 mod library;

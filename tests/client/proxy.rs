@@ -259,3 +259,24 @@ fn invalid_flags_are_named() {
         assert!(error.contains(expected), "{flags:?}: {error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn web_pages_are_refused_unless_their_origin_is_named() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let default = start(&cluster, &[]).await;
+    let named = start(&cluster, &["--cors=https://own.test", "--host-whitelist=proxy.test"]).await;
+    for (proxy, headers, status) in [
+        (&default, "Host: proxy.test", 200),
+        (&default, "Host: proxy.test\r\nOrigin: https://own.test", 403),
+        (&default, "Host: page.test\r\nOrigin: http://page.test", 403),
+        (&named, "Host: proxy.test\r\nOrigin: https://own.test", 200),
+        (&named, "Host: proxy.test\r\nOrigin: null", 403),
+        (&named, "Host: page.test", 421),
+    ] {
+        let response = harness::http1::request(&proxy.url, &format!("POST /v3/kv/put HTTP/1.1\r\n{headers}"), r#"{"key":"YQ=="}"#).unwrap();
+        assert_eq!(response.status, status, "{headers}");
+        assert_eq!(cluster.client().delete("a").await.unwrap(), status == 200, "{headers}");
+        assert!(!response.head.contains("allow-origin: *"), "{}", response.head);
+    }
+    assert!(parse(&["start", "--cors=*"]).unwrap_err().to_string().contains("name each origin"));
+}

@@ -146,6 +146,9 @@ async fn revoked_clients_are_refused() {
     for addr in addrs {
         assert!(tls_client(addr, &bad).health().await.unwrap().contains("true"));
     }
+    let [mut kept, mut ended] = [&good, &bad].map(|identity| kv(&tls_client(addrs[0], identity)));
+    kept.range(RangeRequest::key("key")).await.unwrap();
+    ended.range(RangeRequest::key("key")).await.unwrap();
     std::fs::write(pki.dir.path().join("new"), pki.ca.revoke(&[&bad]).1).unwrap();
     std::fs::rename(pki.dir.path().join("new"), pki.dir.path().join(file)).unwrap();
     until_within("the revoked client is refused", TIMEOUT, async || tls_client(addrs[0], &bad).health().await.is_err()).await;
@@ -153,6 +156,8 @@ async fn revoked_clients_are_refused() {
         refused(&tls_client(addr, &bad)).await;
         assert!(tls_client(addr, &good).health().await.unwrap().contains("true"));
     }
+    until_within("its open connection ends", TIMEOUT, async || ended.range(RangeRequest::key("key")).await.is_err()).await;
+    kept.range(RangeRequest::key("key")).await.unwrap();
     server.shutdown().await.unwrap();
 }
 

@@ -1,15 +1,21 @@
 //! Presents many kinds of certificates and keys to etcd and to quorate. Both must accept the same ones, except that quorate refuses RSA
 //! keys shorter than 2048 bits.
 
-use std::io::{BufRead, BufReader};
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use harness::etcd_tools::etcdctl;
 use harness::ports::free_port;
 use harness::{Process, eventually, free_addresses, read_log};
 use quorate::client::{Client, RemoteOptions};
+use rcgen::{KeyPair, SigningKey};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::openssl::{CA, Issued, LEAF, Pki, Spec};
 use crate::{TIMEOUT, quorate, reference};
@@ -160,6 +166,8 @@ fn chains() -> Vec<Vec<Spec>> {
         "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;email:example.test",
         "basicConstraints=CA:TRUE\nnameConstraints=permitted;email:b@example.test",
         "basicConstraints=CA:TRUE\nnameConstraints=permitted;URI:other.test",
+        "basicConstraints=CA:TRUE\nnameConstraints=DER:300ba000a107300582036e6f74",
+        "basicConstraints=CA:TRUE\nnameConstraints=DER:3004a0023000",
         "basicConstraints=CA:TRUE\nnameConstraints=permitted;dirName:a\n[a]\nO=other",
         "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;dirName:a\n[a]\nO=other",
         "basicConstraints=CA:TRUE\ncertificatePolicies=1.2.3.4\npolicyConstraints=critical,requireExplicitPolicy:0",
@@ -209,6 +217,99 @@ async fn client_certificate_verification_matches_etcd() {
         verdicts.add(format!("TLS {version}, {case}"), etcd.answers(Some(leaf), version), ours.answers(Some(leaf), version));
     }
     verdicts.check("client certificates", 200);
+}
+
+const RICH_CA: &str = "basicConstraints=critical,CA:TRUE,pathlen:1
+keyUsage=keyCertSign
+extendedKeyUsage=clientAuth
+nameConstraints=critical,permitted;DNS:a.test,permitted;IP:10.0.0.0/255.0.0.0,permitted;email:u@a.test,excluded;URI:.b.test,excluded;DNS:b.a.test
+certificatePolicies=1.2.3,1.2.5
+policyMappings=1.2.3:1.2.4
+policyConstraints=requireExplicitPolicy:0,inhibitPolicyMapping:1
+inhibitAnyPolicy=1";
+
+const RICH_LEAF: &str = "basicConstraints=CA:FALSE
+subjectAltName=DNS:c.a.test,IP:10.0.0.1,email:u@a.test,URI:https://a.test:1/p%20q,RID:1.2.3
+keyUsage=critical,digitalSignature
+extendedKeyUsage=clientAuth,1.2.3
+certificatePolicies=1.2.4
+crlDistributionPoints=URI:http://a/b
+authorityInfoAccess=OCSP;URI:http://a/c";
+
+/// Whether a server answers a client with this chain. curl would refuse to load a malformed one.
+fn admits(server: &Server, chain: Vec<CertificateDer<'static>>, key: &Path, config: &rustls::ClientConfig) -> bool {
+    let key = config.crypto_provider().key_provider.load_private_key(PrivateKeyDer::from_pem_file(key).unwrap()).unwrap();
+    let mut config = config.clone();
+    config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
+    let connection = rustls::ClientConnection::new(config.into(), "localhost".try_into().unwrap()).unwrap();
+    let socket = std::net::TcpStream::connect(server.url.trim_start_matches("https://")).unwrap();
+    socket.set_nodelay(true).unwrap();
+    let mut stream = rustls::StreamOwned::new(connection, socket);
+    stream.write_all(b"GET /version HTTP/1.0\r\n\r\n").and_then(|()| stream.read_exact(&mut [0])).is_ok()
+}
+
+/// Changes one byte in the signed part of a certificate, and signs it again with an Ed25519 key.
+fn mutated(certificate: &[u8], offset: usize, change: fn(u8) -> u8, issuer: &KeyPair) -> CertificateDer<'static> {
+    let mut der = certificate.to_vec();
+    der[offset] = change(der[offset]);
+    let signature = issuer.sign(&der[signed_part(certificate)]).unwrap();
+    der.splice(der.len() - signature.len().., signature);
+    der.into()
+}
+
+fn signed_part(certificate: &[u8]) -> std::ops::Range<usize> {
+    let [0x30, 0x82, _, _, 0x30, 0x82, high, low, ..] = *certificate else { panic!("the certificate is too short") };
+    4..8 + usize::from(u16::from_be_bytes([high, low]))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn no_malformed_chain_is_accepted_by_quorate_alone() {
+    let mut pki = Pki::new();
+    let root = pki.issue(&Spec { key: "ed25519", ..CA }, None);
+    let own = pki.issue(&LEAF, Some(&root));
+    let intermediate = pki.issue(&Spec { key: "ed25519", extensions: RICH_CA, options: "" }, Some(&root));
+    let leaf = pki.issue(&Spec { extensions: RICH_LEAF, ..LEAF }, Some(&intermediate));
+    let issuer = KeyPair::from_pem(&std::fs::read_to_string(&root.key).unwrap()).unwrap();
+    let flags = [format!("--trusted-ca-file={}", root.certificate.display())];
+    let etcd = Server::start(&reference().etcd, &own, &flags).await.unwrap();
+    let ours = Server::start(&quorate(), &own, &flags).await.unwrap();
+
+    let read = |issued: &Issued| CertificateDer::from_pem_file(&issued.certificate).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(read(&root)).unwrap();
+    #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
+    let builder = rustls::ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into());
+    let mut config = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots).with_no_client_auth();
+    config.resumption = rustls::client::Resumption::disabled();
+    let verdicts = |chain: Vec<_>| [&etcd, &ours].map(|server| admits(server, chain.clone(), &leaf.key, &config));
+    let chain = vec![read(&leaf), read(&intermediate)];
+    assert_eq!(verdicts(chain.clone()), [true, true]);
+
+    // etcd 3.5 accepts a negative serial number, and 3.7 does not.
+    const SERIAL_OFFSET: usize = 15;
+    let changes: [fn(u8) -> u8; 5] = [|byte| byte ^ 1, |byte| byte.wrapping_sub(1), |byte| byte ^ 0x20, |byte| byte ^ 0x80, |_| 0];
+    let mut found: BTreeMap<[bool; 2], Vec<String>> = BTreeMap::new();
+    for (at, certificate) in chain.iter().enumerate() {
+        for (offset, change) in signed_part(certificate).filter(|it| *it != SERIAL_OFFSET).flat_map(|it| changes.map(|change| (it, change)))
+        {
+            let mut chain = chain.clone();
+            chain[at] = mutated(certificate, offset, change, &issuer);
+            let case = format!(
+                "certificate {at}, byte {offset}: {} to {:02x}",
+                certificate[offset - 4..=offset].escape_ascii(),
+                chain[at][offset]
+            );
+            found.entry(verdicts(chain)).or_default().push(case);
+        }
+    }
+    let [both, neither, etcd_alone, quorate_alone] =
+        [[true, true], [false, false], [true, false], [false, true]].map(|verdicts| found.remove(&verdicts).unwrap_or_default());
+    println!("malformed chains: {} accepted by both, {} refused by both", both.len(), neither.len());
+    println!("{} accepted by etcd alone, {} by quorate alone", etcd_alone.len(), quorate_alone.len());
+    assert!(quorate_alone.is_empty(), "{}", quorate_alone.join("\n"));
+    // Go ignores trailing data, and elements with an unknown tag.
+    assert!(etcd_alone.len() < both.len() / 4, "{}", etcd_alone.join("\n"));
 }
 
 /// Whether etcd's client accepts a server. Its gRPC log reports a failed handshake at once.

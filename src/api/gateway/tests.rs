@@ -248,14 +248,14 @@ async fn incomplete_body_times_out() {
 #[tokio::test]
 async fn hosts_and_origins() {
     let list = |item: &str| vec![item.to_owned()];
-    let server = start(Access { origins: list("https://a"), hosts: list("x") }).await;
+    let server = start(Access { origins: list("https://a"), hosts: list("x"), refuses_pages: false }).await;
     let (_, headers, _) = send(&server, "POST", "/v3/kv/put", "Origin: https://a\r\n", "{}").await;
     assert_eq!(headers["access-control-allow-origin"], "https://a");
     let (code, headers, _) = send(&server, "GET", "/health", "Origin: https://b\r\n", "").await;
     assert!(code == 200 && !headers.keys().any(|name| name.starts_with("access-control")), "{headers:?}");
     assert_eq!(send(&server, "GET", "/v3/watch", "Origin: https://b\r\nUpgrade: websocket\r\n", "").await.0, 403);
     drop(server);
-    let server = start(Access { origins: Vec::new(), hosts: list("localhost") }).await;
+    let server = start(Access { origins: Vec::new(), hosts: list("localhost"), refuses_pages: false }).await;
     for path in ["/health", "/v3/kv/put"] {
         let (code, _, body) = send(&server, "POST", path, "", "{}").await;
         assert!(code == 421 && body.contains("\"x\""), "{code} {body}");

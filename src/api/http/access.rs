@@ -12,16 +12,23 @@ use http::{HeaderMap, HeaderValue, Request};
 pub(crate) struct Access {
     pub origins: Vec<String>,
     pub hosts: Vec<String>,
+    /// Whether requests from web pages are refused, unless `origins` names theirs. `*` and an empty list then allow none.
+    pub refuses_pages: bool,
 }
 
 impl Access {
+    /// Whether a request is from a web page that may not send it. Browsers name the origin in every POST and in every WebSocket handshake.
+    pub fn is_refused_page(&self, headers: &HeaderMap) -> bool {
+        self.refuses_pages && headers.contains_key(ORIGIN) && self.origin(headers).is_none()
+    }
+
     /// The origin that may read the response to a request.
     pub fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
-        if allows(&self.origins, "*") {
+        if !self.refuses_pages && allows(&self.origins, "*") {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = headers.get(ORIGIN)?;
-        allows(&self.origins, origin.to_str().ok()?).then(|| origin.clone())
+        self.origins.iter().any(|allowed| allowed == origin && allowed != "*").then(|| origin.clone())
     }
 
     /// The request's host, if it is not allowed.
@@ -54,7 +61,7 @@ mod tests {
 
     fn access(origins: &[&str], hosts: &[&str]) -> Access {
         let owned = |list: &[&str]| list.iter().map(|item| item.to_string()).collect();
-        Access { origins: owned(origins), hosts: owned(hosts) }
+        Access { origins: owned(origins), hosts: owned(hosts), refuses_pages: false }
     }
 
     #[test]

@@ -216,7 +216,7 @@ fn soundness(soundness: &Soundness) -> String {
     }
 }
 
-fn time(time: SystemTime) -> String {
+pub fn time(time: SystemTime) -> String {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
     let at = i64::try_from(since.as_secs()).ok().and_then(|seconds| chrono::DateTime::from_timestamp(seconds, 0));
     at.map_or_else(|| "an unknown time".into(), |at| at.format("%Y-%m-%dT%H:%M:%SZ").to_string())

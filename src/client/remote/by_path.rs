@@ -11,7 +11,8 @@ use tonic_prost::ProstCodec;
 
 use super::connections::MemberConnection;
 use super::failure::classify;
-use super::{AuthChannel, CallKind, RemoteBackend};
+use super::{AuthChannel, RemoteBackend};
+use crate::api::methods::{self, Method};
 use crate::error::{Error, Result};
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::{
@@ -28,27 +29,26 @@ async fn ready(connection: MemberConnection) -> Result<Grpc<AuthChannel>, Status
     Ok(grpc)
 }
 
-fn parse(path: &str) -> Result<PathAndQuery> {
-    path.parse().map_err(|err| Error::Failed(format!("{path:?} is not the path of a method: {err}")))
-}
-
 impl RemoteBackend {
-    pub async fn unary(&self, kind: CallKind, path: &str, request: RawMessage) -> Result<RawMessage> {
-        let path = &parse(path)?;
-        self.call(kind, request, |to, request| async move { ready(to).await?.unary(request, path.clone(), ProstCodec::default()).await })
-            .await
+    pub async fn unary(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
+        let path = &PathAndQuery::from_static(method.path);
+        self.call(
+            method.kind,
+            request,
+            |to, request| async move { ready(to).await?.unary(request, path.clone(), ProstCodec::default()).await },
+        )
+        .await
     }
 
     /// Sends one request, and returns the stream of responses. The stream does not fail over.
     pub async fn stream(
         &self,
-        kind: CallKind,
-        path: &str,
+        method: Method,
         request: RawMessage,
         metadata: &MetadataMap,
     ) -> Result<BoxStream<'static, Result<RawMessage>>> {
-        let path = &parse(path)?;
-        let responses = self.call(kind, request, |to, mut request: Request<RawMessage>| async move {
+        let path = &PathAndQuery::from_static(method.path);
+        let responses = self.call(method.kind, request, |to, mut request: Request<RawMessage>| async move {
             request.metadata_mut().as_mut().extend(metadata.clone().into_headers());
             let request = request.map(|message| stream::iter([message]));
             ready(to).await?.streaming(request, path.clone(), ProstCodec::<RawMessage, RawMessage>::default()).await
@@ -57,46 +57,46 @@ impl RemoteBackend {
     }
 
     pub async fn move_leader(&self, request: MoveLeaderRequest) -> Result<()> {
-        self.unary(CallKind::FOR_LEADER, "/etcdserverpb.Maintenance/MoveLeader", RawMessage::of(&request)).await.map(drop)
+        self.unary(methods::MOVE_LEADER, RawMessage::of(&request)).await.map(drop)
     }
 
     pub async fn change_auth(&self, change: Change) -> Result<()> {
-        let (method, request) = match &change {
-            Change::Enable(request) => ("AuthEnable", RawMessage::of(request)),
-            Change::Disable(request) => ("AuthDisable", RawMessage::of(request)),
-            Change::UserAdd(request) => ("UserAdd", RawMessage::of(request)),
-            Change::UserDelete(request) => ("UserDelete", RawMessage::of(request)),
-            Change::UserChangePassword(request) => ("UserChangePassword", RawMessage::of(request)),
-            Change::UserGrantRole(request) => ("UserGrantRole", RawMessage::of(request)),
-            Change::UserRevokeRole(request) => ("UserRevokeRole", RawMessage::of(request)),
-            Change::RoleAdd(request) => ("RoleAdd", RawMessage::of(request)),
-            Change::RoleDelete(request) => ("RoleDelete", RawMessage::of(request)),
-            Change::RoleGrantPermission(request) => ("RoleGrantPermission", RawMessage::of(request)),
-            Change::RoleRevokePermission(request) => ("RoleRevokePermission", RawMessage::of(request)),
+        let request = match &change {
+            Change::Enable(request) => RawMessage::of(request),
+            Change::Disable(request) => RawMessage::of(request),
+            Change::UserAdd(request) => RawMessage::of(request),
+            Change::UserDelete(request) => RawMessage::of(request),
+            Change::UserChangePassword(request) => RawMessage::of(request),
+            Change::UserGrantRole(request) => RawMessage::of(request),
+            Change::UserRevokeRole(request) => RawMessage::of(request),
+            Change::RoleAdd(request) => RawMessage::of(request),
+            Change::RoleDelete(request) => RawMessage::of(request),
+            Change::RoleGrantPermission(request) => RawMessage::of(request),
+            Change::RoleRevokePermission(request) => RawMessage::of(request),
         };
-        self.unary(CallKind::WRITE, &format!("/etcdserverpb.Auth/{method}"), request).await.map(drop)
+        self.unary(methods::of_auth_change(&change), request).await.map(drop)
     }
 }
 
 macro_rules! calls {
-    ($($call:ident($request:ty) -> $response:ident: $kind:ident $path:literal;)*) => {
+    ($($call:ident($request:ty) -> $response:ident: $method:ident;)*) => {
         impl RemoteBackend {
             $(pub async fn $call(&self, request: $request) -> Result<$response> {
-                let response = self.unary(CallKind::$kind, concat!("/etcdserverpb.", $path), RawMessage::of(&request)).await?;
-                $response::decode(response.0).map_err(|err| Error::Failed(format!("failed to decode the response to {}: {err}", $path)))
+                let response = self.unary(methods::$method, RawMessage::of(&request)).await?;
+                $response::decode(response.0).map_err(|err| Error::Failed(format!("failed to decode the response to {}: {err}", methods::$method.name)))
             })*
         }
     };
 }
 
 calls! {
-    member_add(MemberAddRequest) -> MemberAddResponse: WRITE "Cluster/MemberAdd";
-    member_promote(MemberPromoteRequest) -> MemberPromoteResponse: WRITE "Cluster/MemberPromote";
-    member_update(MemberUpdateRequest) -> MemberUpdateResponse: WRITE "Cluster/MemberUpdate";
-    member_remove(MemberRemoveRequest) -> MemberRemoveResponse: WRITE "Cluster/MemberRemove";
-    auth_status(AuthStatusRequest) -> AuthStatusResponse: READ "Auth/AuthStatus";
-    user_get(AuthUserGetRequest) -> AuthUserGetResponse: READ "Auth/UserGet";
-    user_list(AuthUserListRequest) -> AuthUserListResponse: READ "Auth/UserList";
-    role_get(AuthRoleGetRequest) -> AuthRoleGetResponse: READ "Auth/RoleGet";
-    role_list(AuthRoleListRequest) -> AuthRoleListResponse: READ "Auth/RoleList";
+    member_add(MemberAddRequest) -> MemberAddResponse: MEMBER_ADD;
+    member_promote(MemberPromoteRequest) -> MemberPromoteResponse: MEMBER_PROMOTE;
+    member_update(MemberUpdateRequest) -> MemberUpdateResponse: MEMBER_UPDATE;
+    member_remove(MemberRemoveRequest) -> MemberRemoveResponse: MEMBER_REMOVE;
+    auth_status(AuthStatusRequest) -> AuthStatusResponse: AUTH_STATUS;
+    user_get(AuthUserGetRequest) -> AuthUserGetResponse: USER_GET;
+    user_list(AuthUserListRequest) -> AuthUserListResponse: USER_LIST;
+    role_get(AuthRoleGetRequest) -> AuthRoleGetResponse: ROLE_GET;
+    role_list(AuthRoleListRequest) -> AuthRoleListResponse: ROLE_LIST;
 }

@@ -11,6 +11,9 @@ use tonic::Status;
 
 use crate::proto::founding::Envelope;
 
+/// A token with fewer distinct pairs of adjacent bytes is weak. Even 24 random hexadecimal digits have about 18.
+const DISTINCT_PAIRS_MIN: usize = 10;
+
 /// The secret that all nodes of a platform share. It is never printed.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Token {
@@ -38,6 +41,12 @@ impl Token {
     /// Whether a token is set.
     pub fn is_set(&self) -> bool {
         !self.secret.is_empty()
+    }
+
+    /// Whether the token is set, and obviously easy to guess: most of it consists of repetitions, or of runs such as `abc`.
+    pub(crate) fn is_weak(&self) -> bool {
+        let pairs = self.secret.windows(2).filter(|pair| pair[0].abs_diff(pair[1]) > 1);
+        self.is_set() && pairs.collect::<std::collections::BTreeSet<_>>().len() < DISTINCT_PAIRS_MIN
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -93,6 +102,16 @@ mod tests {
     #[test]
     fn debug_hides_token() {
         assert!(!format!("{:?}", Token::new("secret")).contains("secret"));
+    }
+
+    #[test]
+    fn obviously_weak_tokens_are_recognized() {
+        for weak in ["secret", "aaaaaaaaaaaaaaaaaaaaaaaaaaaa", "changemechangemechangeme", "abcdefghijklmnopqrstuvwxyz0123456789"] {
+            assert!(Token::new(weak).is_weak(), "{weak}");
+        }
+        for strong in ["", "9f3c07e1b85a42d6c1e07b93", "correct horse battery staple"] {
+            assert!(!Token::new(strong).is_weak(), "{strong}");
+        }
     }
 
     /// Nodes must interoperate with the first release. The short and the long token are hashed differently.

@@ -76,6 +76,8 @@ pub(in crate::embed) struct NodeContext {
     pub join: Vec<String>,
     /// Since when no entry of `JOIN` has led to a node of this cluster.
     join_vacant_since: Mutex<Option<Instant>>,
+    /// The servers that refuse this node's token, if they are most of those that answer.
+    refusing_servers: Mutex<Vec<String>>,
     /// Whether the node has checked that it is not a copy, or needs no check.
     is_checked: AtomicBool,
     duplicates: Mutex<Sightings>,
@@ -123,6 +125,7 @@ impl NodeContext {
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
             join_vacant_since: Mutex::default(),
+            refusing_servers: Mutex::default(),
             is_checked: AtomicBool::new(false),
             duplicates: Mutex::default(),
             assessment: Mutex::default(),
@@ -246,6 +249,19 @@ impl NodeContext {
         is_lasting.then(|| format!("no node of this cluster answers at JOIN ({}), so new nodes cannot join", self.join.join(", ")))
     }
 
+    pub fn set_refusing_servers(&self, urls: Vec<String>) {
+        let was_accepted = std::mem::replace(&mut *lock(&self.refusing_servers), urls).is_empty();
+        if was_accepted && let Some(warning) = self.token_warning() {
+            tracing::error!("{warning}");
+        }
+    }
+
+    pub fn token_warning(&self) -> Option<String> {
+        let urls = lock(&self.refusing_servers).join(", ");
+        (!urls.is_empty())
+            .then(|| format!("the servers at {urls} refuse this node's KV_TOKEN; restart it with the cluster's current token"))
+    }
+
     /// The factor by which this node slows its polls. Servers never slow down.
     pub fn slowdown(&self) -> Slowdown {
         if self.role() == Role::Client { *lock(&self.slowdown) } else { Slowdown::default() }
@@ -302,6 +318,7 @@ impl NodeContext {
             self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
         let is_ineligible = self.profile.is_ineligible || self.is_drained.load(Ordering::Relaxed);
         let is_server = self.role() == Role::Server;
+        let digest = self.record.digest();
         Report {
             is_ineligible,
             is_checking: self.is_checking(),
@@ -309,7 +326,9 @@ impl NodeContext {
             server_target: self.record.server_target().filter(|_| is_server),
             assessment: lock(&self.assessment).clone(),
             member: self.member_id(),
-            record_digest: self.record.digest(),
+            record_digest: digest.record,
+            ledger_digest: digest.ledger,
+            tls_pending: self.plain_text_nodes().unwrap_or_default(),
             origin,
             older_clusters,
             slowdown_steps: self.slowdown().steps,
@@ -342,12 +361,17 @@ impl NodeContext {
         }
         let Some(certificates) = &self.certificates else { return };
         certificates.tls.set_trust(self.trust());
+        certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
         let has_authority = self.record.get(|record| record.generation() > 0);
         if self.role() == Role::Server && has_authority && !self.is_removed(self.me().node) && certificates.needs_renewal(&self.record) {
             let host = self.me().client_url.parse::<Url>().map(|url| url.host().to_owned()).unwrap_or_default();
-            let subject =
-                Subject { node: self.me().node.0, key: certificates.tls.key().public().to_vec(), server: Some((self.member_id(), host)) };
+            let subject = Subject {
+                node: self.me().node.0,
+                key: certificates.tls.key().public().to_vec(),
+                server: Some((self.member_id(), host)),
+                is_read_only: false,
+            };
             let renewed = certificates::issue(&self.record, &subject, certificates.lifetime).and_then(|new| certificates.install(new));
             self.log_failure("renew this node's certificate", renewed);
         }

@@ -1,4 +1,5 @@
-//! The cluster record: the cluster's origin, its CA, the nodes that were removed, and the older clusters that it has discovered.
+//! The cluster record: the cluster's origin, its CA, the nodes that were removed, the [credentials](super::credentials), and the older
+//! clusters that it has discovered.
 //!
 //! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
 //! Every node stores a copy in [`cluster-record`](record_file), and [merges](Record::merge) a server's copy into its own when their digests
@@ -18,12 +19,13 @@ use bytes::Bytes;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
+use crate::config::credentials::LIFETIME;
 use crate::embed::bootstrap::paxos::{NodeId, Role};
 use crate::embed::bootstrap::record_file;
 use crate::embed::bootstrap::saver::Saver;
 use crate::embed::bootstrap::wire::from_id;
 use crate::error::Result;
-use crate::proto::node::{Authority, Pin, Record, RecordFile, ServerTarget};
+use crate::proto::node::{Authority, Credentials, Pin, Record, RecordFile, Report, ServerTarget};
 use crate::status::unix_ms;
 use crate::tls::Trust;
 use crate::util::sync::lock;
@@ -44,7 +46,7 @@ const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
 /// Differences from a server's clock below this are ignored.
 const CLOCK_TOLERANCE_MS: i64 = 2000;
 
-/// Maximum removed nodes. Beyond it the oldest removal is forgotten; that node's certificate has long expired.
+/// Maximum removed nodes. Beyond it the oldest removal moves to the ledger, which keeps it as long as its certificates can be valid.
 const REMOVED_MAX: usize = 1024;
 
 /// Maximum pinned keys. Beyond it, further nodes that were created without TLS get no certificate, and need an empty directory.
@@ -72,6 +74,7 @@ impl Record {
                 own.clone_from(pin);
             }
         }
+        other.ledger.iter().for_each(|ledger| self.ledger.get_or_insert_default().merge(ledger));
         self.add_older_clusters(&other.older_clusters);
         unite(&mut self.dismissed_clusters, &other.dismissed_clusters);
         self.trim();
@@ -91,7 +94,9 @@ impl Record {
     fn trim(&mut self) {
         while self.removed_nodes.len() > REMOVED_MAX {
             let oldest = self.removed_nodes.iter().min_by_key(|(_, at_ms)| **at_ms).map(|(node, _)| node.clone());
-            self.removed_nodes.remove(&oldest.unwrap_or_default());
+            if let Some((node, at_ms)) = self.removed_nodes.remove_entry(&oldest.unwrap_or_default()) {
+                self.ledger.get_or_insert_default().insert(node, Credentials::revocation(at_ms, LIFETIME));
+            }
         }
         self.pins.retain(|node, _| !self.removed_nodes.contains_key(node));
         while self.pins.len() > PINS_MAX {
@@ -107,8 +112,11 @@ impl Record {
         public
     }
 
-    fn digest(&self) -> Bytes {
-        Bytes::copy_from_slice(&Sha256::digest(self.public().encode_to_vec()))
+    fn digest(&self) -> RecordDigest {
+        let hash = |bytes: Vec<u8>| Bytes::copy_from_slice(&Sha256::digest(bytes));
+        let mut public = self.public();
+        let ledger = public.ledger.take().unwrap_or_default();
+        RecordDigest { record: hash(public.encode_to_vec()), ledger: hash(ledger.encode_to_vec()) }
     }
 
     // ---- The CA
@@ -134,9 +142,10 @@ impl Record {
 
     pub(in crate::embed) fn trust(&self, now: SystemTime) -> Trust {
         let id = |node: &str| u128::from_str_radix(node, 16).ok();
+        let revoked = self.ledger.iter().flat_map(|ledger| &ledger.entries).filter(|(_, entry)| entry.is_revoked).map(|(id, _)| id);
         Trust {
             authorities: self.trusted_authorities(now).iter().map(|authority| authority.certificate.to_vec()).collect(),
-            removed: self.removed_nodes.keys().filter_map(|node| id(node)).collect(),
+            removed: self.removed_nodes.keys().chain(revoked).filter_map(|node| id(node)).collect(),
             pins: self.pins.iter().filter_map(|(node, pin)| Some((id(node)?, pin.key.to_vec()))).collect::<BTreeMap<_, _>>(),
         }
     }
@@ -144,11 +153,18 @@ impl Record {
     // ---- Nodes and clusters
 
     pub(in crate::embed) fn is_removed(&self, node: NodeId) -> bool {
-        self.removed_nodes.contains_key(&node.to_string())
+        self.removed_nodes.contains_key(&node.to_string()) || self.ledger_entry(node).is_some_and(|entry| entry.is_revoked)
     }
 
-    pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime) {
+    pub(in crate::embed) fn ledger_entry(&self, id: NodeId) -> Option<&Credentials> {
+        self.ledger.as_ref()?.entries.get(&id.to_string())
+    }
+
+    /// Removes a node, or revokes credentials. `lifetime` is that of the nodes' certificates.
+    pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
+        let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
+        self.ledger.get_or_insert_default().add(node, Credentials::revocation(unix_ms(now), lifetime), now);
         self.trim();
     }
 
@@ -189,12 +205,26 @@ fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
     *own = all.into_iter().take(CLUSTERS_MAX).collect();
 }
 
+/// The hashes by which nodes compare their records.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::embed) struct RecordDigest {
+    pub record: Bytes,
+    pub ledger: Bytes,
+}
+
+impl RecordDigest {
+    /// Whether a node has stored the same record, as far as its release can.
+    pub fn is_reported(&self, report: &Report) -> bool {
+        report.record_digest == self.record && (report.ledger_digest.is_empty() || report.ledger_digest == self.ledger)
+    }
+}
+
 /// A running node's copy of the record.
 pub(in crate::embed) struct RecordStore {
     current: Mutex<RecordFile>,
     /// The content of the file. The lock is held during a write.
     stored: tokio::sync::Mutex<RecordFile>,
-    stored_digest: Mutex<Bytes>,
+    stored_digest: Mutex<RecordDigest>,
     saver: Saver,
 }
 
@@ -236,7 +266,7 @@ impl RecordStore {
     }
 
     /// The digest of the record on disk.
-    pub fn digest(&self) -> Bytes {
+    pub fn digest(&self) -> RecordDigest {
         lock(&self.stored_digest).clone()
     }
 

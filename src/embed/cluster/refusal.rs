@@ -31,3 +31,7 @@ pub(in crate::embed) fn refusal(err: Error) -> Refusal {
         err => Refusal { reason: FAILED.into(), what: err.to_string() },
     }
 }
+
+pub(in crate::embed) fn no_own_ca() -> Error {
+    ineligible(NO_OWN_CA, "the cluster has no CA of its own: its nodes use plain text, or certificates from files")
+}

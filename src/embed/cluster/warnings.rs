@@ -1,8 +1,10 @@
-//! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, and a `JOIN` that leads nowhere.
+//! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads nowhere.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use super::context::NodeContext;
+use crate::embed::bootstrap::client::is_tls;
 use crate::embed::bootstrap::paxos::Role;
 use crate::proto::node::Assessment;
 use crate::status::{NodeWarning, unix_ms};
@@ -13,6 +15,9 @@ const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(2);
 
 /// The start of 2025. An earlier time means that the clock was never set.
 const CLOCK_MIN_MS: u64 = 1_735_689_600_000;
+
+/// Maximum nodes that a warning names.
+const NAMES_MAX: usize = 5;
 
 pub(in crate::embed) const UNASSESSED: &str = "no server has reported the state of the cluster";
 
@@ -62,12 +67,32 @@ impl NodeContext {
         (!offsets.is_empty()).then(|| offsets.join("; "))
     }
 
+    /// Names the nodes that still accept plain text, as far as this node knows them. `None` unless it has begun the move to TLS.
+    pub(super) fn plain_text_nodes(&self) -> Option<String> {
+        let tls = &self.certificates.as_ref()?.tls;
+        let mut names = BTreeSet::from_iter((!tls.is_required()).then(|| self.me().name.clone()));
+        if self.role() == Role::Server {
+            let others = self.roster.select(|contact| !is_tls(&contact.who.peer_url) && contact.is_recent());
+            names.extend(others.into_iter().map(|contact| contact.who.name));
+        }
+        let more = if names.len() > NAMES_MAX { " and others" } else { "" };
+        (!names.is_empty()).then(|| names.into_iter().take(NAMES_MAX).collect::<Vec<_>>().join(", ") + more)
+    }
+
+    fn tls_warning(&self) -> Option<String> {
+        let reported = || self.roster.select(|it| it.report.member != 0 && !it.report.tls_pending.is_empty() && it.is_recent()).pop();
+        let names = self.plain_text_nodes().or_else(|| Some(reported()?.report.tls_pending))?;
+        Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
+    }
+
     pub fn warnings(&self) -> Vec<NodeWarning> {
         let pending = self.assessment().filter(|assessment| !assessment.pending.is_empty());
         let warnings = [
             self.duplicate_warning().map(NodeWarning::DuplicateNode),
             self.clock_warning().map(NodeWarning::ClockOffset),
             self.join_warning().map(NodeWarning::JoinUnreachable),
+            self.token_warning().map(NodeWarning::TokenRefused),
+            self.tls_warning().map(NodeWarning::TlsIncomplete),
             pending.map(
                 |Assessment { pending, is_at_risk }| {
                     if is_at_risk { NodeWarning::NotRedundant(pending) } else { NodeWarning::ServersChanging(pending) }

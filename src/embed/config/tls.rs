@@ -125,7 +125,7 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         return invalid("certificates from KV_TOKEN need the cargo feature `tls`; set KV_PLAINTEXT=true if the network is trusted");
     }
     if config.token.len() < TOKEN_BYTES_MIN {
-        let hint = "use the output of `openssl rand -hex 32`, or set KV_PLAINTEXT=true if the network is trusted";
+        let hint = "use the output of `quorate node token`, or set KV_PLAINTEXT=true if the network is trusted";
         return invalid(format!("KV_TOKEN is too short for TLS, which needs {TOKEN_BYTES_MIN} bytes or more; {hint}"));
     }
     if config.previous_token.is_set() && config.previous_token.len() < TOKEN_BYTES_MIN && config.is_tls() {

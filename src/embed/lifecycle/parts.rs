@@ -37,7 +37,7 @@ use crate::embed::health::Report;
 use crate::embed::membership;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
-use crate::embed::security::{Security, check_transport};
+use crate::embed::security::{Security, check_transport, keep_finished_move};
 use crate::error::{Error, Result};
 use crate::member::wall_clock_ms;
 use crate::metrics::Metrics;
@@ -75,6 +75,7 @@ impl NodeParts {
         let (dir, state) =
             NodeDir::open(&config.data_dir, &DirOptions { with_key: config.uses_own_ca(), wal_dir: config.wal_dir.clone() })?;
         check_transport(config, &state, dir.has_key())?;
+        keep_finished_move(config, security, &state);
         advertise::detect(config, &state, dir.node(), late).await?;
         advertise::check_local(config)?;
         if config.uses_own_ca() && security.node != Some(dir.node()) {

@@ -1,18 +1,18 @@
 //! Executes operators' commands other than changes of the servers: list, drain, credentials, CA rotation, and resume.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{MembershipChange, execute_or_forward};
+use super::record_change::change_record;
+use super::{MembershipChange, credentials, execute_or_forward};
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Refusal, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::certificates;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::record::ACTIVATION_DELAY;
-use crate::embed::cluster::refusal::{NO_CLIENT, NO_OWN_CA, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, refusal};
+use crate::embed::cluster::refusal::{NO_CLIENT, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, no_own_ca, refusal};
 use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
 use crate::error::{Error, Result};
@@ -20,17 +20,7 @@ use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::founding::OrderFailure;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, ListedNode, Outcome, Record};
-use crate::tls::{NodeIdentity, Subject};
-
-/// The lifetime of an operator's certificate.
-const CREDENTIALS_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
-
-/// A server whose clock is further than this from all others' issues no credentials.
-const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
-
-/// How long a change of the record may take to reach a majority of the servers, and how often that is checked.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(10);
-const SPREAD_POLL: Duration = Duration::from_millis(100);
+use crate::tls::NodeIdentity;
 
 /// The number of clients that a drain tries before it fails.
 const DRAIN_ATTEMPTS: usize = 4;
@@ -43,7 +33,10 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
             Some(Kind::Drain(_)) => redeem().map(|()| drain(node))?.await?,
             _ if node.member().is_none() => return Err(ineligible(reason::NOT_READY, "this node runs no server")),
             Some(Kind::List(_)) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),
-            Some(Kind::Credentials(_)) => return credentials(node, identity),
+            Some(Kind::Credentials(_)) => return credentials::issue_to_sender(node, identity).await,
+            Some(Kind::Issue(request)) => return redeem().map(|()| credentials::issue(node, request))?.await,
+            Some(Kind::ListCredentials(_)) => return Ok(credentials::list(node)),
+            Some(Kind::Revoke(revocation)) => return redeem().map(|()| credentials::revoke(node, revocation))?.await,
             Some(Kind::RotateCa(_)) => redeem().map(|()| rotate_ca(node))?.await?,
             Some(Kind::Resume(_)) => redeem().map(|()| change_record(node, Record::dismiss_older_clusters))?.await?,
             None => return Err(ineligible(reason::NOT_READY, "this node's release does not know the command")),
@@ -118,24 +111,6 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     Err(failure)
 }
 
-fn no_own_ca() -> Error {
-    ineligible(NO_OWN_CA, "the cluster has no CA of its own: its nodes use plain text, or certificates from files")
-}
-
-fn credentials(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
-    let others = node.member_nodes().len().saturating_sub(1);
-    if others > 1 && node.clock_offsets(CLOCK_OFFSET_MAX).len() >= others {
-        return Err(ineligible(reason::NOT_READY, "this server's clock differs from the others', so its certificates would not be valid"));
-    }
-    // An id that is not derived from its key could be another node's.
-    let identity = identity.filter(|identity| crate::tls::is_derived(identity.node)).ok_or_else(no_own_ca)?;
-    let subject = Subject { node: identity.node, key: identity.key.clone(), server: None };
-    let certificate = certificates::issue(&node.record, &subject, CREDENTIALS_LIFETIME)?.into();
-    tracing::info!(id = %NodeId(identity.node), "issued a client certificate to an operator");
-    let authorities = node.trust().authorities;
-    Ok(Outcome { certificate, authorities: authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
-}
-
 async fn rotate_ca(node: &NodeContext) -> Result<()> {
     // Check for a quorum first: a partitioned server must not hand out a CA that the other servers never learn of.
     let barrier = node.member().ok_or(Error::Stopped)?.reads.barrier().await;
@@ -146,27 +121,4 @@ async fn rotate_ca(node: &NodeContext) -> Result<()> {
         _ => return Err(no_own_ca()),
     }
     change_record(node, |_| {}).await
-}
-
-/// Changes the record, and waits until a majority of the servers has stored it.
-///
-/// # Errors
-/// `OutcomeUnknown` if that takes too long. The change keeps spreading.
-pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut Record)) -> Result<()> {
-    node.record.update(change).await?;
-    node.apply_record();
-    let deadline = Instant::now() + SPREAD_TIMEOUT;
-    loop {
-        let (servers, digest) = (node.known().ok_or(Error::Stopped)?.servers, node.record.digest());
-        // A server whose release predates cluster records has nothing to store.
-        let has_stored = |contact: Contact| contact.report.record_digest == digest || contact.report.version.is_empty();
-        let stored = servers.iter().filter(|server| server.node == node.me().node || node.roster.get(server.node).is_some_and(has_stored));
-        if 2 * stored.count() > servers.len() {
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            return Err(Error::OutcomeUnknown("one server has stored the change, but a majority has not confirmed it".into()));
-        }
-        sleep(SPREAD_POLL).await;
-    }
 }

@@ -1,16 +1,15 @@
 //! Executes membership changes on a server, for its own host and for other nodes.
 
-use std::time::SystemTime;
-
 use bytes::Bytes;
 use futures_util::future::join_all;
 
-use super::commands::change_record;
-use super::{MembershipChange, promote};
+use super::{MembershipChange, credentials, promote};
 use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, host_port};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeResponse, NodeStanding};
 use crate::embed::cluster::context::NodeContext;
-use crate::embed::cluster::refusal::{AMBIGUOUS, NO_CLUSTER, NOT_A_CLIENT, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE};
+use crate::embed::cluster::refusal::{
+    AMBIGUOUS, NO_CLUSTER, NOT_A_CLIENT, NOT_A_NODE, NOT_ELIGIBLE, OTHER_CLUSTER, SAME_NODE, UNREACHABLE,
+};
 use crate::embed::cluster::roster::Contact;
 use crate::embed::config::address;
 use crate::embed::probe::nodes::PeerAnswer;
@@ -76,7 +75,7 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
 
 /// Removes a server or a client permanently, or cancels a promotion.
 async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<()> {
-    let ban = async |removed: NodeId| change_record(node, |record| record.remove_node(removed, SystemTime::now())).await;
+    let ban = async |removed: NodeId| credentials::ban(node, &[removed]).await;
     let id = match find(server, node, port, name) {
         Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
             let what = format!("{what}; and no client has that name, see `quorate node list`");
@@ -116,10 +115,15 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     }
 }
 
-/// Finds the client with this name or address. A full id is returned without a lookup, because it may identify an operator's credentials.
+/// Finds the client with this name, address or id, or the credentials with this id.
 fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId>> {
-    if let Some(id) = u128::from_str_radix(name, 16).ok().map(NodeId).filter(|id| id.to_string() == name) {
-        return Ok(Some(id));
+    if let Some(id) = credentials::parse_id(name) {
+        if node.roster.get(id).is_some() || node.record.get(|record| record.is_removed(id) || record.ledger_entry(id).is_some()) {
+            return Ok(Some(id));
+        }
+        let hint =
+            "for a client that has been down since the servers started, or credentials from 0.1.2, use `quorate node revoke --force`";
+        return Err(ineligible(NOT_A_NODE, format!("no node and no credentials have the id {id}; {hint}")));
     }
     let address = address(name, port).unwrap_or_default();
     let mut clients = node.non_members();

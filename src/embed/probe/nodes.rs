@@ -28,6 +28,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
+use tonic::{Code, Status};
 
 use super::foreign::{ForeignCluster, ForeignClusterLog};
 use crate::embed::bootstrap::client::{NodeClient, REQUEST_TIMEOUT, Reply};
@@ -101,6 +102,7 @@ struct PeerEntry {
     /// The number of nodes that a server has reported.
     nodes: u32,
     answer: Option<PeerAnswer>,
+    is_token_refused: bool,
     /// The time since which the address has answered every request.
     alive_since: Option<Instant>,
     /// The peer URLs at which the node has recently heard from servers.
@@ -205,12 +207,21 @@ impl PeerTable {
         addresses.into_iter().filter(is_due).collect()
     }
 
-    fn note(&mut self, url: &str, reply: Result<Reply, String>, now: Instant) {
+    /// The servers that refuse this node's token. Empty unless they outnumber those that accept it, because a server may be the one that
+    /// has the wrong token.
+    fn refusing_servers(&self, known: &ClusterView) -> Vec<String> {
+        let servers = || known.servers.iter().filter_map(|server| self.0.get_key_value(&server.peer_url));
+        let refusing: Vec<String> = servers().filter(|(_, entry)| entry.is_token_refused).map(|(url, _)| url.clone()).collect();
+        if refusing.len() > servers().filter(|(_, entry)| entry.alive_since.is_some()).count() { refusing } else { Vec::new() }
+    }
+
+    fn note(&mut self, url: &str, reply: Result<Reply, Status>, now: Instant) {
         let Some(entry) = self.0.get_mut(url) else { return };
+        entry.is_token_refused = reply.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
         entry.servers =
             reply.iter().flat_map(|reply| &reply.extension.servers).take(JOIN_MAX).map(|server| server.peer_url.clone()).collect();
         entry.nodes = reply.as_ref().map_or(entry.nodes, |reply| reply.extension.nodes);
-        let answer = reply.map(|reply| reply.response);
+        let answer = reply.map(|reply| reply.response).map_err(|status| status.message().to_owned());
         entry.is_pending = false;
         entry.alive_since = answer.is_ok().then(|| entry.alive_since.unwrap_or(now));
         entry.answer = Some(answer);
@@ -245,7 +256,7 @@ impl NodeProber {
                     node.apply_record();
                 }
                 Some((client, reply)) = requests.next() => {
-                    let (client, reply): (NodeClient, Result<Reply, String>) = (client, reply);
+                    let (client, reply): (NodeClient, Result<Reply, Status>) = (client, reply);
                     if let Ok(reply) = &reply {
                         node.absorb(reply).await;
                     }
@@ -261,6 +272,7 @@ impl NodeProber {
                 let schedule = self.schedule(node, config, &known, &table, began.elapsed());
                 let join = node.join_urls();
                 node.set_join_vacant(table.is_vacant(&join, cluster, me));
+                node.set_refusing_servers(table.refusing_servers(&known));
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);
                 let kept = schedule.followed.as_ref().filter(|_| schedule.slowdown.is_sparse());
                 clients.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
@@ -271,7 +283,7 @@ impl NodeProber {
                 let (request, extension) = node.announcement(&known);
                 requests.push(async move {
                     let reply = client.exchange(REQUEST_TIMEOUT, None, &request, extension).await;
-                    (client, reply.map_err(|status| status.message().to_owned()))
+                    (client, reply)
                 });
             }
             log.warn(cluster, &foreign, now);
@@ -350,7 +362,7 @@ mod tests {
                         let response = NodeResponse::Present { who: node_info(node), standing, known, ticket: 0 };
                         Reply { response, extension: Default::default(), clock_offset_ms: 0 }
                     });
-                    self.table.note(&url, response.ok_or_else(|| "it is silent".to_owned()), now);
+                    self.table.note(&url, response.ok_or_else(|| Status::unavailable("it is silent")), now);
                 }
             }
             asked

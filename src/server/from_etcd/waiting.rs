@@ -51,7 +51,7 @@ impl Waiting {
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: Some(lock(&current).label), ..WriteGauges::default() }));
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
-            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec() };
+            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
             Http::new(reason.clone(), metrics.clone(), versions).with_access(access)
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };

@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{Error, Result};
 use crate::tls::Subject;
+use crate::tls::certificate::READ_ONLY_SUFFIX;
 
 /// How far the start of a certificate's validity is backdated, because the nodes' clocks differ.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -21,7 +22,7 @@ const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 const DERIVED_MARK: u32 = 0x6b65_7931;
 
 /// The id of a node that was created with this public key: twelve bytes of the key's SHA-256, followed by [`DERIVED_MARK`].
-pub(super) fn derived_id(public_key: &[u8]) -> u128 {
+pub(crate) fn derived_id(public_key: &[u8]) -> u128 {
     Sha256::digest(public_key).iter().take(12).fold(0, |id, byte| id << 8 | u128::from(*byte)) << 32 | u128::from(DERIVED_MARK)
 }
 
@@ -123,7 +124,8 @@ pub(crate) fn issue(authority_key: &[u8], subject: &Subject, now: SystemTime, li
     let key = KeyPair::try_from(authority_key).map_err(failed)?;
     // Every node may serve programs on its own machine.
     let hosts = subject.server.iter().map(|(_, host)| &**host).chain(["localhost", "127.0.0.1", "::1"]).map(str::to_owned).collect();
-    let mut params = params(&format!("{:032x}", subject.node), hosts, now, lifetime)?;
+    let suffix = if subject.is_read_only { READ_ONLY_SUFFIX } else { "" };
+    let mut params = params(&format!("{:032x}{suffix}", subject.node), hosts, now, lifetime)?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     params.use_authority_key_identifier_extension = true;
     if let Some((member, _)) = &subject.server {

@@ -1,3 +1,4 @@
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::*;
@@ -27,7 +28,8 @@ impl Cluster {
     }
 
     fn issue(&self, node: u128, key: &NodeKey, member: Option<u64>) -> Vec<u8> {
-        let subject = Subject { node, key: key.public().to_vec(), server: member.map(|member| (member, "10.0.0.1".into())) };
+        let subject =
+            Subject { node, key: key.public().to_vec(), server: member.map(|member| (member, "10.0.0.1".into())), is_read_only: false };
         issue(&self.key, &subject, SystemTime::now(), HOUR).unwrap()
     }
 
@@ -71,8 +73,23 @@ fn removal_invalidates_certificate_and_connections() {
     let is_closed = cluster.tls.admit(&certificate).unwrap().1.unwrap();
     assert!(!is_closed.load(Ordering::Relaxed));
     cluster.trust(|trust| trust.removed.extend([key.derived_id()]));
+    cluster.tls.revoke_untrusted(|_| true);
     assert!(is_closed.load(Ordering::Relaxed));
     assert_eq!(cluster.accepts(&certificate), [true, false, false, false]);
+}
+
+#[test]
+fn connections_end_with_their_ca_unless_their_node_knows_the_token() {
+    let cluster = Cluster::new();
+    let keys = [(); 2].map(|()| NodeKey::generate().unwrap());
+    let flags = keys.each_ref().map(|key| cluster.tls.admit(&cluster.issue(key.derived_id(), key, None)).unwrap().1.unwrap());
+    let closed = || flags.each_ref().map(|flag| flag.load(Ordering::Relaxed));
+    cluster.trust(|trust| trust.authorities.push(Cluster::new().authority));
+    cluster.tls.revoke_untrusted(|_| false);
+    assert_eq!(closed(), [false, false]);
+    cluster.trust(|trust| trust.authorities = vec![Cluster::new().authority]);
+    cluster.tls.revoke_untrusted(|node| node == keys[0].derived_id());
+    assert_eq!(closed(), [false, true]);
 }
 
 #[test]

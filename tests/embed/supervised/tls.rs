@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use harness::nodes::{get, put, stop_all, until_access};
 use harness::{Fleet, binary, eventually, until};
-use quorate::Client;
 use quorate::client::{RemoteOptions, TlsFiles};
-use quorate::embed::admin::Admin;
+use quorate::embed::admin::{Admin, CredentialsOptions};
 use quorate::embed::{Access, EmbedConfig, Token};
+use quorate::{Client, ErrorKind};
 
-use crate::supervised::fleet::{Observer, command, fleet, list, until_health, until_logged, until_settled, until_writable};
+use crate::supervised::fleet::{Observer, command, fleet, has_warning, list, until_health, until_logged, until_settled, until_writable};
 use crate::supervised::loopback::{TIMEOUT, configs, restart, supervise};
 
 /// The options of a client with the credentials in `dir`.
@@ -73,7 +73,8 @@ async fn credentials_work_until_revoked_or_the_ca_rotates() {
     put(&operator(&configs[0], &revoked), "key", "value").await;
     eventually("the revocation", TIMEOUT, async || nodes[3].remove(&id).await).await;
     until_rejected(&configs[0], &revoked).await;
-    assert_eq!(get(&operator(&configs[0], &rotated), "key").await.as_deref(), Some("value"));
+    let connected = operator(&configs[0], &rotated);
+    assert_eq!(get(&connected, "key").await.as_deref(), Some("value"));
 
     until_access(&nodes[3], Access::ReadWrite).await;
     let mut availability = nodes[3].availability();
@@ -82,12 +83,78 @@ async fn credentials_work_until_revoked_or_the_ca_rotates() {
         _ = availability.wait_for(|now| now.access == Access::ReadOnly) => panic!("the rotation interrupted the service"),
         () = until_rejected(&configs[0], &rotated) => {}
     }
+    until("the open connection ends", async || connected.get("key").await.is_err()).await;
     write_credentials(&configs[0], &fresh).await;
     // New connections use the new CA.
     restart(&mut nodes, 0, &configs[0]).await;
     restart(&mut nodes, 3, &configs[3]).await;
     put(nodes[3].client(), "key", "after").await;
     assert_eq!(get(&operator(&configs[0], &fresh), "key").await.as_deref(), Some("after"));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn credentials_have_a_name_a_lifetime_and_may_be_read_only() {
+    let (dir, configs) = configs(3, 3).await;
+    let nodes = supervise(&configs).await;
+    put(nodes[0].client(), "key", "value").await;
+    let admin = Admin::new(&configs[0]).unwrap();
+    let issue = async |name: &str, seconds, is_read_only| {
+        let mut options = CredentialsOptions::default();
+        options.name = name.into();
+        options.lifetime = Duration::from_secs(seconds);
+        options.is_read_only = is_read_only;
+        admin.issue_credentials(&dir.path().join(name), &options).await.unwrap()
+    };
+    let id = issue("reader", 3600, true).await;
+    let listed = admin.credentials().await.unwrap();
+    assert_eq!(listed.iter().map(|it| (&*it.name, &it.id, it.is_read_only)).collect::<Vec<_>>(), [("reader", &id, true)]);
+
+    let files = dir.path().join("reader");
+    let reader = operator(&configs[1], &files);
+    assert_eq!(get(&reader, "key").await.as_deref(), Some("value"));
+    reader.key("key").watch().unwrap().started().await.unwrap();
+    for refused in [reader.put("key", "").await.err(), reader.lease_grant(0, 60).await.err(), reader.lease_keep_alive(1).await.err()] {
+        assert_eq!(refused.unwrap().kind(), ErrorKind::PermissionDenied);
+    }
+    let curl = |url: String| {
+        let mut curl = std::process::Command::new("curl");
+        curl.current_dir(&files).args(["-sk", "--noproxy", "*", "--cert", "client.crt", "--key", "client.key", "-d", r#"{"key":"a2V5"}"#]);
+        String::from_utf8(curl.arg(url).output().unwrap().stdout).unwrap()
+    };
+    assert!(curl(format!("{}/v3/kv/range", configs[1].client_url().unwrap())).contains("dmFsdWU="));
+    assert!(curl(format!("{}/v3/kv/put", configs[1].client_url().unwrap())).contains("permission denied"));
+    assert_eq!(curl(format!("{}/version", configs[1].peer_url().unwrap())), "");
+
+    let unknown = "0".repeat(32);
+    assert!(nodes[0].remove(&unknown).await.unwrap_err().to_string().contains("no node and no credentials"));
+    assert!(admin.revoke_credentials(&unknown, false).await.is_err());
+    assert_eq!(admin.revoke_credentials(&unknown, true).await.unwrap(), [unknown]);
+    assert_eq!(admin.revoke_credentials("reader", false).await.unwrap(), [id]);
+    until("the revoked connection ends", async || reader.get("key").await.is_err()).await;
+
+    issue("brief", 10, false).await;
+    let brief = operator(&configs[0], &dir.path().join("brief"));
+    put(&brief, "key", "brief").await;
+    until("the expired connection ends", async || brief.get("key").await.is_err()).await;
+    until("nothing is listed", async || admin.credentials().await.unwrap().is_empty()).await;
+    stop_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn node_that_missed_a_rotation_says_that_its_token_is_refused() {
+    let (_dir, mut configs) = configs(2, 1).await;
+    let mut nodes = supervise(&configs).await;
+    put(nodes[1].client(), "key", "value").await;
+    configs[0].token = Token::new("the next token, which is as long as the first");
+    restart(&mut nodes, 0, &configs[0]).await;
+    until("the warning", async || has_warning(&nodes[1].health_json(), "token-refused")).await;
+    assert!(!has_warning(&nodes[0].health_json(), "token-refused"));
+    configs[0].previous_token = configs[1].token.clone();
+    restart(&mut nodes, 0, &configs[0]).await;
+    until("the end of the warning", async || !has_warning(&nodes[1].health_json(), "token-refused")).await;
     stop_all(nodes).await;
 }
 
@@ -104,7 +171,11 @@ async fn move_to_tls(fleet: &mut Fleet, nodes: &[usize]) {
     roll(fleet, nodes, |fleet, node| fleet.set(node, "KV_TLS_MODE", "prepare")).await;
     until_health(fleet, nodes, "certificates", |all| all.iter().all(|health| health["certificateExpiresAt"].is_u64())).await;
     fleet.set_all("KV_PLAINTEXT", "");
-    roll(fleet, nodes, |fleet, node| fleet.set(node, "KV_TLS_MODE", "")).await;
+    let (first, last) = nodes.split_at(nodes.len() - 1);
+    roll(fleet, first, |fleet, node| fleet.set(node, "KV_TLS_MODE", "")).await;
+    until_health(fleet, nodes, "a warning on every node", |all| all.iter().all(|health| has_warning(health, "tls-incomplete"))).await;
+    roll(fleet, last, |fleet, node| fleet.set(node, "KV_TLS_MODE", "")).await;
+    until_health(fleet, nodes, "no warning", |all| !all.iter().any(|health| has_warning(health, "tls-incomplete"))).await;
     let uses_tls = || list(fleet).len() >= nodes.len();
     eventually("the operator reaches the nodes with TLS", TIMEOUT, async || uses_tls().then_some(()).ok_or("too few are listed")).await;
     let is_https = |server: &serde_json::Value| server["endpoint"].as_str().unwrap().starts_with("https://");
@@ -126,6 +197,9 @@ async fn intruders_are_refused_and_logged() {
     fleet.start(&server);
     until_writable(&fleet, &server).await;
     move_to_tls(&mut fleet, &[0, victim, removed]).await;
+    roll(&mut fleet, &server, |fleet, node| fleet.set(node, "KV_TLS_MODE", "prepare")).await;
+    assert!(fleet.log(0).contains("ignored KV_TLS_MODE=prepare"));
+    assert!(!has_warning(&fleet.health(0).await, "tls-incomplete"));
     let [victim_id, removed_id] = [victim, removed].map(async |node| fleet.health(node).await["node"].as_str().unwrap().to_owned());
     let (victim_id, removed_id) = (victim_id.await, removed_id.await);
 

@@ -38,7 +38,7 @@ pub async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, head: &st
     }
 }
 
-fn encode(head: &str, body: &str) -> String {
+pub fn encode(head: &str, body: &str) -> String {
     format!("{head}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 

@@ -23,7 +23,9 @@ fn diverged() -> [Record; 3] {
             Record { origin, authorities: vec![authority(1, server), authority(server.max(2), 100 - server)], ..Record::default() };
         record.pin(NodeId(7), &[server as u8], at(server));
         record.pin(NodeId(u128::from(server % 3 + 1)), b"key", at(server));
-        record.remove_node(NodeId(server.into()), at(server));
+        let issued = Credentials { name: "backup".into(), created_ms: server, expires_ms: 9000, ..Credentials::default() };
+        record.ledger.get_or_insert_default().add(NodeId(2), issued, at(server));
+        record.remove_node(NodeId(server.into()), at(server), Duration::ZERO);
         record.add_older_clusters(&[id(server.into())]);
         record
     })
@@ -73,12 +75,38 @@ fn dismissal_covers_only_the_clusters_met_so_far() {
 fn full_record_fits_a_message() {
     let mut record = Record::default();
     for node in 0..1100 {
-        record.remove_node(NodeId(node), at(node as u64));
+        record.remove_node(NodeId(node), at(node as u64), Duration::ZERO);
         record.pin(NodeId(10_000 + node), &[4; 65], at(node as u64));
     }
-    assert!(!record.is_removed(NodeId(0)) && record.is_removed(NodeId(1099)) && record.is_pinned(NodeId(10_000), &[4; 65]));
+    assert!(record.is_removed(NodeId(0)) && record.is_removed(NodeId(1099)) && record.is_pinned(NodeId(10_000), &[4; 65]));
     assert_eq!((record.removed_nodes.len(), record.pins.len()), (REMOVED_MAX, PINS_MAX));
     assert!(record.encoded_len() < 256 << 10);
+}
+
+#[test]
+fn revocations_last_as_long_as_their_certificates() {
+    const YEAR: u64 = LIFETIME.as_secs();
+    // An earlier release has revoked 1, and 2 is valid for three years.
+    let mut record = Record { removed_nodes: [(NodeId(1).to_string(), 0)].into(), ..Record::default() };
+    let issued = Credentials { created_ms: 1, expires_ms: 3000 * YEAR, ..Credentials::default() };
+    record.ledger.get_or_insert_default().add(NodeId(2), issued, at(1));
+    let unaware = record.clone();
+    (2..1200).for_each(|node| record.remove_node(NodeId(node), at(node as u64), Duration::ZERO));
+    let revoked = |record: &Record| [1, 2, 3].map(|node| record.trust(at(0)).removed.contains(&node));
+    assert_eq!(revoked(&record), [true; 3]);
+    record.remove_node(NodeId(9999), at(2 * YEAR), Duration::ZERO);
+    record.merge(&unaware, Role::Server);
+    assert_eq!(revoked(&record), [false, true, false]);
+}
+
+#[test]
+fn release_without_a_ledger_reports_the_same_record() {
+    let record = diverged()[0].clone();
+    let earlier = Record { ledger: None, ..record.clone() }.digest();
+    let mut report = Report { record_digest: earlier.record, ..Report::default() };
+    assert!(record.digest().is_reported(&report));
+    report.ledger_digest = earlier.ledger;
+    assert!(!record.digest().is_reported(&report));
 }
 
 #[test]

@@ -1,0 +1,104 @@
+//! Credentials for etcd's clients, in a cluster with certificates from `KV_TOKEN`.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+use super::{Admin, Request};
+use crate::config::credentials::CredentialsOptions;
+use crate::embed::bootstrap::paxos::NodeId;
+use crate::embed::cluster::refusal::NO_OWN_CA;
+use crate::error::Result;
+use crate::member::membership::promotion::ineligible;
+use crate::proto::founding::Hello;
+use crate::proto::node::command::Kind;
+use crate::proto::node::{CredentialsRequest, Outcome, Revocation};
+use crate::storage::files::{make_dir, write_whole};
+use crate::tls::{NodeKey, certificate_pem};
+
+/// Credentials that the cluster accepts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CredentialsSummary {
+    /// Their id, in hexadecimal.
+    pub id: String,
+    /// Their name; empty if they have none.
+    pub name: String,
+    /// When they were issued.
+    pub created: SystemTime,
+    /// When they expire.
+    pub expires: SystemTime,
+    /// Whether they allow only reads.
+    pub is_read_only: bool,
+}
+
+impl Admin {
+    /// As [`issue_credentials`](Self::issue_credentials) with the default options. It also works with servers of release 0.1.2.
+    ///
+    /// # Errors
+    /// See [`Admin`]; `Io`.
+    pub async fn write_credentials(&self, dir: &Path) -> Result<String> {
+        self.fetch_credentials(Kind::Credentials(Hello {}), self.own_key()?, dir).await
+    }
+
+    /// Writes `ca.crt`, `client.crt` and `client.key` for etcd's clients into a directory. Returns the id of the credentials.
+    ///
+    /// # Errors
+    /// See [`Admin`]; `Io`.
+    pub async fn issue_credentials(&self, dir: &Path, options: &CredentialsOptions) -> Result<String> {
+        self.own_key()?;
+        let key = NodeKey::generate()?;
+        let request = CredentialsRequest {
+            key: Bytes::copy_from_slice(key.public()),
+            name: options.name.clone(),
+            lifetime_ms: options.lifetime.as_millis().try_into().unwrap_or(u64::MAX),
+            is_read_only: options.is_read_only,
+        };
+        self.fetch_credentials(Kind::Issue(request), &key, dir).await
+    }
+
+    /// Lists the credentials that are neither expired nor revoked, by name. Those that release 0.1.2 has issued are not known.
+    ///
+    /// # Errors
+    /// See [`Admin`].
+    pub async fn credentials(&self) -> Result<Vec<CredentialsSummary>> {
+        let listed = self.send_to_server(&Request::Command(Kind::ListCredentials(Hello {}))).await?.credentials;
+        let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
+        let summaries = listed.into_iter().map(|(id, entry)| CredentialsSummary {
+            id,
+            name: entry.name,
+            created: time(entry.created_ms),
+            expires: time(entry.expires_ms),
+            is_read_only: entry.is_read_only,
+        });
+        let mut summaries: Vec<_> = summaries.collect();
+        summaries.sort_by(|a, b| (&a.name, a.created).cmp(&(&b.name, b.created)));
+        Ok(summaries)
+    }
+
+    /// Revokes all credentials with this name, or those with this id, and ends their connections. With `force`, the id need not be known,
+    /// and may be a client node's. Returns the ids.
+    ///
+    /// # Errors
+    /// See [`Admin`].
+    pub async fn revoke_credentials(&self, name: &str, force: bool) -> Result<Vec<String>> {
+        let outcome = self.send_to_server(&Request::Command(Kind::Revoke(Revocation { name: name.into(), force }))).await?;
+        Ok(outcome.credentials.into_keys().collect())
+    }
+
+    fn own_key(&self) -> Result<&NodeKey> {
+        let no_ca = || ineligible(NO_OWN_CA, "credentials exist only with certificates from KV_TOKEN");
+        Ok(self.dialer.tls.as_ref().ok_or_else(no_ca)?.key())
+    }
+
+    async fn fetch_credentials(&self, command: Kind, key: &NodeKey, dir: &Path) -> Result<String> {
+        let Outcome { certificate, authorities, .. } = self.send_to_server(&Request::Command(command)).await?;
+        let authorities: String = authorities.iter().map(|der| certificate_pem(der)).collect();
+        make_dir(dir)?;
+        for (name, content) in [("ca.crt", authorities), ("client.key", key.to_pem()), ("client.crt", certificate_pem(&certificate))] {
+            write_whole(dir, name, content.as_bytes())?;
+        }
+        Ok(NodeId(key.derived_id()).to_string())
+    }
+}

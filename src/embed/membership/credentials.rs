@@ -1,0 +1,116 @@
+//! Issues, lists and revokes the credentials of operators and of other etcd clients.
+
+use std::time::{Duration, SystemTime};
+
+use super::record_change::change_record;
+use crate::config::credentials::LIFETIME;
+use crate::embed::bootstrap::paxos::NodeId;
+use crate::embed::cluster::certificates;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::refusal::{NOT_A_CLIENT, NOT_A_NODE, no_own_ca};
+use crate::error::{Error, Result};
+use crate::member::membership::promotion::{ineligible, reason};
+use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Revocation};
+use crate::status::unix_ms;
+use crate::tls::{self, NodeIdentity, Subject};
+
+/// A server whose clock is further than this from all others' issues no credentials.
+const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
+
+/// Maximum size of the name of credentials, in bytes.
+const NAME_BYTES_MAX: usize = 128;
+
+/// Issues unnamed credentials for the key of the sender's connection.
+pub(super) async fn issue_to_sender(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
+    // An id that is not derived from its key could be another node's.
+    let key = identity.filter(|identity| tls::is_derived(identity.node)).ok_or_else(no_own_ca)?.key.clone().into();
+    issue(node, &CredentialsRequest { key, lifetime_ms: LIFETIME.as_millis() as u64, ..CredentialsRequest::default() }).await
+}
+
+pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> Result<Outcome> {
+    let CredentialsRequest { key, name, lifetime_ms, is_read_only } = request.clone();
+    node.certificates.as_ref().ok_or_else(no_own_ca)?;
+    let others = node.member_nodes().len().saturating_sub(1);
+    if others > 1 && node.clock_offsets(CLOCK_OFFSET_MAX).len() >= others {
+        return Err(ineligible(reason::NOT_READY, "this server's clock differs from the others', so its certificates would not be valid"));
+    }
+    if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+        return Err(Error::Failed(format!("the name of credentials has at most {NAME_BYTES_MAX} bytes, and no control characters")));
+    }
+    if lifetime_ms < 1000 {
+        return Err(Error::Failed("the lifetime of credentials is at least 1s".into()));
+    }
+    check_room(node)?;
+    let id = NodeId(tls::derived_id(&key));
+    // Read before the certificate is issued, so that a rotation in between cannot make the entry outlive its CA.
+    let authority_time = node.record.authority_time();
+    let generation = node.record.get(|record| record.signing_authority(authority_time).map_or(0, |authority| authority.generation));
+    let subject = Subject { node: id.0, key: key.to_vec(), server: None, is_read_only };
+    let certificate = certificates::issue(&node.record, &subject, Duration::from_millis(lifetime_ms))?.into();
+    let now = SystemTime::now();
+    tracing::info!(%id, name, is_read_only, "issued a client certificate to an operator");
+    let created_ms = unix_ms(now);
+    let entry =
+        Credentials { name, created_ms, expires_ms: created_ms.saturating_add(lifetime_ms), is_read_only, generation, is_revoked: false };
+    match change_record(node, |record| record.ledger.get_or_insert_default().add(id, entry, now)).await {
+        // Credentials are also needed while the other servers are down. The entry keeps spreading.
+        Ok(()) | Err(Error::OutcomeUnknown(_)) => {}
+        Err(err) => return Err(err),
+    }
+    let authorities = node.trust().authorities;
+    Ok(Outcome { certificate, authorities: authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
+}
+
+/// Lists the credentials that are still accepted.
+pub(super) fn list(node: &NodeContext) -> Outcome {
+    let authority_time = node.record.authority_time();
+    let now_ms = unix_ms(SystemTime::now());
+    let credentials = node.record.get(|record| {
+        let oldest = record.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
+        // An earlier release records a revocation only among the removed nodes.
+        let is_revoked = |id: &String, entry: &Credentials| entry.is_revoked || record.removed_nodes.contains_key(id);
+        let issued = record.ledger.iter().flat_map(|ledger| ledger.issued());
+        let valid = issued.filter(|(id, entry)| !is_revoked(id, entry) && entry.expires_ms >= now_ms && entry.generation >= oldest);
+        valid.map(|(id, entry)| (id.clone(), entry.clone())).collect()
+    });
+    Outcome { credentials, ..Outcome::default() }
+}
+
+/// Revokes all credentials with a name, or those with an id. Returns them.
+pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revocation) -> Result<Outcome> {
+    let issued = node.record.get(|record| {
+        let issued = record.ledger.iter().flat_map(|ledger| ledger.issued());
+        let named = issued.filter(|(id, entry)| *id == name || (entry.name == *name && !name.is_empty()));
+        named.map(|(id, entry)| (id.clone(), entry.clone())).collect()
+    });
+    let mut outcome = Outcome { credentials: issued, ..Outcome::default() };
+    if let Some(id) = parse_id(name).filter(|_| *force) {
+        if node.is_server(id) {
+            return Err(ineligible(NOT_A_CLIENT, format!("{id} is a server; use `quorate node remove`")));
+        }
+        outcome.credentials.entry(name.clone()).or_default();
+    }
+    if outcome.credentials.is_empty() {
+        return Err(ineligible(NOT_A_NODE, format!("no credentials have the name or id {name:?}; see `quorate node credentials --list`")));
+    }
+    ban(node, &outcome.credentials.keys().filter_map(|id| parse_id(id)).collect::<Vec<_>>()).await?;
+    Ok(outcome)
+}
+
+/// Parses a full id, as it is printed.
+pub(super) fn parse_id(text: &str) -> Option<NodeId> {
+    u128::from_str_radix(text, 16).ok().map(NodeId).filter(|id| id.to_string() == text)
+}
+
+fn check_room(node: &NodeContext) -> Result<()> {
+    node.record.get(|record| record.ledger.iter().try_for_each(|ledger| ledger.check_room(SystemTime::now())))
+}
+
+/// Refuses these nodes or credentials from now on, and ends their connections.
+pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
+    if node.record.get(|record| ids.iter().any(|id| record.ledger_entry(*id).is_none())) {
+        check_room(node)?;
+    }
+    let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);
+    change_record(node, |record| ids.iter().for_each(|id| record.remove_node(*id, SystemTime::now(), lifetime))).await
+}

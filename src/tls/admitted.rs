@@ -1,0 +1,45 @@
+//! The open connections of clients with a certificate, so that a connection can be ended when the trust behind it ends.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use crate::util::sync::lock;
+
+/// Set when a connection's trust has ended. All its reads and writes then fail.
+pub(super) type RevokedFlag = Arc<AtomicBool>;
+
+/// For each connection, the grounds `T` on which it was admitted.
+pub(super) struct Admitted<T>(Mutex<Vec<(T, Weak<AtomicBool>)>>);
+
+impl<T> Default for Admitted<T> {
+    fn default() -> Self {
+        Admitted(Mutex::default())
+    }
+}
+
+impl<T> Admitted<T> {
+    /// Registers a connection, until its flag is dropped.
+    pub fn add(&self, grounds: T) -> RevokedFlag {
+        let flag = RevokedFlag::default();
+        let mut all = lock(&self.0);
+        if all.len() == all.capacity() {
+            all.retain(|(_, flag)| flag.strong_count() > 0);
+        }
+        all.push((grounds, Arc::downgrade(&flag)));
+        flag
+    }
+
+    pub fn any(&self, condition: impl Fn(&T) -> bool) -> bool {
+        lock(&self.0).iter().any(|(grounds, _)| condition(grounds))
+    }
+
+    /// Ends the connections that fail the test, and returns their number. No lock is held during the tests.
+    pub fn revoke_unless(&self, mut is_trusted: impl FnMut(&mut T) -> bool) -> usize {
+        let mut all = std::mem::take(&mut *lock(&self.0));
+        all.retain(|(_, flag)| flag.strong_count() > 0);
+        let untrusted = all.extract_if(.., |(grounds, _)| !is_trusted(grounds));
+        let count = untrusted.filter_map(|(_, flag)| flag.upgrade()).map(|flag| flag.store(true, Ordering::Relaxed)).count();
+        lock(&self.0).append(&mut all);
+        count
+    }
+}

@@ -1,0 +1,279 @@
+//! The encoding of a certificate, checked as strictly as Go checks it.
+//!
+//! `x509-parser` is built to display certificates: it skips the parts that it cannot read, and ignores many tags. A verifier must not, so
+//! [`is_well_formed`] first compares the DER with a grammar. A certificate that passes is read in full.
+//!
+//! Unlike Go, the grammar refuses trailing data in the extensions that restrict a certificate. It accepts a negative serial number, as
+//! etcd 3.5 does.
+
+use x509_parser::oid_registry::{self as oids, Oid};
+use x509_parser::prelude::{GeneralName, X509Certificate, X509Extension};
+
+use self::Shape::{Any, Each, Fields, OneOf, Optional, Rest, Value};
+use super::names::{is_domain, is_mailbox, is_network, is_uri};
+use super::signature::KeyKind;
+
+const SEQUENCE: u8 = 0x30;
+const SET: u8 = 0x31;
+
+/// The tags of the kinds of names that are enforced.
+const EMAIL: u8 = 0x81;
+const DNS: u8 = 0x82;
+const URI: u8 = 0x86;
+const IP: u8 = 0x87;
+
+/// A part of a grammar. The numbers are tags.
+enum Shape {
+    /// An element whose content passes a test.
+    Value(u8, fn(&[u8]) -> bool),
+    Fields(u8, &'static [Shape]),
+    Each(u8, &'static Shape),
+    OneOf(&'static [Shape]),
+    Optional(&'static Shape),
+    /// Any one element.
+    Any,
+    /// Any remaining bytes.
+    Rest,
+}
+
+const BOOLEAN: Shape = Value(1, |bytes| matches!(bytes, [0 | 0xff]));
+const INTEGER: Shape = Value(2, is_integer);
+const OCTETS: Shape = Value(4, |_| true);
+const OID: Shape = Value(6, |bytes| is_oid(bytes) && arcs(bytes).all(|arc| arc.len() < 5 || matches!(arc, [..=0x87, _, _, _, _])));
+const POLICY_ID: Shape = Value(6, is_oid);
+/// A bit string without padding.
+const BYTES: Shape = Value(3, |bytes| bytes.first() == Some(&0));
+const ALGORITHM: Shape = Fields(SEQUENCE, &[OID, Optional(&Any)]);
+const TIME: Shape = OneOf(&[Value(0x17, |text| is_time(text, 12) || is_time(text, 10)), Value(0x18, |text| is_time(text, 14))]);
+
+const TEXT: Shape = OneOf(&[
+    Value(0x0c, |text| std::str::from_utf8(text).is_ok()),
+    Value(0x12, |text| text.iter().all(|byte| byte.is_ascii_digit() || *byte == b' ')),
+    Value(0x13, |text| text.iter().all(|byte| byte.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(byte))),
+    Value(0x14, |_| true),
+    Value(0x16, <[u8]>::is_ascii),
+    Value(0x1e, is_ucs2),
+]);
+
+const NAME: Shape = Each(SEQUENCE, &Each(SET, &Fields(SEQUENCE, &[OID, TEXT])));
+
+const SIGNED_PART: Shape = Fields(
+    SEQUENCE,
+    &[
+        Optional(&Fields(0xa0, &[Value(2, |version| matches!(version, [0..=2]))])),
+        INTEGER,
+        ALGORITHM,
+        NAME,
+        Fields(SEQUENCE, &[TIME, TIME]),
+        NAME,
+        Fields(SEQUENCE, &[ALGORITHM, BYTES]),
+        Optional(&Value(0x81, |_| true)),
+        Optional(&Value(0x82, |_| true)),
+        Optional(&Fields(0xa3, &[Each(SEQUENCE, &Fields(SEQUENCE, &[OID, Optional(&BOOLEAN), OCTETS]))])),
+    ],
+);
+
+const CERTIFICATE: Shape = Fields(SEQUENCE, &[SIGNED_PART, ALGORITHM, BYTES]);
+
+/// The kinds of names that are not enforced.
+const OTHER_NAME: Shape =
+    OneOf(&[Fields(0xa0, &[Rest]), Fields(0xa3, &[Rest]), Fields(0xa4, &[Rest]), Fields(0xa5, &[Rest]), Fields(0x88, &[Rest])]);
+
+const ALTERNATIVE_NAME: Shape = OneOf(&[
+    Value(EMAIL, <[u8]>::is_ascii),
+    Value(DNS, <[u8]>::is_ascii),
+    Value(URI, |bytes| is_uri(ascii(bytes))),
+    Value(IP, |bytes| matches!(bytes.len(), 4 | 16)),
+    OTHER_NAME,
+]);
+
+const SUBTREE_BASE: Shape = OneOf(&[
+    Value(EMAIL, |bytes| if bytes.contains(&b'@') { is_mailbox(ascii(bytes)) } else { is_domain_constraint(bytes) }),
+    Value(DNS, is_domain_constraint),
+    Value(URI, |bytes| is_domain_constraint(bytes) && ascii(bytes).parse::<std::net::IpAddr>().is_err()),
+    Value(IP, is_network),
+    OTHER_NAME,
+]);
+
+const SUBTREE: Shape = Fields(SEQUENCE, &[SUBTREE_BASE, Optional(&Value(0x80, is_count)), Optional(&Value(0x81, is_count))]);
+
+const DISTRIBUTION_POINT: Shape = Fields(SEQUENCE, &[Optional(&Fields(0xa0, &[Each(0xa0, &Any)])), Rest]);
+
+/// The extensions that Go parses, whether they are critical or not.
+const EXTENSIONS: [(Oid<'static>, Shape); 13] = [
+    (oids::OID_X509_EXT_BASIC_CONSTRAINTS, Fields(SEQUENCE, &[Optional(&BOOLEAN), Optional(&Value(2, is_count))])),
+    (oids::OID_X509_EXT_KEY_USAGE, Value(3, is_bit_string)),
+    (oids::OID_X509_EXT_EXTENDED_KEY_USAGE, Each(SEQUENCE, &OID)),
+    (oids::OID_X509_EXT_SUBJECT_ALT_NAME, Each(SEQUENCE, &ALTERNATIVE_NAME)),
+    (oids::OID_X509_EXT_NAME_CONSTRAINTS, Fields(SEQUENCE, &[Optional(&Each(0xa0, &SUBTREE)), Optional(&Each(0xa1, &SUBTREE))])),
+    (oids::OID_X509_EXT_CERTIFICATE_POLICIES, Each(SEQUENCE, &Fields(SEQUENCE, &[POLICY_ID, Optional(&Any)]))),
+    (oids::OID_X509_EXT_POLICY_MAPPINGS, Each(SEQUENCE, &Fields(SEQUENCE, &[POLICY_ID, POLICY_ID]))),
+    (oids::OID_X509_EXT_POLICY_CONSTRAINTS, Fields(SEQUENCE, &[Optional(&Value(0x80, is_count)), Optional(&Value(0x81, is_count))])),
+    (oids::OID_X509_EXT_INHIBIT_ANY_POLICY, Value(2, is_count)),
+    (oids::OID_X509_EXT_CRL_DISTRIBUTION_POINTS, Each(SEQUENCE, &DISTRIBUTION_POINT)),
+    (oids::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER, OCTETS),
+    (oids::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, Each(SEQUENCE, &Any)),
+    (oids::OID_PKIX_AUTHORITY_INFO_ACCESS, Each(SEQUENCE, &Fields(SEQUENCE, &[OID, Optional(&Any)]))),
+];
+
+impl Shape {
+    /// Whether `der` has this shape, and nothing else.
+    fn matches(&self, mut der: &[u8]) -> bool {
+        self.consume(&mut der) && der.is_empty()
+    }
+
+    fn consume(&self, der: &mut &[u8]) -> bool {
+        match self {
+            Rest => {
+                *der = &[];
+                true
+            }
+            Optional(shape) => !der.first().is_some_and(|tag| shape.starts_with(*tag)) || shape.consume(der),
+            OneOf(shapes) => {
+                shapes.iter().find(|shape| der.first().is_some_and(|tag| shape.starts_with(*tag))).is_some_and(|it| it.consume(der))
+            }
+            _ => next_element(der).is_some_and(|(tag, content)| self.starts_with(tag) && self.has_content(content)),
+        }
+    }
+
+    fn starts_with(&self, tag: u8) -> bool {
+        match self {
+            Value(own, _) | Fields(own, _) | Each(own, _) => *own == tag,
+            OneOf(shapes) => shapes.iter().any(|shape| shape.starts_with(tag)),
+            Optional(_) | Any | Rest => true,
+        }
+    }
+
+    fn has_content(&self, mut content: &[u8]) -> bool {
+        match self {
+            Value(_, is_valid) => is_valid(content),
+            Fields(_, fields) => fields.iter().all(|field| field.consume(&mut content)) && content.is_empty(),
+            Each(_, item) => std::iter::from_fn(|| (!content.is_empty()).then(|| item.consume(&mut content))).all(|is_valid| is_valid),
+            _ => true,
+        }
+    }
+}
+
+/// Splits off an element, and returns its tag and content. `None` unless the tag has one byte, and the length has its shortest form.
+fn next_element<'a>(der: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
+    let (tag, length, rest) = match **der {
+        [tag, ..] if tag & 0x1f == 0x1f => return None,
+        [tag, length @ ..0x80, ref rest @ ..] => (tag, u16::from(length), rest),
+        [tag, 0x81, length @ 0x80.., ref rest @ ..] => (tag, u16::from(length), rest),
+        [tag, 0x82, high @ 1.., low, ref rest @ ..] => (tag, u16::from_be_bytes([high, low]), rest),
+        // rustls limits a handshake message to 64 KiB.
+        _ => return None,
+    };
+    let (content, rest) = rest.split_at_checked(length.into())?;
+    *der = rest;
+    Some((tag, content))
+}
+
+/// The elements within the first element of well-formed DER.
+fn children(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    elements(next_element(&mut der).map_or(&[], |(_, content)| content))
+}
+
+fn elements(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+    std::iter::from_fn(move || next_element(&mut der))
+}
+
+/// Other bytes yield a text that is invalid as any kind of name.
+fn ascii(bytes: &[u8]) -> &str {
+    std::str::from_utf8(bytes).ok().filter(|text| text.is_ascii()).unwrap_or("\0")
+}
+
+fn is_domain_constraint(bytes: &[u8]) -> bool {
+    let text = ascii(bytes);
+    text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text))
+}
+
+fn is_integer(bytes: &[u8]) -> bool {
+    !matches!(bytes, [] | [0, ..0x80, ..] | [0xff, 0x80.., ..])
+}
+
+/// Whether an integer is neither negative, nor larger than 32 bits.
+fn is_count(bytes: &[u8]) -> bool {
+    is_integer(bytes) && matches!(bytes, [..0x80, rest @ ..] if rest.len() < 4)
+}
+
+fn is_bit_string(bytes: &[u8]) -> bool {
+    matches!(bytes, [0]) || matches!(bytes, [padding @ ..8, .., last] if last & ((1 << padding) - 1) == 0)
+}
+
+fn arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
+    oid.split_inclusive(|byte| *byte < 0x80)
+}
+
+fn is_oid(bytes: &[u8]) -> bool {
+    matches!(bytes, [.., ..0x80]) && arcs(bytes).all(|arc| arc.first() != Some(&0x80))
+}
+
+/// `x509-parser` checks the ranges of the numbers.
+fn is_time(text: &[u8], digits: usize) -> bool {
+    matches!(text, [number @ .., b'Z'] if number.len() == digits && number.iter().all(u8::is_ascii_digit))
+}
+
+fn is_ucs2(text: &[u8]) -> bool {
+    let (units, rest) = text.as_chunks();
+    rest.is_empty() && !units.iter().any(|unit| matches!(u16::from_be_bytes(*unit), 0xd800..=0xdfff | 0xfdd0..=0xfdef | 0xfffe..))
+}
+
+/// Whether a certificate is encoded correctly, with its key and all known extensions.
+pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
+    CERTIFICATE.matches(certificate.as_raw())
+        && has_one_algorithm(certificate.as_raw())
+        && (certificate.version().0 == 2 || certificate.extensions().is_empty())
+        && has_well_formed_key(certificate)
+        && certificate.extensions_map().is_ok()
+        && certificate.iter_extensions().all(is_well_formed_extension)
+}
+
+/// Whether the signature's algorithm is the one in the signed part.
+fn has_one_algorithm(certificate: &[u8]) -> bool {
+    let mut parts = children(certificate);
+    let signed = parts.next().and_then(|(_, fields)| elements(fields).find(|(tag, _)| *tag == SEQUENCE));
+    signed == parts.next()
+}
+
+fn has_well_formed_key(certificate: &X509Certificate<'_>) -> bool {
+    let key = certificate.public_key();
+    let bytes = &*key.subject_public_key.data;
+    let parameters = children(key.raw).next().and_then(|(_, algorithm)| elements(algorithm).nth(1));
+    match KeyKind::of(key) {
+        Some(KeyKind::Rsa(_)) => {
+            const POSITIVE: Shape = Value(2, |bytes| is_integer(bytes) && matches!(bytes, [1..0x80, ..] | [0, _, ..]));
+            parameters == Some((5, &[])) && Fields(SEQUENCE, &[POSITIVE, POSITIVE]).matches(bytes)
+        }
+        Some(KeyKind::Ed25519) => parameters.is_none() && bytes.len() == 32,
+        // A point must not be compressed.
+        Some(_) => parameters.is_some_and(|(tag, _)| tag == 6) && bytes.first() == Some(&4),
+        // No signature by such a key is accepted.
+        None => true,
+    }
+}
+
+fn is_well_formed_extension(extension: &X509Extension<'_>) -> bool {
+    let value = extension.value;
+    let has_shape = EXTENSIONS.iter().all(|(oid, shape)| *oid != extension.oid || shape.matches(value));
+    if extension.oid == oids::OID_X509_EXT_CERTIFICATE_POLICIES {
+        let mut seen = std::collections::BTreeSet::new();
+        return has_shape && children(value).all(|(_, policy)| seen.insert(elements(policy).next()));
+    }
+    has_shape && (extension.oid != oids::OID_X509_EXT_NAME_CONSTRAINTS || children(value).any(|(_, subtrees)| !subtrees.is_empty()))
+}
+
+/// The permitted and the excluded names of well-formed name constraints. `None` stands for a kind of name that is not enforced.
+pub(super) fn name_constraints(value: &[u8]) -> [Vec<Option<GeneralName<'_>>>; 2] {
+    [0xa0, 0xa1].map(|list| {
+        let subtrees = children(value).filter(|(tag, _)| *tag == list).flat_map(|(_, subtrees)| elements(subtrees));
+        let bases = subtrees.map(|(_, subtree)| match elements(subtree).next()? {
+            (EMAIL, text) => Some(GeneralName::RFC822Name(ascii(text))),
+            (DNS, text) => Some(GeneralName::DNSName(ascii(text))),
+            (URI, text) => Some(GeneralName::URI(ascii(text))),
+            (IP, network) => Some(GeneralName::IPAddress(network)),
+            _ => None,
+        });
+        bases.collect()
+    })
+}

@@ -1,0 +1,70 @@
+//! The syntax of the names in certificates, as far as Go checks it.
+
+/// Whether a name has only labels of visible ASCII, and no empty one.
+pub(super) fn is_domain(name: &str) -> bool {
+    name.split('.').all(|label| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic()))
+}
+
+/// Whether a text is an e-mail address. A quoted local part is not supported.
+pub(super) fn is_mailbox(address: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".!#$%&'*+-/=?^_`{|}~".contains(&byte);
+    address.split_once('@').is_some_and(|(user, host)| is_domain(user) && user.bytes().all(is_allowed) && is_domain(host))
+}
+
+/// Whether the bytes are an IP address, followed by a mask without gaps.
+pub(super) fn is_network(bytes: &[u8]) -> bool {
+    let (_, mask) = bytes.split_at(bytes.len() / 2);
+    let mut bits = mask.iter().flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
+    matches!(bytes.len(), 8 | 32) && bits.by_ref().skip_while(|bit| *bit == 1).all(|bit| bit == 0)
+}
+
+/// Whether a text is a URI or a relative reference.
+pub(super) fn is_uri(uri: &str) -> bool {
+    let has_valid_escapes =
+        uri.split('%').skip(1).all(|rest| rest.get(..2).is_some_and(|hex| hex.bytes().all(|it| it.is_ascii_hexdigit())));
+    let hierarchy = uri.split(['?', '#']).next().unwrap_or_default();
+    let (scheme, rest) = match hierarchy.split_once(':') {
+        Some((scheme, rest)) if !scheme.contains('/') => (Some(scheme), rest),
+        _ => (None, hierarchy),
+    };
+    let is_scheme = |scheme: &str| scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && has_only(scheme, b"+-.");
+    let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
+    has_valid_escapes && !uri.contains(|c: char| c.is_ascii_control()) && scheme.is_none_or(is_scheme) && authority.is_none_or(is_authority)
+}
+
+fn is_authority(authority: &str) -> bool {
+    let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let (host, port) = address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));
+    let is_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => address.is_empty() || (is_domain(address) && has_only(host, b"-._~!$&'()*+,;=")),
+    };
+    is_host && port.bytes().all(|byte| byte.is_ascii_digit()) && has_only(user, b"-._~!$&'()*+,;=:%@")
+}
+
+/// Whether a text has only letters, digits and these symbols.
+fn has_only(text: &str, symbols: &[u8]) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || symbols.contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uris() {
+        for uri in ["spiffe://a.test/ns/b", "urn:uuid:1", "https://u:p@[::1]:80/a%20b?c#d", "file:///a", "a/b:c", "https://a_b:/", ""] {
+            assert!(is_uri(uri), "{uri}");
+        }
+        for uri in [":a", "1a:b", "a://b..c", "a://b.", "a://b:c", "a://b c", "a://[b]", "a://b/%2", "a://b/\n"] {
+            assert!(!is_uri(uri), "{uri:?}");
+        }
+    }
+
+    #[test]
+    fn masks_have_no_gaps() {
+        let with = |mask: [u8; 4]| is_network(&[[10, 0, 0, 0], mask].concat());
+        assert_eq!([[0; 4], [255; 4], [255, 240, 0, 0], [255, 0, 255, 0], [127, 0, 0, 0]].map(with), [true, true, true, false, false]);
+        assert!(!is_network(&[10, 255]));
+    }
+}
