@@ -49,7 +49,7 @@ pub(crate) mod services;
 mod testing;
 pub(crate) mod transport;
 mod upgrade;
-mod watch;
+pub(crate) mod watch;
 
 #[cfg(feature = "internals")]
 pub(crate) use grpc::frame;
@@ -69,6 +69,7 @@ pub(crate) struct Api {
     pub stop: tokio_util::sync::CancellationToken,
     /// Limits concurrent client snapshots.
     pub snapshots: Arc<tokio::sync::Semaphore>,
+    pub interceptor: Option<Arc<dyn intercept::Interceptor>>,
 }
 
 /// The member's settings that the services need in addition to its state.

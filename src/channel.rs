@@ -76,7 +76,11 @@ pub(crate) struct ChannelConnector {
     pub ca_setting: &'static str,
     /// Advice for when the server expects TLS but the URL is `http`; appended to "the server expects TLS: ".
     pub tls_hint: &'static str,
+    pub filter: Option<SocketFilter>,
 }
+
+/// Wraps each new connection to a URL. The test server cuts links with it.
+pub(crate) type SocketFilter = Arc<dyn Fn(&Url, Box<dyn ByteStream>) -> Box<dyn ByteStream> + Send + Sync>;
 
 /// Timeout for a TCP connection to a peer port.
 const PEER_TCP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,6 +96,7 @@ impl ChannelConnector {
             keep_alive: None,
             ca_setting: "peer-trusted-ca-file",
             tls_hint: "its URL must start with https://",
+            filter: None,
         }
     }
 
@@ -166,7 +171,7 @@ impl ChannelConnector {
     /// As [`check`](Self::check), plus DNS, TCP and TLS errors.
     pub async fn connect_http1(&self, url: &Url, resolver: impl Resolve) -> io::Result<Box<dyn ByteStream>> {
         self.check(url).map_err(io::Error::other)?;
-        let socket = connect_socket(self.tcp_connector(resolver), url).await?;
+        let socket = connect_socket(self.tcp_connector(resolver), url, self.filter.as_ref()).await?;
         Ok(match self.tls_for(url) {
             Some(tls) => Box::new(tls.shake_http1(url.server_name(), socket).await?),
             None => Box::new(socket),
@@ -184,7 +189,7 @@ impl ChannelConnector {
 
     fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
         let (tcp, tls) = (self.tcp_connector(GaiResolver::new()), self.tls_for(url).cloned());
-        StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, greeted: Arc::new(greeted) }
+        StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, filter: self.filter.clone(), greeted: Arc::new(greeted) }
     }
 }
 
@@ -199,12 +204,20 @@ impl<R> Resolve for R where
 {
 }
 
-async fn connect_socket(mut tcp: HttpConnector<impl Resolve>, url: &Url) -> io::Result<Either<TcpStream, UnixStream>> {
+async fn connect_socket(
+    mut tcp: HttpConnector<impl Resolve>,
+    url: &Url,
+    filter: Option<&SocketFilter>,
+) -> io::Result<Either<TcpStream, Box<dyn ByteStream>>> {
     if let Some(path) = url.socket_path() {
-        return Ok(Either::Right(UnixStream::connect(path).await?));
+        return Ok(Either::Right(Box::new(UnixStream::connect(path).await?)));
     }
     let uri: Uri = url.to_string().parse().map_err(io::Error::other)?;
-    Ok(Either::Left(tcp.call(uri).await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner()))
+    let socket = tcp.call(uri).await.map_err(|err| io::Error::other(error_chain(&err)))?.into_inner();
+    Ok(match filter {
+        Some(filter) => Either::Right(filter(url, Box::new(socket))),
+        None => Either::Left(socket),
+    })
 }
 
 /// Opens the successive connections of one channel.
@@ -213,6 +226,7 @@ struct StreamConnector {
     tls: Option<Connector>,
     url: Url,
     tls_hint: &'static str,
+    filter: Option<SocketFilter>,
     greeted: Arc<watch::Sender<Greeting>>,
 }
 
@@ -229,8 +243,9 @@ impl Service<Uri> for StreamConnector {
         let (tls, url, greeted) = (self.tls.clone(), self.url.clone(), self.greeted.clone());
         let hint = if tls.is_some() { None } else { Some(self.tls_hint) };
         let tcp = self.tcp.clone();
+        let filter = self.filter.clone();
         async move {
-            let stream = connect_socket(tcp, &url).await?;
+            let stream = connect_socket(tcp, &url, filter.as_ref()).await?;
             let stream: Box<dyn ByteStream> = match tls {
                 Some(tls) => Box::new(tls.shake(url.server_name(), stream).await?),
                 None => Box::new(stream),

@@ -449,6 +449,17 @@ impl Lessor {
         Ok(Renewal::Renewed { ttl: entry.ttl, clear_checkpoint: entry.remaining_ttl > 0 || entry.checkpoint_offered })
     }
 
+    /// Delays a lease's expiry, for a test that is about to skip as much time.
+    #[cfg(feature = "testing")]
+    pub(crate) fn postpone_one(&mut self, id: i64, by: Duration) {
+        let Some(clock) = self.leases.get_mut(&id).and_then(|entry| entry.clock.as_mut()).filter(|clock| clock.retry.is_none()) else {
+            return;
+        };
+        self.queues.disarm(id, *clock);
+        clock.expiry = clock.expiry.saturating_add(by);
+        self.queues.arm(id, *clock);
+    }
+
     /// Returns up to `max` leases to revoke, the longest overdue first. A lease is returned when its expiry has passed, and again if it
     /// still exists `revoke_retry` after it was last returned. The result is empty if this member is not primary. Costs O(log n) per lease.
     pub fn expired(&mut self, now: Duration, max: usize) -> Vec<i64> {

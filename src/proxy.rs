@@ -103,8 +103,8 @@ impl Proxy {
         let http_of_clients = Arc::new(http().with_access(access).with_gateway(gateway.transpose()?));
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let ports = [
-            (listeners, Limits::new(options.clone()), App { grpc: Some(grpc), http: Some(http_of_clients), uncertified: None }),
-            (monitoring, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http())), uncertified: None }),
+            (listeners, Limits::new(options.clone()), App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() }),
+            (monitoring, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http())), ..App::default() }),
         ];
         let mut serving = Vec::new();
         for (listeners, limits, app) in ports {

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
-use crate::api::intercept::Interceptor;
+use crate::api::intercept::TestHooks;
 use crate::api::peer::BootstrapHandler;
 use crate::auth::password;
 use crate::client::Client;
@@ -47,6 +47,8 @@ use crate::util::sync::lock;
 pub(crate) use bootstrap::{IdScheme, Promotion, bootstrap_identity, initial_members};
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
+#[cfg(feature = "testing")]
+pub(crate) use member::client_port::ClientPort;
 #[cfg(feature = "testing")]
 pub(crate) use member::memory::{MemoryData, MemoryMember};
 pub(crate) use member::{OpenMember, Origin};
@@ -129,7 +131,7 @@ pub(crate) struct NodeHooks {
     /// Replaces the certificate files, if the cluster has its own CA. `http` listeners then accept TLS too.
     pub tls: Option<Tls>,
     pub notes: NotesSource,
-    pub interceptor: Option<Arc<dyn Interceptor>>,
+    pub interceptor: Option<Arc<dyn TestHooks>>,
 }
 
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.

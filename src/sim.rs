@@ -636,12 +636,30 @@ async fn open(cluster: Arc<Cluster>, member: usize, config: Config, identity: Id
     check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;
     let tls = Tls::open(&config)?;
     let tokens = Arc::new(TokenProvider::open(&config)?);
-    let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: Some(member_dir), dir: None, tls, tokens };
+    let parts = MemberParts {
+        identity,
+        wal,
+        machine,
+        metrics,
+        history,
+        clock,
+        member_dir: Some(member_dir),
+        dir: None,
+        tls,
+        tokens,
+        peer_filter: None,
+    };
     let assembled = OpenMember::assemble(&config, parts).await?;
     let running = assembled.member.clone();
     let client_urls: Vec<String> = config.advertise_client_urls.iter().map(ToString::to_string).collect();
     let info = Info { client_urls: client_urls.clone(), watch_progress_interval: config.watch_progress_notify_interval };
-    let api = Api { member: running.clone(), info: Arc::new(info), stop: CancellationToken::new(), snapshots: Arc::new(Semaphore::new(1)) };
+    let api = Api {
+        member: running.clone(),
+        info: Arc::new(info),
+        stop: CancellationToken::new(),
+        snapshots: Arc::new(Semaphore::new(1)),
+        interceptor: None,
+    };
     running.publish(client_urls);
     let limit = cluster.state().promote_timeout;
     if let Some(limit) = limit {

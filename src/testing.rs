@@ -32,7 +32,9 @@ mod control_api;
 mod controls;
 mod faults;
 mod nodes;
+mod partition;
 mod port;
+mod streams;
 
 pub use certificates::TestTls;
 pub use cluster::{Checkpoint, TestCluster, TestOptions, TestServer};

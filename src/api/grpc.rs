@@ -177,8 +177,8 @@ pub(crate) struct Router {
 /// Checks a call's path, headers and client certificate before any other processing.
 type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Result<Admission, Status> + Send + Sync>;
 
-/// Given a call's headers, returns a future that resolves to an error when the stream must be closed.
-type StreamEnd = Arc<dyn Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync>;
+/// Given a call's path and headers, returns a future that resolves to an error when the stream must be closed.
+type StreamEnd = Arc<dyn Fn(&str, &HeaderMap) -> BoxFuture<'static, Error> + Send + Sync>;
 
 enum Handler {
     Direct(MethodKind, Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>),
@@ -191,7 +191,7 @@ impl Router {
     /// requests that take longer than `slow` are logged.
     pub fn new(limit: usize, slow: Duration, metrics: Arc<Metrics>) -> Self {
         let slow = Arc::new(SlowRequests { threshold: slow, log: LogLimiter::default() });
-        let stream_end: StreamEnd = Arc::new(|_: &HeaderMap| -> BoxFuture<'static, Error> { Box::pin(std::future::pending()) });
+        let stream_end: StreamEnd = Arc::new(|_: &str, _: &HeaderMap| -> BoxFuture<'static, Error> { Box::pin(std::future::pending()) });
         Router {
             methods: BTreeMap::new(),
             request_streams: Vec::new(),
@@ -250,9 +250,11 @@ impl Router {
     {
         let metrics = self.metrics.method(service, method, MethodKind::ServerStream);
         let (state, stream_end) = (state.clone(), self.stream_end.clone());
+        let path = format!("/{service}/{method}");
         self.direct(service, method, MethodKind::ServerStream, move |call| {
             let (state, handler) = (state.clone(), handler.clone());
-            let end: BoxFuture<'static, Error> = if stall.is_none() { stream_end(&call.headers) } else { Box::pin(std::future::pending()) };
+            let end: BoxFuture<'static, Error> =
+                if stall.is_none() { stream_end(&path, &call.headers) } else { Box::pin(std::future::pending()) };
             stream::serve_responses(call, metrics.start(), stall, end, move |info, request| handler(state, info, request))
         })
     }
@@ -271,12 +273,13 @@ impl Router {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
         self.request_streams.push(format!("/{service}/{method}"));
         let (state, stream_end) = (state.clone(), self.stream_end.clone());
+        let path = format!("/{service}/{method}");
         self.direct(service, method, MethodKind::BidiStream, move |call| {
             let (state, handler) = (state.clone(), handler.clone());
             let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
             let credentials = Credentials { is_refused, ..Credentials::new(&call.headers, call.open.usage.certificate()) };
             let credentials = Arc::new(credentials);
-            let end = stream_end(&call.headers);
+            let end = stream_end(&path, &call.headers);
             stream::serve_requests(call, metrics.start(), end, move |request| handler(state.clone(), credentials.clone(), request))
         })
     }
@@ -308,7 +311,7 @@ impl Router {
     }
 
     /// Sets the condition that closes long-lived streams. Applies to methods added after this call.
-    pub fn stream_end(self, end: impl Fn(&HeaderMap) -> BoxFuture<'static, Error> + Send + Sync + 'static) -> Self {
+    pub fn stream_end(self, end: impl Fn(&str, &HeaderMap) -> BoxFuture<'static, Error> + Send + Sync + 'static) -> Self {
         Router { stream_end: Arc::new(end), ..self }
     }
 

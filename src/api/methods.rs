@@ -1,15 +1,11 @@
 //! Every method of etcd's API, with its kind. The kind says whether a client or a proxy may repeat a call, and whether read-only
 //! credentials may make it.
 
-use std::sync::Arc;
-
-use futures_util::future::BoxFuture;
 use http::HeaderName;
 use prost::Message;
 
 use super::intercept::{Interceptor, Interference};
 use crate::error::ApplyError;
-use crate::member::Member;
 use crate::mvcc::txn;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, CompactionRequest, RangeRequest, TxnRequest};
@@ -174,12 +170,9 @@ pub(crate) fn of_auth_change(change: &Change) -> Method {
 pub(super) const READ_ONLY_CALLER: HeaderName = HeaderName::from_static("quorate-read-only");
 
 /// Refuses every call that is not known to be a read.
-#[derive(Debug)]
 pub(super) struct OnlyReads;
 
 impl Interceptor for OnlyReads {
-    fn attach(&self, _: &Arc<Member>) {}
-
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
         let kind = match request {
             _ if path.starts_with("/grpc.") => Some(READ),
@@ -189,10 +182,6 @@ impl Interceptor for OnlyReads {
         };
         let refusal = || Interference { error: Some(ApplyError::PermissionDenied.into()), ..Interference::default() };
         kind.is_none_or(|kind| !kind.is_read).then(refusal)
-    }
-
-    fn track(&self, connection: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        connection
     }
 }
 

@@ -66,7 +66,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             }
             permissions::admit(&member, path, headers, certificate)
         })
-        .stream_end(move |headers| ending.stream_end(headers))
+        .stream_end(move |path, headers| ending.stream_end(path, headers))
         .unary(KV, "Range", api, |api, call, request| kv::range(api.member.clone(), call, request))
         .unary(KV, "Put", api, |api, call, request| async move { api.member.put(call.caller, request).await })
         .unary(KV, "DeleteRange", api, |api, call, request| async move { api.member.delete_range(call.caller, request).await })

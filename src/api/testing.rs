@@ -182,7 +182,7 @@ pub struct TestServer {
 pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
     let stop = state.stop.clone();
     let router = Router::new(LIMIT, SLOW, metrics.clone())
-        .stream_end(move |_| Box::pin(stop.clone().cancelled_owned().map(|()| Error::Stopped)))
+        .stream_end(move |_, _| Box::pin(stop.clone().cancelled_owned().map(|()| Error::Stopped)))
         .unary("etcdserverpb.KV", "Put", state, put)
         .unary("etcdserverpb.KV", "Range", state, range)
         .unary("etcdserverpb.KV", "Txn", state, txn)
@@ -193,7 +193,7 @@ pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
         .server_stream("endless", "Any", None, state, endless)
         .services(tonic::service::Routes::new(WatchServer::new(Echo)));
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS);
-    App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), uncertified: None }
+    App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), ..App::default() }
 }
 
 impl TestServer {

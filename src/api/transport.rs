@@ -46,12 +46,13 @@
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
 
+use std::borrow::Cow;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use http::Request;
@@ -73,6 +74,7 @@ use crate::error::{Error, Result};
 use crate::tls::Acceptor;
 use crate::util::backoff::Backoff;
 use crate::util::listening::Listening;
+use crate::util::sync::lock;
 
 mod authority;
 mod frame;
@@ -86,6 +88,8 @@ mod tests;
 mod threads;
 
 use socket::{ConnectionIo, SocketStream};
+#[cfg(feature = "testing")]
+pub(crate) use threads::ConnectionThread;
 pub(crate) use threads::ConnectionThreads;
 
 /// How long a new connection may take to send the bytes that identify its protocol.
@@ -121,6 +125,14 @@ pub(crate) struct App {
     /// Separate limits and a restricted router for clients without a certificate from the cluster's own CA. Anyone can connect without that
     /// certificate.
     pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
+    /// If set, these services handle the requests instead. They can be replaced while connections are open.
+    pub delegate: Option<Arc<Mutex<App>>>,
+}
+
+impl App {
+    fn current(&self) -> Cow<'_, App> {
+        self.delegate.as_ref().map_or(Cow::Borrowed(self), |delegate| Cow::Owned(lock(delegate).clone()))
+    }
 }
 
 /// A listening socket.
@@ -328,6 +340,15 @@ impl Serving {
         }
         is_late
     }
+
+    /// Closes the listener and all connections without a word, as a crash would.
+    #[cfg(feature = "testing")]
+    pub async fn abort(&self) {
+        self.cut.cancel();
+        self.stop.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
 }
 
 impl Drop for Serving {
@@ -402,7 +423,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             continue;
         }
         let (security, usage, app, stop) = (listener.security(), ConnectionUsage::new(limits.clone()), app.clone(), stop.child_token());
-        let interceptor = app.grpc.as_ref().and_then(|router| router.interceptor.clone());
+        let interceptor = app.current().grpc.as_ref().and_then(|router| router.interceptor.clone());
         let serve = |stream| connection(stream, security, usage, app, stop);
         let spawned = match interceptor {
             Some(interceptor) => connections.spawn(stream, move |stream| interceptor.track(Box::pin(serve(stream)))),
@@ -454,7 +475,7 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
 #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
 pub(crate) fn pipe_server(router: Arc<Router>) -> PipeServer {
     Box::new(move |pipe, limits| {
-        let app = App { grpc: Some(router.clone()), http: None, uncertified: None };
+        let app = App { grpc: Some(router.clone()), http: None, ..App::default() };
         Box::pin(async move {
             let usage = ConnectionUsage::new(limits);
             let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
@@ -465,13 +486,15 @@ pub(crate) fn pipe_server(router: Arc<Router>) -> PipeServer {
 }
 
 async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
-    let Some(http) = app.http else { return };
+    let Some(first) = app.current().http.clone() else { return };
     let (is_tls, used) = (io.is_tls(), usage.clone());
     // The session that takes over the connection after an upgrade.
     let upgraded: Arc<OnceLock<Session>> = Arc::default();
     let session = upgraded.clone();
     let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let (http, used, session) = (http.clone(), used.clone(), session.clone());
+        let http = app.current().http.clone().unwrap_or_else(|| first.clone());
+        let used = used.clone();
+        let session = session.clone();
         // If a handler ignores the body, hyper skips it or closes the connection.
         let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
         async move {

@@ -83,8 +83,9 @@ pub(super) fn admit_with_first_leader(
 impl Api {
     /// Resolves to an error when a long-lived stream must be closed: the server is stopping, or the client requires a leader and there has
     /// been none for [`LEADERLESS_CHECKS`] election timeouts.
-    pub(super) fn stream_end(&self, headers: &HeaderMap) -> SendFuture<'static, Error> {
+    pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> SendFuture<'static, Error> {
         let (member, stop, requires_leader) = (self.member.clone(), self.stop.clone(), requires_leader(headers));
+        let injected = self.interceptor.as_ref().map_or_else(|| std::future::pending().boxed(), |it| it.stream_end(path));
         let leaderless = async move {
             if !requires_leader {
                 return std::future::pending().await;
@@ -100,10 +101,15 @@ impl Api {
                 biased;
                 () = stop.cancelled() => Error::Stopped,
                 () = leaderless => ApplyError::NoLeader.into(),
+                error = injected => error,
             }
         })
     }
 }
+
+/// The header with which this crate's clients ask for a `cancel_reason` when a test server's compaction ends a watch. Otherwise they would
+/// notice that they have missed nothing, and resume.
+pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 
 /// A response that is ready to be written.
 pub(crate) struct Frame {
@@ -193,7 +199,8 @@ impl StreamingService<WatchRequest> for Open {
         let api = &self.0;
         let credentials = request.extensions().get::<Credentials>().cloned().unwrap_or_default();
         let stream = WatchStream {
-            end: api.stream_end(request.metadata().as_ref()).fuse(),
+            end: api.stream_end(super::methods::WATCH.path, request.metadata().as_ref()).fuse(),
+            reports_rewinds: request.metadata().contains_key(REPORT_REWINDS),
             session: api.member.watch(),
             member: api.member.clone(),
             credentials,
@@ -225,6 +232,7 @@ pub(crate) struct WatchStream {
     progress: Option<Interval>,
     /// The next response, while another thread encodes it.
     encoding: Option<BoxFuture<Frame, Error>>,
+    reports_rewinds: bool,
     /// See [`Api::stream_end`].
     end: Fuse<SendFuture<'static, Error>>,
 }
@@ -247,7 +255,10 @@ impl WatchStream {
     }
 
     /// Encodes the events of an answer: inline or, if that would be slow, on a blocking thread, which may wait for the disk.
-    fn encode(&mut self, answer: WatchAnswer) -> Result<Option<Frame>, Status> {
+    fn encode(&mut self, mut answer: WatchAnswer) -> Result<Option<Frame>, Status> {
+        if answer.compact_revision > 0 && !self.reports_rewinds {
+            answer.cancel_reason.clear();
+        }
         if !answer.is_long() {
             let bodies = answer.bodies(self.session.store()).map_err(status)?;
             return Ok(Some(Frame::new(&self.member, answer, bodies)));

@@ -146,6 +146,16 @@ impl SimpleTokens {
         lock(&self.tokens).by_hash.get(hash).map(|token| token.index)
     }
 
+    /// The hashes and the log indexes of a user's unexpired tokens, the most recently used first.
+    #[cfg(feature = "testing")]
+    pub fn of_user(&self, user: &str, now: Duration) -> Vec<(TokenHash, u64)> {
+        let tokens = lock(&self.tokens);
+        let is_valid = |token: &KnownToken| token.user == user && self.ttl.get().is_some_and(|ttl| now.saturating_sub(token.used) <= *ttl);
+        let mut valid: Vec<_> = tokens.by_hash.iter().filter(|(_, token)| is_valid(token)).collect();
+        valid.sort_by_key(|(_, token)| std::cmp::Reverse(token.used));
+        valid.into_iter().map(|(hash, token)| (*hash, token.index)).collect()
+    }
+
     /// Revokes the tokens of a user, or all tokens for `None`.
     pub fn revoke(&self, user: Option<&str>) {
         lock(&self.tokens).by_hash.retain(|_, token| user.is_some_and(|user| token.user != user));

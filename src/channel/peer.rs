@@ -125,6 +125,7 @@ mod tests {
             keep_alive: None,
             ca_setting: "ca",
             tls_hint: "use TLS",
+            filter: None,
         };
         (listener, url, PeerChannel::new(connector))
     }

@@ -239,7 +239,7 @@ pub struct EmbedConfig {
     /// The settings that keep the reading of an earlier release, each with a warning.
     pub(crate) misread: Vec<(&'static str, String)>,
     /// Set only in tests.
-    pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::Interceptor>>,
+    pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::TestHooks>>,
 }
 
 impl Default for EmbedConfig {

@@ -312,7 +312,7 @@ pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) ->
         .with_status(StatusPage::new(report.clone(), None));
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
-    Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)), uncertified: None })))
+    Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)), ..App::default() })))
 }
 
 #[cfg(test)]

@@ -413,7 +413,8 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
             node.record.update_file(|file| file.copy_of = wire::id(node.me().node.0)).await
         }
         Departure::Evicted => {
-            node.record.update(|record| record.remove_node(node.me().node, std::time::SystemTime::now())).await?;
+            let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);
+            node.record.update(|record| record.remove_node(node.me().node, std::time::SystemTime::now(), lifetime)).await?;
             node.driver.evict().await
         }
     }

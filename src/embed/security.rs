@@ -95,6 +95,7 @@ impl Security {
             keep_alive: Some((options.keep_alive_interval, options.keep_alive_timeout)),
             ca_setting: NODES.ca,
             tls_hint: HINT,
+            filter: None,
         };
         if config.backend == Backend::Embedded && config.token.is_weak() {
             tracing::warn!("KV_TOKEN is easy to guess; `quorate node token` prints a strong one");

@@ -50,7 +50,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
             true => Err(Status::failed_precondition(format!("{OTHER_CLUSTER}: this node is not a server"))),
             false => Ok(Admission::Admitted(Default::default())),
         })
-        .stream_end(move |_| {
+        .stream_end(move |_, _| {
             let stop = stop.clone();
             Box::pin(async move {
                 stop.cancelled().await;

@@ -31,6 +31,8 @@ pub(super) struct Listeners {
     pub peer_addrs: Vec<SocketAddr>,
     serving: Vec<Serving>,
     serving_peers: Vec<Serving>,
+    #[cfg(feature = "testing")]
+    client_port: Option<Arc<super::ClientPort>>,
     metrics: Arc<Metrics>,
     /// Keep this until the member is closed, because dropping it stops the threads and waits for their pending reads.
     pub threads: Arc<ConnectionThreads>,
@@ -43,6 +45,10 @@ impl Listeners {
     /// Client connections are drained first, because their pending requests still need the peer connections.
     pub async fn drain(self, limit: Duration) -> bool {
         let deadline = Instant::now() + limit;
+        #[cfg(feature = "testing")]
+        if let Some(port) = &self.client_port {
+            port.close().await;
+        }
         let mut cut = join_all(self.serving.iter().map(|serving| serving.stop(limit))).await;
         let peers = join_all(self.serving_peers.iter().map(|serving| serving.stop(deadline.saturating_duration_since(Instant::now()))));
         let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.member.transport().drain()), peers);
@@ -71,20 +77,16 @@ impl OpenMember {
         let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
         let (for_clients, for_peers) =
             if node.is_some() { ("KV_CLIENT_PORT", "KV_PEER_PORT") } else { ("listen-client-urls", "listen-peer-urls") };
-        let (clients, peers, interceptor) = match origin {
+        let (clients, peers, hooks) = match origin {
             #[cfg(feature = "testing")]
-            Origin::Memory(memory) => (
-                vec![Listener::shared(&memory.client_listener, self.tls.client.clone())?],
-                vec![Listener::shared(&memory.peer_listener, None)?],
-                Some(memory.interceptor.clone()),
-            ),
+            Origin::Memory(memory) => (Vec::new(), vec![Listener::shared(&memory.peer_listener, None)?], Some(memory.hooks.clone())),
             _ => (
                 bind(&config.listen_client_urls, &self.tls.client, for_clients).await?,
                 bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?,
                 node.and_then(|node| node.interceptor.clone()),
             ),
         };
-        interceptor.iter().for_each(|interceptor| interceptor.attach(&self.member));
+        let interceptor = hooks.map(|hooks| hooks.attach(&self.member));
         let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
         let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
         let peer_addrs = addrs_of(&config.listen_peer_urls, &peers);
@@ -98,9 +100,20 @@ impl OpenMember {
         };
         let client_urls = info.client_urls.clone();
         let snapshots = Arc::new(Semaphore::new(SNAPSHOTS_MAX));
-        let api = Api { member: self.member.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots };
+        let api = Api {
+            member: self.member.clone(),
+            info: Arc::new(info),
+            stop: stop.child_token(),
+            snapshots,
+            interceptor: interceptor.clone(),
+        };
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
-        let (limits, uncertified_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options.clone()));
+        let limits = match origin {
+            #[cfg(feature = "testing")]
+            Origin::Memory(memory) => memory.client_port.limits(&options),
+            _ => Limits::new(options.clone()),
+        };
+        let uncertified_limits = Limits::for_monitoring(options.clone());
         // Use separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
@@ -130,22 +143,27 @@ impl OpenMember {
         let client_http = App {
             grpc: None,
             http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))),
-            uncertified: None,
+            ..App::default()
         };
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let client = App {
             grpc: Some(grpc),
             http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()),
-            uncertified: None,
+            ..App::default()
         };
         let plain =
-            App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))), uncertified: None };
+            App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))), ..App::default() };
         let router =
             Arc::new(api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics));
         let sealed_only =
             |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, config.warning_unary_request_duration, &metrics));
         let uncertified = node.map(|node| (uncertified_limits, sealed_only(node)));
-        let peer = App { grpc: Some(router), http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))), uncertified };
+        let peer = App {
+            grpc: Some(router),
+            http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))),
+            uncertified,
+            delegate: None,
+        };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
         // Check before serving any client: this member's state may be corrupt.
         if config.initial_corrupt_check
@@ -156,6 +174,14 @@ impl OpenMember {
             metrics.set_source(None);
             return Err(err);
         }
+        #[cfg(feature = "testing")]
+        let client_port = match origin {
+            Origin::Memory(super::MemoryMember { client_port, .. }) => {
+                client_port.serve(client.clone(), self.tls.client.clone(), limits.clone())?;
+                Some(client_port.clone())
+            }
+            _ => None,
+        };
         let mut serving = Vec::new();
         for (url, listener) in config.listen_client_urls.iter().zip(clients) {
             let how = if url.is_tls() { "securely" } else { "without TLS" };
@@ -167,7 +193,18 @@ impl OpenMember {
         // first client.
         serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
         self.member.publish(client_urls);
-        Ok(Listeners { api, status, client_addrs, peer_addrs, serving, serving_peers, metrics, threads })
+        Ok(Listeners {
+            api,
+            status,
+            client_addrs,
+            peer_addrs,
+            serving,
+            serving_peers,
+            metrics,
+            threads,
+            #[cfg(feature = "testing")]
+            client_port,
+        })
     }
 }
 

@@ -15,7 +15,7 @@ use super::{from_etcd, recovery};
 use crate::api::peer::StreamHandler;
 use crate::auth::TokenProvider;
 use crate::background::BackgroundWriter;
-use crate::channel::ChannelConnector;
+use crate::channel::{ChannelConnector, SocketFilter};
 use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::{EtcdDirectory, remove_stray_database};
@@ -36,6 +36,8 @@ use crate::storage::wal::{Wal, WalOptions};
 use crate::tls::Tls;
 use crate::util::sync::lock;
 
+#[cfg(feature = "testing")]
+pub(super) mod client_port;
 #[cfg(feature = "testing")]
 pub(super) mod memory;
 
@@ -68,6 +70,7 @@ pub(crate) struct MemberParts {
     pub dir: Option<DataDir>,
     pub tls: Tls,
     pub tokens: Arc<TokenProvider>,
+    pub peer_filter: Option<SocketFilter>,
 }
 
 /// A running member without listeners.
@@ -190,7 +193,11 @@ impl OpenMember {
         }
         let (member_dir, dir) = (Some(dir.member().to_owned()), Some(dir));
         let config = discovered.as_ref().unwrap_or(config);
-        Self::assemble(config, MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens }).await
+        Self::assemble(
+            config,
+            MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens, peer_filter: None },
+        )
+        .await
     }
 
     /// The identity of a new member: obtained from the cluster that it joins, or derived from the initial members.
@@ -228,7 +235,7 @@ impl OpenMember {
 
     /// Connects the parts and starts them. Returns when the member can serve.
     pub async fn assemble(config: &Config, parts: MemberParts) -> Result<OpenMember> {
-        let MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens } = parts;
+        let MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens, peer_filter } = parts;
         let counters = metrics.counters.clone();
         if lock(&machine.members).is_removed(identity.member_id) {
             if let Some(dir) = &dir {
@@ -246,7 +253,8 @@ impl OpenMember {
         let background = Arc::new(background?);
 
         let election_timeout = Duration::from_millis(config.election_timeout_ms);
-        let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
+        let connector =
+            ChannelConnector { filter: peer_filter, ..ChannelConnector::for_peers(tls.connector.clone(), config.member_address()) };
         let transport = Transport::new(identity.clone(), counters, connector, election_timeout);
         let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
         let log_store = LogStore::new(wal.clone());

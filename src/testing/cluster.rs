@@ -1,10 +1,10 @@
 //! In-memory members and their lifecycle: start, stop, reset and checkpoints.
 //!
 //! Resets, checkpoints and restores work by stopping the members, copying or replacing their data, and restarting them. This reproduces
-//! revisions, leases and users exactly. The listening sockets stay open throughout, so clients lose their connections but can reconnect
-//! immediately.
+//! revisions, leases and users exactly. The client ports and their connections outlive the restart.
 
-use std::net::TcpListener;
+use std::collections::BTreeSet;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
@@ -15,19 +15,23 @@ use tokio_util::sync::CancellationToken;
 
 use super::certificates::{Certificates, TestTls};
 use super::controls::{Controls, block_on, until};
+use super::partition::Partition;
 use super::port::Port;
 use crate::auth::Caller;
 use crate::client::{Client, RemoteOptions, Secret};
 use crate::config::{BCRYPT_COSTS, Config, TlsFiles, TransportSecurity, Url};
 use crate::error::{Error, Result};
-use crate::member::Health;
+use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use crate::proto::internal::auth_change::Change;
-use crate::server::{MemoryData, MemoryMember, Origin, Server};
+use crate::server::{ClientPort, MemoryData, MemoryMember, Origin, Server};
 use crate::util::listening::Listening;
 
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";
+
+/// Maximum tokens of `root` that survive a reset. The most recently used ones do.
+const KEPT_TOKENS_MAX: usize = 1024;
 
 /// The options of a [`TestCluster`].
 #[derive(Clone, Debug)]
@@ -42,6 +46,8 @@ pub struct TestOptions {
     /// Limits and timeouts of the members. Names, addresses, directories and certificates are ignored. The default uses the lowest bcrypt
     /// cost.
     pub config: Config,
+    /// The client addresses of the first members. The others get free loopback ports. Default: none.
+    pub addresses: Vec<SocketAddr>,
 }
 
 impl Default for TestOptions {
@@ -51,6 +57,7 @@ impl Default for TestOptions {
             tls: None,
             root_password: None,
             config: Config { bcrypt_cost: *BCRYPT_COSTS.start(), ..Config::default() },
+            addresses: Vec::new(),
         }
     }
 }
@@ -67,16 +74,17 @@ pub struct TestCluster {
     /// The state that a reset restores. If this is `None`, a reset starts from empty data.
     initial: Option<Checkpoint>,
     certificates: Certificates,
+    partition: Arc<Partition>,
 }
 
 /// A member, running or not.
 struct Slot {
     config: Config,
-    /// The client port and the peer port.
-    ports: [Port; 2],
-    /// The listeners for the next start. `lent` refers to the listeners of the last start, which close when their server stops.
-    listeners: Option<[Arc<Listening<TcpListener>>; 2]>,
-    lent: [Weak<Listening<TcpListener>>; 2],
+    client_port: Arc<ClientPort>,
+    peer_port: Port,
+    /// The peer listener for the next start. `lent` refers to that of the last start, which closes when its server stops.
+    listener: Option<Arc<Listening<TcpListener>>>,
+    lent: Weak<Listening<TcpListener>>,
     data: Arc<MemoryData>,
     server: Option<Server>,
 }
@@ -99,23 +107,34 @@ impl TestCluster {
     /// # Errors
     /// `Config` for invalid options; `Io` if ports or threads run out.
     pub async fn start_with(options: TestOptions) -> Result<TestCluster> {
-        let TestOptions { members, tls, root_password, config } = options;
+        let TestOptions { members, tls, root_password, config, addresses } = options;
         if !(1..=MEMBERS_MAX).contains(&members) {
             return Err(Error::Config(format!("members is {members}; it must be from 1 to {MEMBERS_MAX}")));
         }
         let certificates = tls.map(Certificates::generate).transpose()?.unwrap_or_default();
-        let ports = (0..members).map(|_| Ok([Port::reserve()?, Port::reserve()?])).collect::<Result<Vec<_>>>()?;
-        let peers: Vec<_> = ports.iter().enumerate().map(|(at, [_, peer])| format!("{}=http://{}", name(at), peer.address)).collect();
-        let (mut slots, mut endpoints) = (Vec::new(), Vec::new());
-        for (at, ports) in ports.into_iter().enumerate() {
-            let client: Url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, ports[0].address).parse()?;
+        if addresses.len() > members {
+            return Err(Error::Config(format!("there are {} addresses for {members} members", addresses.len())));
+        }
+        let client_ports = (0..members).map(|at| addresses.get(at).map_or_else(Port::reserve, |address| Port::reserve_at(*address)));
+        let client_ports = client_ports.collect::<Result<Vec<_>>>()?;
+        let peer_ports = (0..members).map(|_| Port::reserve()).collect::<Result<Vec<_>>>()?;
+        let peers: Vec<_> = peer_ports.iter().enumerate().map(|(at, port)| format!("{}=http://{}", name(at), port.address)).collect();
+        let controls = Arc::new(Controls::default());
+        let mut slots = Vec::new();
+        let mut endpoints = Vec::new();
+        for (at, (client_port, peer_port)) in client_ports.into_iter().zip(peer_ports).enumerate() {
+            let mut address = client_port.address;
+            if address.ip().is_unspecified() {
+                address.set_ip(Ipv4Addr::LOCALHOST.into());
+            }
+            let client: Url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" }).parse()?;
             let config = Config {
                 name: name(at),
                 listen_client_urls: vec![client.clone()],
                 advertise_client_urls: vec![client.clone()],
                 listen_client_http_urls: Vec::new(),
                 listen_metrics_urls: Vec::new(),
-                listen_peer_urls: vec![Url::http("127.0.0.1", ports[1].address.port())],
+                listen_peer_urls: vec![Url::http("127.0.0.1", peer_port.address.port())],
                 initial_advertise_peer_urls: Vec::new(),
                 initial_cluster: peers.join(","),
                 discovery: Default::default(),
@@ -125,7 +144,9 @@ impl TestCluster {
                 ..config.clone()
             };
             endpoints.push(client);
-            slots.push(Slot { config, ports, listeners: None, lent: Default::default(), data: Arc::default(), server: None });
+            let client_port = Arc::new(ClientPort::new(move || client_port.listen())?);
+            controls.add_member(&config.name, Some(&client_port));
+            slots.push(Slot { config, client_port, peer_port, listener: None, lent: Weak::new(), data: Arc::default(), server: None });
         }
         let mut remote = RemoteOptions { tls: certificates.client.clone(), ..RemoteOptions::default() };
         if let Some(password) = &root_password {
@@ -133,7 +154,7 @@ impl TestCluster {
         }
         let client = Client::remote(endpoints.clone(), remote)?;
         let mut cluster =
-            TestCluster { controls: Arc::default(), slots: Mutex::new(slots), endpoints, client, initial: None, certificates };
+            TestCluster { controls, partition: Arc::default(), slots: Mutex::new(slots), endpoints, client, initial: None, certificates };
         cluster.reset().await?;
         if let Some(password) = root_password {
             cluster.enable_authentication(&password).await?;
@@ -158,7 +179,8 @@ impl TestCluster {
         &self.certificates.client
     }
 
-    /// Restores the initial state: all members are running, the store is empty at revision 1, and no fault is pending.
+    /// Restores the initial state: all members are running and connected, the store is empty at revision 1, and no fault is pending.
+    /// Connections and `root`'s tokens stay valid; open streams end, and a call that overlaps the reset may fail.
     ///
     /// # Errors
     /// `Io` if threads run out.
@@ -189,10 +211,9 @@ impl TestCluster {
     /// `Io` if threads run out.
     pub async fn checkpoint(&self) -> Result<Checkpoint> {
         let mut slots = self.slots.lock().await;
-        slots.iter_mut().filter(|slot| slot.is_running()).try_for_each(Slot::listen)?;
-        join_all(slots.iter_mut().map(Slot::stop)).await;
-        let data = slots.iter().map(|slot| slot.data.copy()).collect();
-        self.launch(&mut slots).await?;
+        slots.iter_mut().filter(|slot| slot.is_running()).try_for_each(Slot::keep_clients)?;
+        let mut data = Vec::new();
+        self.restart(&mut slots, |slots| data.extend(slots.iter().map(|slot| slot.data.copy()))).await?;
         Ok(Checkpoint { endpoints: self.endpoints.clone(), data })
     }
 
@@ -249,6 +270,41 @@ impl TestCluster {
         self.launch(&mut slots).await
     }
 
+    /// Cuts these members off from the others, silently. Clients still reach all members. Replaces an earlier partition. Waits until a
+    /// majority, if one side has it, has a leader, and the other members know that they have none: about two election timeouts.
+    ///
+    /// # Errors
+    /// `Config` if there is no such member, or if a side is empty.
+    pub async fn partition(&self, members: &[usize]) -> Result<()> {
+        let mut slots = self.slots.lock().await;
+        let ports = members.iter().map(|at| Ok(slot(&mut slots, *at)?.peer_port.address.port())).collect::<Result<BTreeSet<_>>>()?;
+        if ports.is_empty() || ports.len() == slots.len() {
+            return Err(Error::Config("a partition needs members on both sides".into()));
+        }
+        let side_size = |at: &usize| if members.contains(at) { ports.len() } else { slots.len() - ports.len() };
+        let isolated: BTreeSet<String> = (0..slots.len()).filter(|at| 2 * side_size(at) <= slots.len()).map(name).collect();
+        self.set_isolated(isolated.clone());
+        self.partition.set(ports);
+        let has_leader = |member: &Arc<Member>| isolated.contains(&member.identity.name) && member.leadership.has_leader();
+        until("the loss of the leader", || !self.all_running().iter().any(has_leader)).await?;
+        self.settle().await
+    }
+
+    /// Ends the partition, and waits until the running members have caught up.
+    ///
+    /// # Errors
+    /// `Unavailable` if the wait times out.
+    pub async fn heal(&self) -> Result<()> {
+        let _slots = self.slots.lock().await;
+        self.end_partition();
+        self.settle().await
+    }
+
+    fn end_partition(&self) {
+        self.set_isolated(BTreeSet::new());
+        self.partition.set(BTreeSet::new());
+    }
+
     /// Returns the number of the current leader.
     ///
     /// # Errors
@@ -270,17 +326,34 @@ impl TestCluster {
     async fn replace_data(&self, data: impl Fn(usize) -> MemoryData) -> Result<()> {
         let mut slots = self.slots.lock().await;
         self.clear_faults();
-        slots.iter_mut().try_for_each(Slot::listen)?;
+        slots.iter_mut().try_for_each(Slot::keep_clients)?;
+        self.restart(&mut slots, |slots| {
+            self.end_partition();
+            slots.iter().for_each(Slot::drop_waiting_peers);
+            slots.iter_mut().enumerate().for_each(|(at, slot)| slot.data = Arc::new(data(at)));
+        })
+        .await
+    }
+
+    /// Stops all members, calls `between`, and launches them.
+    async fn restart(&self, slots: &mut [Slot], between: impl FnOnce(&mut [Slot])) -> Result<()> {
+        let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, member.machine.expiry_time());
+        let tokens: Vec<_> =
+            self.all_running().into_iter().flat_map(|member| tokens_of(member).into_iter().take(KEPT_TOKENS_MAX)).collect();
         join_all(slots.iter_mut().map(Slot::stop)).await;
-        slots.iter().for_each(Slot::drop_waiting_peers);
-        slots.iter_mut().enumerate().for_each(|(at, slot)| slot.data = Arc::new(data(at)));
-        self.launch(&mut slots).await
+        self.note_restart();
+        between(slots);
+        self.launch(slots).await?;
+        for machine in self.all_running().iter().map(|member| &member.machine).filter(|machine| machine.is_auth_enabled()) {
+            tokens.iter().for_each(|(hash, index)| machine.tokens.insert(*hash, ROOT.into(), *index, machine.expiry_time()));
+        }
+        Ok(())
     }
 
     /// Starts each member whose ports are [listening](Slot::listen), unless it is already running.
     async fn launch(&self, slots: &mut [Slot]) -> Result<()> {
         let is_cold = self.running().is_empty();
-        join_all(slots.iter_mut().map(|slot| slot.start(&self.controls))).await.into_iter().collect::<Result<()>>()?;
+        join_all(slots.iter_mut().map(|slot| slot.start(self))).await.into_iter().collect::<Result<()>>()?;
         // On a cold start, let the member with the most up-to-date log campaign first. As the only candidate, it wins immediately.
         let longest = self.running().into_iter().rev().max_by_key(|member| member.wal().log_state().last.map(|id| (id.term, id.index)));
         longest.iter().filter(|_| is_cold).for_each(|member| member.election.hurry());
@@ -293,34 +366,45 @@ impl Slot {
         self.server.as_ref().is_some_and(|server| matches!(*server.member().health().borrow(), Health::Running))
     }
 
-    /// Opens the ports if necessary, and keeps them open for the next start. Until then, new connections wait in the accept queue.
+    /// Opens the peer port if necessary, and keeps it open for the next start.
     fn listen(&mut self) -> Result<()> {
-        let listener = |at: usize| self.lent[at].upgrade().map_or_else(|| self.ports[at].listen().map(Arc::new), Ok);
-        self.listeners = Some([listener(0)?, listener(1)?]);
+        self.listener = Some(self.lent.upgrade().map_or_else(|| self.peer_port.listen().map(Arc::new), Ok)?);
         Ok(())
+    }
+
+    /// Like [`listen`](Self::listen), before a restart that clients are not to notice.
+    fn keep_clients(&mut self) -> Result<()> {
+        self.client_port.keep();
+        self.listen()
     }
 
     /// Closes the connections in the peer port's accept queue. They may carry requests from members that have since stopped. Once the
     /// cluster's data is replaced, such a request would bring a term and entries from a history that no longer exists.
     fn drop_waiting_peers(&self) {
-        if let Some([_, peer_listener]) = &self.listeners {
+        if let Some(peer_listener) = &self.listener {
             // The listener is non-blocking, so this ends when the queue is empty.
             while peer_listener.accept().is_ok() {}
         }
     }
 
-    async fn start(&mut self, controls: &Arc<Controls>) -> Result<()> {
-        let Some(listeners) = self.listeners.take().filter(|_| !self.is_running()) else { return Ok(()) };
+    async fn start(&mut self, cluster: &TestCluster) -> Result<()> {
+        let Some(peer_listener) = self.listener.take().filter(|_| !self.is_running()) else { return Ok(()) };
         self.stop().await;
-        self.lent = listeners.each_ref().map(Arc::downgrade);
-        let ([client_listener, peer_listener], data) = (listeners, self.data.clone());
-        let origin = Origin::Memory(MemoryMember { data, client_listener, peer_listener, interceptor: controls.clone() });
+        self.lent = Arc::downgrade(&peer_listener);
+        let origin = Origin::Memory(MemoryMember {
+            data: self.data.clone(),
+            client_port: self.client_port.clone(),
+            peer_listener,
+            peer_filter: cluster.partition.filter_of(self.peer_port.address.port()),
+            hooks: cluster.controls.clone(),
+        });
         self.server = Some(Server::start_with(self.config.clone(), None, CancellationToken::new(), origin).await?);
         Ok(())
     }
 
     /// Stops the server at once.
     async fn stop(&mut self) {
+        self.client_port.close().await;
         if let Some(server) = self.server.take() {
             // An error means that the member had already stopped on its own, for example after being removed from the cluster.
             drop(server.shutdown_by(Some(Instant::now())).await);

@@ -125,7 +125,18 @@ impl<'a> ControlApi<'a> {
         let cluster = self.cluster;
         let required = |name: &str| Error::Config(format!("{path} needs the field {name:?}"));
         match path {
-            "/advance" => cluster.advance(fields.only(|it| it.seconds("seconds"))?.ok_or_else(|| required("seconds"))?).await?,
+            "/advance" => match fields.only(|it| Ok((it.seconds("seconds")?, it.flag("renew")?)))? {
+                (Some(by), Some(true)) => cluster.advance_renewing(by).await?,
+                (Some(by), _) => cluster.advance(by).await?,
+                (None, _) => return Err(required("seconds")),
+            },
+            "/expire" => match fields.only(|it| Ok((it.lease("lease")?, it.text("key")?)))? {
+                (Some(lease), None) => cluster.expire(lease).await?,
+                (None, Some(key)) => cluster.expire_key(key).await?,
+                _ => return Err(Error::Config(r#"/expire needs either the field "lease" or the field "key""#.into())),
+            },
+            "/partition" => cluster.partition(&fields.only(|it| it.numbers("members"))?.ok_or_else(|| required("members"))?).await?,
+            "/heal" => fields.none(cluster.heal()).await??,
             "/checkpoint" => {
                 let name = fields.only(|it| it.text("name"))?.unwrap_or_default();
                 let is_full = |saved: &BTreeMap<_, _>| saved.len() >= CHECKPOINTS_MAX && !saved.contains_key(&name);
@@ -163,7 +174,10 @@ impl<'a> ControlApi<'a> {
 
 fn fault(fields: &mut Fields) -> Result<Fault> {
     let (error, delay) = (fields.text("error")?.map(|text| etcd_error(&text)).transpose()?, fields.seconds("delay_seconds")?);
+    let ends_streams = fields.flag("end_streams")? == Some(true);
     let fault = match (fields.flag("lose_response")?, error, delay) {
+        (None | Some(false), Some(error), _) if ends_streams => Fault::end_streams(error),
+        _ if ends_streams => return Err(Error::Config(r#""end_streams" needs "error", and excludes "lose_response""#.into())),
         (Some(true), error, _) => error.map_or_else(Fault::lose_response, Fault::lose_response_with),
         (_, Some(error), _) => Fault::fail(error),
         (_, None, Some(delay)) => Fault::delay(delay),
@@ -171,6 +185,7 @@ fn fault(fields: &mut Fields) -> Result<Fault> {
     };
     let fault = fault.after(delay.unwrap_or_default()).count(fields.number("count")?.map_or(1, |count| count as u64));
     let fault = fields.text("method")?.into_iter().fold(fault, Fault::method);
+    let fault = fields.number("member")?.into_iter().fold(fault, Fault::member);
     Ok(fields.text("prefix")?.into_iter().fold(fault, Fault::prefix))
 }
 
@@ -217,6 +232,15 @@ impl Fields {
 
     fn number(&mut self, name: &str) -> Result<Option<usize>> {
         self.take(name, "a whole number, 0 or more", |value| value.as_u64()?.try_into().ok())
+    }
+
+    fn numbers(&mut self, name: &str) -> Result<Option<Vec<usize>>> {
+        self.take(name, "a list of whole numbers", |value| value.as_array()?.iter().map(|it| it.as_u64()?.try_into().ok()).collect())
+    }
+
+    /// The JSON gateway returns ids as strings, because many languages would round such a number.
+    fn lease(&mut self, name: &str) -> Result<Option<i64>> {
+        self.take(name, "a lease's id, as a number or a decimal string", |value| value.as_i64().or_else(|| value.as_str()?.parse().ok()))
     }
 
     fn seconds(&mut self, name: &str) -> Result<Option<Duration>> {

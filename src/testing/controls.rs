@@ -1,20 +1,24 @@
 //! The controls that work on any set of running members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt};
+use futures_util::future::{BoxFuture, FutureExt, join_all};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::faults::{Fault, Faults, is_probe};
-use crate::api::intercept::{Interceptor, Interference};
+use super::streams::Streams;
+use crate::api::intercept::{Interceptor, Interference, RequestTap, TestHooks};
+use crate::api::methods;
+use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest};
+use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, LeaseRevokeRequest};
+use crate::server::ClientPort;
 use crate::util::sync::lock;
 
 /// How long a control waits for its effect. The timeout is generous because test machines are often heavily loaded.
@@ -23,6 +27,9 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
 /// How long a control polls without sleeping. Most effects take less than the timer's resolution of a millisecond.
 const SPIN: Duration = Duration::from_millis(1);
+
+/// How long after a grant the first renewal is awaited. etcd's Go client sends it within half a second.
+const FIRST_RENEWAL: Duration = Duration::from_millis(600);
 
 /// Controls the clock, the injected faults and the state of a test's members.
 ///
@@ -39,33 +46,63 @@ pub struct Controls {
 struct State {
     /// The most recently started instance of each member, by name.
     members: BTreeMap<String, Weak<Member>>,
+    /// The members' names, by number.
+    names: Vec<String>,
+    ports: Vec<Weak<ClientPort>>,
+    isolated: BTreeSet<String>,
+    streams: Streams,
+    last_grant: Option<std::time::Instant>,
     /// The total time by which the clock has been advanced, in nanoseconds.
     skipped: u64,
     faults: Faults,
+    /// Cancelled when all members restart.
+    restart: CancellationToken,
     /// The open client connections, and the signal that closes them.
     connections: (TaskTracker, CancellationToken),
 }
 
-impl Interceptor for Controls {
-    fn attach(&self, member: &Arc<Member>) {
+impl TestHooks for Controls {
+    fn attach(self: Arc<Self>, member: &Arc<Member>) -> Arc<dyn Interceptor> {
         let mut state = lock(&self.state);
         member.machine.set_skipped_before_start(state.skipped);
         // Disable lease checkpoints. Otherwise a lease's remaining TTL after an election would depend on whether its checkpoint was
         // committed in time.
         lock(&member.machine.lessor).disable_checkpoints();
         state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
+        let number = state.names.iter().position(|name| *name == member.identity.name).unwrap_or(usize::MAX);
+        Arc::new(MemberControls { controls: self.clone(), number })
     }
+}
 
+/// The controls as one member applies them.
+struct MemberControls {
+    controls: Arc<Controls>,
+    number: usize,
+}
+
+impl Interceptor for MemberControls {
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
-        if self.spares_probes && is_probe(path, request) {
+        if self.controls.spares_probes && is_probe(path, request) {
             return None;
         }
-        lock(&self.state).faults.take(path, request)
+        let mut state = lock(&self.controls.state);
+        if path == methods::LEASE_GRANT.path {
+            state.last_grant = Some(std::time::Instant::now());
+        }
+        state.faults.take(self.number, path, request).map(|found| Interference { restart: state.restart.clone(), ..found })
     }
 
     fn track(&self, connection: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        let (open, closing) = &lock(&self.state).connections;
+        let (open, closing) = &lock(&self.controls.state).connections;
         Box::pin(open.track_future(closing.child_token().run_until_cancelled_owned(connection).map(drop)))
+    }
+
+    fn stream_end(&self, path: &str) -> BoxFuture<'static, Error> {
+        lock(&self.controls.state).streams.open(self.number, path)
+    }
+
+    fn tap(&self, _: &str) -> Option<Arc<dyn RequestTap>> {
+        Some(lock(&self.controls.state).streams.tap_keep_alives(self.number))
     }
 }
 
@@ -74,7 +111,27 @@ impl Controls {
         Controls { spares_probes: true, ..Controls::default() }
     }
 
+    /// Numbers the next member.
+    pub(super) fn add_member(&self, name: &str, port: Option<&Arc<ClientPort>>) {
+        let mut state = lock(&self.state);
+        state.names.push(name.to_owned());
+        state.ports.extend(port.map(Arc::downgrade));
+    }
+
+    /// Sets the members that a partition separates from any majority. The controls disregard them.
+    pub(super) fn set_isolated(&self, names: BTreeSet<String>) {
+        lock(&self.state).isolated = names;
+    }
+
+    /// Fails the delayed calls, and forgets the renewals, because all members have stopped.
+    pub(super) fn note_restart(&self) {
+        let mut state = lock(&self.state);
+        std::mem::take(&mut state.restart).cancel();
+        state.streams.forget_renewals();
+    }
+
     /// Advances the clock that leases and tokens use, and waits until all running members have revoked the leases that expire as a result.
+    /// Open keep-alive streams are told of that.
     ///
     /// Leases are not renewed during the skipped time, so a lease with less than `by` remaining expires even if a client is keeping it
     /// alive.
@@ -82,25 +139,96 @@ impl Controls {
     /// # Errors
     /// `NoLeader`; `Config` if more than 584 years are skipped in total.
     pub async fn advance(&self, by: Duration) -> Result<()> {
-        self.leader().await?;
+        self.advance_sparing(by, &BTreeSet::new()).await
+    }
+
+    /// Like [`advance`](Self::advance), but spares the leases that a client has renewed on a keep-alive stream that is still open, at a
+    /// member that has a quorum.
+    ///
+    /// etcd's clients keep such a stream. A [`Session`](crate::client::Session) does not, so it is not spared: to hand over a lock between
+    /// sessions, [`expire`](Self::expire) the holder's lease.
+    ///
+    /// # Errors
+    /// As [`advance`](Self::advance).
+    pub async fn advance_renewing(&self, by: Duration) -> Result<()> {
+        let leader = self.leader().await?;
+        let last_grant = lock(&self.state).last_grant;
+        until("the first renewals", || {
+            let leases = lock(&leader.machine.lessor).leases();
+            let state = lock(&self.state);
+            last_grant.is_none_or(|at| at.elapsed() > FIRST_RENEWAL) || leases.iter().all(|lease| state.streams.was_renewed(*lease))
+        })
+        .await?;
+        let ports: Vec<_> = lock(&self.state).ports.iter().filter_map(Weak::upgrade).collect();
+        join_all(ports.iter().map(|port| port.catch_up())).await;
+        let spared = {
+            let state = lock(&self.state);
+            state.streams.kept_alive(|member| state.names.get(member).is_none_or(|name| !state.isolated.contains(name)))
+        };
+        self.advance_sparing(by, &spared).await
+    }
+
+    async fn advance_sparing(&self, by: Duration, spared: &BTreeSet<i64>) -> Result<()> {
+        let leader = self.leader().await?;
         {
             let mut state = lock(&self.state);
             let total = u64::try_from(by.as_nanos()).ok().and_then(|nanos| state.skipped.checked_add(nanos));
             state.skipped = total.ok_or_else(|| Error::Config(format!("the clock cannot advance by {by:?}: the total is too large")))?;
+            spared.iter().for_each(|lease| lock(&leader.machine.lessor).postpone_one(*lease, by));
             state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
         }
         let is_done = |member: &Arc<Member>| lock(&member.machine.lessor).is_up_to_date(member.machine.expiry_time());
         until("the expiry of leases", || self.running().iter().any(is_done) || !self.has_quorum()).await?;
-        self.leader().await?;
-        self.catch_up().await
+        self.report_ended_leases().await
     }
 
-    /// Injects a fault into the next matching requests, whichever member receives them. In-process requests are not affected.
+    /// Ends one lease as its expiry would, and tells the open keep-alive streams that renew it.
+    ///
+    /// # Errors
+    /// `NoLeader`; `Config` if there is no such lease.
+    pub async fn expire(&self, lease: i64) -> Result<()> {
+        match self.leader().await?.lease_revoke(Caller::host(), LeaseRevokeRequest { id: lease }).await {
+            Err(Error::Apply(ApplyError::LeaseNotFound)) => Err(Error::Config(format!("there is no lease {lease}"))),
+            revoked => revoked.map(drop),
+        }?;
+        self.report_ended_leases().await
+    }
+
+    /// Like [`expire`](Self::expire), for the lease of a key.
+    ///
+    /// # Errors
+    /// `NoLeader`; `Config` if the key does not exist, or has no lease.
+    pub async fn expire_key(&self, key: impl AsRef<[u8]>) -> Result<()> {
+        let key = key.as_ref();
+        let leader = self.leader().await?;
+        let lease = {
+            let lessor = lock(&leader.machine.lessor);
+            lessor.leases().into_iter().find(|lease| lessor.keys(*lease).is_some_and(|keys| keys.contains(key)))
+        };
+        self.expire(lease.ok_or_else(|| Error::Config(format!("there is no key \"{}\" with a lease", key.escape_ascii())))?).await
+    }
+
+    async fn report_ended_leases(&self) -> Result<()> {
+        let leader = self.leader().await?;
+        self.catch_up().await?;
+        let header = leader.header_now();
+        // Hold the state's lock, so that a lease that is granted and renewed meanwhile does not count as ended.
+        let state = lock(&self.state);
+        let existing = lock(&leader.machine.lessor).leases().into_iter().collect();
+        state.streams.report_ended_leases(&existing, header);
+        Ok(())
+    }
+
+    /// Injects a fault into the next matching requests. In-process requests are not affected.
     ///
     /// # Errors
     /// `Config` for a fault that could never apply.
     pub fn inject(&self, fault: Fault) -> Result<()> {
-        lock(&self.state).faults.push(fault)
+        let mut state = lock(&self.state);
+        fault.validate(state.names.len().max(1))?;
+        let Some(error) = fault.stream_error() else { return state.faults.push(fault) };
+        state.streams.end(error, |member, path| fault.matches(member, path, None));
+        Ok(())
     }
 
     /// The number of requests for which faults are still pending.
@@ -171,7 +299,14 @@ impl Controls {
         }
     }
 
+    /// The running members that no partition has isolated.
     pub(super) fn running(&self) -> Vec<Arc<Member>> {
+        let mut members = self.all_running();
+        members.retain(|member| !lock(&self.state).isolated.contains(&member.identity.name));
+        members
+    }
+
+    pub(super) fn all_running(&self) -> Vec<Arc<Member>> {
         let members = lock(&self.state).members.values().filter_map(Weak::upgrade).collect::<Vec<_>>();
         members.into_iter().filter(|member| matches!(*member.health().borrow(), Health::Running)).collect()
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::api::intercept::Interference;
+use crate::api::methods;
 use crate::error::{ApplyError, Error, Result};
-use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 
@@ -23,6 +23,9 @@ const KEYED: [&str; 10] = ["Range", "RangeStream", "Put", "DeleteRange", "Txn", 
 /// The methods that take a stream of requests. Their faults apply when the stream opens.
 const STREAMS: [&str; 2] = ["Watch", "LeaseKeepAlive"];
 
+/// The methods whose streams stay open.
+const LONG_LIVED: [&str; 3] = ["Watch", "LeaseKeepAlive", "Observe"];
+
 /// A fault for [`Controls::inject`](super::Controls::inject). By default it applies to the next request of the KV service.
 ///
 /// ```
@@ -36,12 +39,14 @@ pub struct Fault {
     interference: Interference,
     method: Option<String>,
     prefix: Option<Bytes>,
+    member: Option<usize>,
     count: u64,
+    ends_streams: bool,
 }
 
 impl Fault {
     fn new(interference: Interference) -> Fault {
-        Fault { interference, method: None, prefix: None, count: 1 }
+        Fault { interference, method: None, prefix: None, member: None, count: 1, ends_streams: false }
     }
 
     /// The request fails with this error, and is not executed. Use [`ApplyError`] for etcd's errors, or [`Error::Refused`] for an arbitrary
@@ -63,6 +68,17 @@ impl Fault {
     /// The request is executed, and the client gets this error.
     pub fn lose_response_with(error: impl Into<Error>) -> Fault {
         Fault::new(Interference { error: Some(error.into()), is_after: true, ..Interference::default() })
+    }
+
+    /// The streams that are open now end with this error: all, or those of the [`method`](Self::method) `Watch`, `LeaseKeepAlive` or
+    /// `Observe`. Later streams are not affected.
+    pub fn end_streams(error: impl Into<Error>) -> Fault {
+        Fault { ends_streams: true, ..Fault::fail(error) }
+    }
+
+    /// Selects the requests that the member or node with this number receives.
+    pub fn member(self, member: usize) -> Fault {
+        Fault { member: Some(member), ..self }
     }
 
     /// Delays the error.
@@ -88,11 +104,15 @@ impl Fault {
     }
 
     /// Rejects a fault that could never apply, because the test would then pass without exercising the fault.
-    fn validate(&self) -> Result<()> {
-        let method = self.method.as_deref().unwrap_or("Put");
+    pub(super) fn validate(&self, members: usize) -> Result<()> {
+        let method = self.method.as_deref().unwrap_or(if self.ends_streams { "Watch" } else { "Put" });
         Err(Error::Config(if self.count == 0 {
             "the count of a fault must be at least 1".into()
-        } else if !is_method(method) {
+        } else if let Some(member) = self.member.filter(|member| *member >= members) {
+            format!("member is {member}; it must be from 0 to {}", members - 1)
+        } else if self.ends_streams && (!LONG_LIVED.contains(&method) || self.prefix.is_some() || !self.interference.delay.is_zero()) {
+            format!("open streams are ended at once, and are selected only by member and by the methods {}", LONG_LIVED.join(", "))
+        } else if !methods::ALL.iter().any(|known| known.name == method) {
             format!("there is no method {method:?}; use the name of one of etcd's gRPC methods, such as Put")
         } else if self.prefix.is_some() && !KEYED.contains(&method) {
             format!("a prefix cannot select {method} requests; it works for {}", KEYED.join(", "))
@@ -103,15 +123,21 @@ impl Fault {
         }))
     }
 
-    fn matches(&self, path: &str, request: Option<&[u8]>) -> bool {
+    /// The error, if this fault ends open streams.
+    pub(super) fn stream_error(&self) -> Option<&Error> {
+        self.interference.error.as_ref().filter(|_| self.ends_streams)
+    }
+
+    pub(super) fn matches(&self, member: usize, path: &str, request: Option<&[u8]>) -> bool {
         let method = path.rsplit('/').next().unwrap_or_default();
-        let is_selected = self.method.as_ref().map_or(path.starts_with(KV), |wanted| wanted == method && !path.starts_with("/grpc."));
+        let is_selected = self.method.as_ref().map_or(self.ends_streams || path.starts_with(KV), |wanted| wanted == method)
+            && !path.starts_with("/grpc.");
         let has_prefix = |prefix: &Bytes| match (method, request.filter(|_| KEYED.contains(&method))) {
             (_, None) => false,
             ("Txn", Some(request)) => TxnRequest::decode(request).is_ok_and(|txn| txn_has_prefix(&txn, prefix)),
             (_, Some(request)) => Keyed::decode(request).is_ok_and(|request| request.key.starts_with(prefix)),
         };
-        is_selected && self.prefix.as_ref().is_none_or(has_prefix)
+        is_selected && self.member.is_none_or(|wanted| wanted == member) && self.prefix.as_ref().is_none_or(has_prefix)
     }
 }
 
@@ -126,7 +152,6 @@ pub(super) fn is_probe(path: &str, request: Option<&[u8]>) -> bool {
 
 impl Faults {
     pub fn push(&mut self, fault: Fault) -> Result<()> {
-        fault.validate()?;
         if self.0.len() >= FAULTS_MAX {
             return Err(Error::Config(format!("{FAULTS_MAX} faults are pending already; clear them first")));
         }
@@ -134,8 +159,8 @@ impl Faults {
         Ok(())
     }
 
-    pub fn take(&mut self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
-        let fault = self.0.iter_mut().find(|fault| fault.matches(path, request))?;
+    pub fn take(&mut self, member: usize, path: &str, request: Option<&[u8]>) -> Option<Interference> {
+        let fault = self.0.iter_mut().find(|fault| fault.matches(member, path, request))?;
         fault.count -= 1;
         let interference = fault.interference.clone();
         self.0.retain(|fault| fault.count > 0);
@@ -164,12 +189,6 @@ fn txn_has_prefix(txn: &TxnRequest, prefix: &[u8]) -> bool {
         || txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).any(in_operation)
 }
 
-fn is_method(name: &str) -> bool {
-    let files = prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap_or_default().file;
-    let of_etcd = files.iter().filter(|file| ["etcdserverpb", "v3lockpb", "v3electionpb"].contains(&file.package()));
-    of_etcd.flat_map(|file| &file.service).flat_map(|service| &service.method).any(|method| method.name() == name)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -184,7 +203,7 @@ mod tests {
         let within = |request| TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() };
         let txn = within(Request::RequestTxn(within(Request::RequestPut(put("a/1"))))).encode_to_vec();
         let mut error = |path: &str, request: Option<&[u8]>| {
-            faults.take(path, request).and_then(|fault| ApplyError::of_text(&fault.error?.to_string()))
+            faults.take(0, path, request).and_then(|fault| ApplyError::of_text(&fault.error?.to_string()))
         };
         assert_eq!(error("/etcdserverpb.KV/Put", Some(&put("b/1").encode_to_vec())), None);
         assert_eq!(error("/grpc.health.v1.Health/Watch", Some(&[])), None);
@@ -202,8 +221,10 @@ mod tests {
             (Fault::lose_response().method("Watch"), "is a stream"),
             (Fault::lose_response().method("LeaseGrant").prefix("a"), "a prefix cannot select"),
             (Fault::lose_response().count(0), "at least 1"),
+            (Fault::lose_response().member(3), "from 0 to 2"),
+            (Fault::end_streams(ApplyError::NoLeader).method("Put"), "open streams"),
         ] {
-            assert!(Faults::default().push(fault).unwrap_err().to_string().contains(expected));
+            assert!(fault.validate(3).unwrap_err().to_string().contains(expected));
         }
     }
 }

@@ -11,6 +11,7 @@ use super::controls::{Controls, block_on, until};
 use super::port::Port;
 use crate::embed::{Access, EmbedConfig, Node, Role};
 use crate::error::{Error, Result};
+use crate::storage::files::remove_tree;
 
 /// Supervised [`Node`]s on loopback, numbered from 0. The first three nodes are servers, and the others are clients. With fewer than three
 /// nodes, only the first is a server.
@@ -20,7 +21,7 @@ use crate::error::{Error, Result};
 pub struct TestNodes {
     controls: Arc<Controls>,
     slots: Vec<Slot>,
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 struct Slot {
@@ -64,9 +65,10 @@ impl TestNodes {
             };
             config.server.unsafe_no_fsync = true;
             configure(at, &mut config);
+            controls.add_member(&config.hostname, None);
             slots.push(Slot { config, node: None, _ports: ports });
         }
-        let mut nodes = TestNodes { controls, slots, _dir: dir };
+        let mut nodes = TestNodes { controls, slots, dir };
         nodes.restore_quorum().await?;
         Ok(nodes)
     }
@@ -74,6 +76,23 @@ impl TestNodes {
     /// Returns the node with this number, or `None` while it is stopped. Restarting a node creates a new instance with a new client.
     pub fn node(&self, number: usize) -> Option<&Node> {
         self.slots.get(number)?.node.as_ref()
+    }
+
+    /// Restores the initial state: all nodes are running, as a new cluster with an empty store, and no fault is pending. Each node is a new
+    /// instance with a new client.
+    ///
+    /// # Errors
+    /// `Config` if a node was configured with a directory of the caller's; `Io`; the errors of [`restore_quorum`](Self::restore_quorum).
+    pub async fn reset(&mut self) -> Result<()> {
+        let configs = self.slots.iter().map(|slot| &slot.config);
+        let dirs: Vec<_> = configs.flat_map(|config| config.wal_dir.iter().chain([&config.data_dir])).cloned().collect();
+        if let Some(foreign) = dirs.iter().find(|dir| !dir.starts_with(self.dir.path())) {
+            return Err(Error::Config(format!("a reset would delete {}, which these nodes have not created", foreign.display())));
+        }
+        join_all(self.slots.iter_mut().map(Slot::stop)).await;
+        self.clear_faults();
+        dirs.iter().try_for_each(|dir| remove_tree(dir))?;
+        self.restore_quorum().await
     }
 
     /// Stops a node, and keeps its data. If the remaining servers are a majority, waits until they have a leader.

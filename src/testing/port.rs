@@ -17,13 +17,19 @@ pub(super) struct Port {
 
 impl Port {
     pub fn reserve() -> Result<Port> {
+        Port::reserve_at((Ipv4Addr::LOCALHOST, 0).into())
+    }
+
+    pub fn reserve_at(address: SocketAddr) -> Result<Port> {
         let reserve = || {
-            let socket = TcpSocket::new_v4()?;
-            socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+            let socket = if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() }?;
+            // A fixed port may still have connections of an earlier server that are closing.
+            socket.set_reuseaddr(address.port() != 0)?;
+            socket.bind(address)?;
             socket.set_reuseaddr(true)?;
             Ok(Port { address: socket.local_addr()?, _reservation: socket })
         };
-        reserve().map_err(|err| Error::io("reserve a port on", "127.0.0.1", err))
+        reserve().map_err(|err| Error::io("listen on", address.to_string(), err))
     }
 
     /// A non-blocking listener.

@@ -158,9 +158,9 @@ impl Shape {
 fn next_element<'a>(der: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
     let (tag, length, rest) = match **der {
         [tag, ..] if tag & 0x1f == 0x1f => return None,
-        [tag, length @ ..0x80, ref rest @ ..] => (tag, u16::from(length), rest),
-        [tag, 0x81, length @ 0x80.., ref rest @ ..] => (tag, u16::from(length), rest),
-        [tag, 0x82, high @ 1.., low, ref rest @ ..] => (tag, u16::from_be_bytes([high, low]), rest),
+        [tag, length @ 0..=0x7f, ref rest @ ..] => (tag, u16::from(length), rest),
+        [tag, 0x81, length @ 0x80..=0xff, ref rest @ ..] => (tag, u16::from(length), rest),
+        [tag, 0x82, high @ 1..=0xff, low, ref rest @ ..] => (tag, u16::from_be_bytes([high, low]), rest),
         // rustls limits a handshake message to 64 KiB.
         _ => return None,
     };
@@ -189,7 +189,7 @@ fn is_domain_constraint(bytes: &[u8]) -> bool {
 }
 
 fn is_integer(bytes: &[u8]) -> bool {
-    !matches!(bytes, [] | [0, ..0x80, ..] | [0xff, 0x80.., ..])
+    !matches!(bytes, [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..])
 }
 
 /// Whether an integer is neither negative, nor larger than 32 bits.

@@ -7,6 +7,7 @@
 
 mod certificates;
 mod clients;
+mod controls;
 mod directories;
 mod field;
 mod histories;

@@ -46,3 +46,37 @@ def test_mistakes_raise(quorate_server):
         quorate_server.inject(method="Get", error="no leader")
     with pytest.raises(ServerError, match="exited with 2"):
         Server(members=0)
+
+
+def test_one_login_survives_2000_resets():
+    with Server(root_password="secret") as server:
+        etcd = connect(server)
+        login = etcd.post(etcd.get_url("/auth/authenticate"), json={"name": "root", "password": "secret"})
+        etcd.session.headers["Authorization"] = login["token"]
+        for _ in range(2000):
+            server.reset()
+            assert etcd.create("key", "value")
+
+
+def test_every_control_has_a_method(quorate_cluster):
+    server = quorate_cluster
+    lease = connect(server).lease(ttl=3600)
+    server.expire(lease.id)
+    assert lease.ttl() == -1
+    assert server.move_leader(1) == 1
+    server.partition(1)
+    assert server.status()["leader"] in (0, 2)
+    server.heal()
+    server.inject(member=2, error="no leader")
+    server.inject(method="Watch", error="no leader", end_streams=True)
+    assert connect(server).put("key", "value")
+    assert server.status()["pending_faults"] == 1
+    server.clear_faults()
+    assert server.compact() == 2
+    server.set_no_space()
+    server.stop_member(2)
+    server.start_member(2)
+    server.drop_connections()
+    server.lose_quorum()
+    assert server.status()["leader"] is None
+    server.restore_quorum()

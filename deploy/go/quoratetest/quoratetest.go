@@ -1,7 +1,7 @@
 // Package quoratetest runs an etcd-compatible server for a test: in memory, on free ports, with time and faults under the test's control.
 //
 // It runs the binary that QUORATE_BIN names, or else the quorate in PATH. Every method fails the test on an error, so call them from the
-// test's goroutine.
+// test's goroutine. This file has no dependencies, and is meant to be copied; it is licensed under the Apache License 2.0.
 package quoratetest
 
 import (
@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"strconv"
 	"testing"
 	"time"
 )
@@ -44,6 +45,10 @@ type Fault struct {
 	Delay time.Duration `json:"-"`
 	// LoseResponse executes the request before it fails.
 	LoseResponse bool `json:"lose_response,omitempty"`
+	// Member selects the requests at one member. Nil: at any.
+	Member *int `json:"member,omitempty"`
+	// EndStreams ends the open streams with Error, instead of failing later requests.
+	EndStreams bool `json:"end_streams,omitempty"`
 }
 
 // Start starts a server, and returns when it serves. It ends with the test. The flags are those of `quorate test-server`, such as
@@ -89,7 +94,25 @@ func (s *Server) Advance(by time.Duration) {
 	s.Control("/advance", map[string]any{"seconds": by.Seconds()})
 }
 
-// Reset empties the store, starts all members, and removes the pending faults.
+// AdvanceRenewing is like Advance, but spares the leases that an open client keeps alive.
+func (s *Server) AdvanceRenewing(by time.Duration) {
+	s.t.Helper()
+	s.Control("/advance", map[string]any{"seconds": by.Seconds(), "renew": true})
+}
+
+// Expire ends one lease.
+func (s *Server) Expire(lease int64) {
+	s.t.Helper()
+	s.Control("/expire", map[string]any{"lease": strconv.FormatInt(lease, 10)})
+}
+
+// ExpireKey ends the lease of a key.
+func (s *Server) ExpireKey(key string) {
+	s.t.Helper()
+	s.Control("/expire", map[string]any{"key": key})
+}
+
+// Reset empties the store, starts all members, and removes the partition and the pending faults. Clients stay connected.
 func (s *Server) Reset() {
 	s.t.Helper()
 	s.Control("/reset", nil)
@@ -114,6 +137,85 @@ func (s *Server) Inject(fault Fault) {
 		Fault
 		Seconds float64 `json:"delay_seconds,omitempty"`
 	}{fault, fault.Delay.Seconds()})
+}
+
+// ClearFaults removes the pending faults.
+func (s *Server) ClearFaults() {
+	s.t.Helper()
+	s.Control("/clear-faults", nil)
+}
+
+// Compact compacts the whole history, cancels all watches, and returns the revision.
+func (s *Server) Compact() int64 {
+	s.t.Helper()
+	return int64(s.Control("/compact", nil)["revision"].(float64))
+}
+
+// DropConnections closes all client connections.
+func (s *Server) DropConnections() {
+	s.t.Helper()
+	s.Control("/drop-connections", nil)
+}
+
+// StopMember stops a member as a crash would.
+func (s *Server) StopMember(member int) {
+	s.t.Helper()
+	s.Control("/stop", map[string]any{"member": member})
+}
+
+// StartMember starts a stopped member on its data.
+func (s *Server) StartMember(member int) {
+	s.t.Helper()
+	s.Control("/start", map[string]any{"member": member})
+}
+
+// MoveLeader transfers the leadership to a member.
+func (s *Server) MoveLeader(member int) {
+	s.t.Helper()
+	s.Control("/move-leader", map[string]any{"member": member})
+}
+
+// LoseQuorum stops all members but the first running one.
+func (s *Server) LoseQuorum() {
+	s.t.Helper()
+	s.Control("/lose-quorum", nil)
+}
+
+// RestoreQuorum starts all stopped members.
+func (s *Server) RestoreQuorum() {
+	s.t.Helper()
+	s.Control("/restore-quorum", nil)
+}
+
+// Partition cuts these members off from the others.
+func (s *Server) Partition(members ...int) {
+	s.t.Helper()
+	s.Control("/partition", map[string]any{"members": members})
+}
+
+// Heal ends the partition.
+func (s *Server) Heal() {
+	s.t.Helper()
+	s.Control("/heal", nil)
+}
+
+// SetNoSpace raises or clears the NOSPACE alarm.
+func (s *Server) SetNoSpace(raised bool) {
+	s.t.Helper()
+	s.Control("/nospace", map[string]any{"raised": raised})
+}
+
+// Leader returns the number of the leader, and whether there is one.
+func (s *Server) Leader() (int, bool) {
+	s.t.Helper()
+	leader, ok := s.Control("/status", nil)["leader"].(float64)
+	return int(leader), ok
+}
+
+// PendingFaults returns the number of requests for which faults are pending.
+func (s *Server) PendingFaults() int {
+	s.t.Helper()
+	return int(s.Control("/status", nil)["pending_faults"].(float64))
 }
 
 func (s *Server) post(path string, fields any) (answer map[string]any) {

@@ -26,7 +26,7 @@ async fn start(access: Access) -> TestServer {
     let grpc = app(&state, &metrics).grpc;
     let gateway = Gateway::new(pipe_server(grpc.clone().unwrap()), LIMIT - MESSAGE_OVERHEAD).unwrap();
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS).with_access(access).with_gateway(Some(gateway));
-    let serving = Serving::start(listener, limits.clone(), App { grpc, http: Some(Arc::new(http)), uncertified: None });
+    let serving = Serving::start(listener, limits.clone(), App { grpc, http: Some(Arc::new(http)), ..App::default() });
     TestServer { addr, state, metrics, limits, serving }
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either};
 use futures_util::stream::BoxStream;
 use h2::SendStream;
 use tonic::Status;
@@ -28,8 +28,10 @@ use tonic::Status;
 use super::call::{Failure, ServerCall, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, frame, head, undecodable};
 use super::{CallFuture, CallInfo};
+use crate::api::intercept::RequestTap;
 use crate::error::Error;
 use crate::metrics::InFlight;
+use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
 
 /// The responses of a server stream. Each is produced once the peer has accepted the previous one.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
@@ -95,10 +97,22 @@ where
         }
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
         let deadline = call.deadline;
+        let tap = call.intercepted.take().and_then(|intercepted| intercepted.0.tap(&intercepted.1));
         let served = async {
             let mut buf = BytesMut::new();
             loop {
-                let Some(message) = unless_ended(call.next_message(&mut buf), &mut end).await? else { break };
+                let next = call.next_message(&mut buf);
+                let message = match &tap {
+                    Some(tap) => match unless_ended(Box::pin(tapped(next, &**tap)), &mut end).await? {
+                        Either::Left(message) => message,
+                        Either::Right(injected) => {
+                            Box::pin(send_message(&mut send, injected, None, &in_flight)).await?;
+                            continue;
+                        }
+                    },
+                    None => unless_ended(next, &mut end).await?,
+                };
+                let Some(message) = message else { break };
                 in_flight.received(message.len());
                 let request = Req::decode(message).map_err(undecodable)?;
                 let response = unless_ended(unless_reset(pin!(handler(request)), |cx| send.poll_reset(cx)), &mut end).await?;
@@ -110,6 +124,17 @@ where
         let served = by(deadline, served).await;
         finish(&mut send, served, &in_flight);
     })
+}
+
+/// The next request from the client, or the next response from the tap.
+async fn tapped(
+    next: impl Future<Output = Result<Option<Bytes>, Failure>>,
+    tap: &dyn RequestTap,
+) -> Result<Either<Option<Bytes>, LeaseKeepAliveResponse>, Failure> {
+    tokio::select! {
+        received = next => received.inspect(|message| message.iter().for_each(|message| tap.observe(message))).map(Either::Left),
+        injected = tap.inject() => Ok(Either::Right(injected)),
+    }
 }
 
 async fn send_message(
@@ -135,7 +160,7 @@ mod tests {
 
     use super::super::super::testing::*;
     use super::*;
-    use crate::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+    use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 
     const PATH: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 

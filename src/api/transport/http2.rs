@@ -380,7 +380,8 @@ impl Http2Connection {
     }
 
     fn serve(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
-        match (&self.app.grpc, &self.app.http) {
+        let app = self.app.current();
+        match (&app.grpc, &app.http) {
             (Some(router), http) if http.is_none() || router.takes(&request) => router.call(request, respond, open),
             (_, Some(http)) => Box::pin(plain(http.clone(), request, respond, open, self.is_tls)),
             (_, None) => {

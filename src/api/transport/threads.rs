@@ -35,7 +35,7 @@ pub(crate) struct ConnectionThreads {
 /// Counts a thread's connections. Each connection holds one reference, and the thread holds one more.
 type ConnectionCount = Arc<()>;
 
-struct ConnectionThread {
+pub(crate) struct ConnectionThread {
     count: ConnectionCount,
     runtime: Handle,
     stop: CancellationToken,
@@ -63,7 +63,14 @@ impl ConnectionThreads {
 }
 
 impl ConnectionThread {
-    fn start(name: &str) -> Result<ConnectionThread> {
+    #[cfg(feature = "testing")]
+    pub fn runtime(&self) -> &Handle {
+        &self.runtime
+    }
+
+    /// # Errors
+    /// `Io`.
+    pub fn start(name: &str) -> Result<ConnectionThread> {
         let failed = |err| Error::io("start the thread", name, err);
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()

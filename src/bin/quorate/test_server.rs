@@ -1,7 +1,9 @@
 //! `quorate test-server`: runs an in-memory cluster until a signal arrives, standard input is closed, or the parent process exits.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsFd;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
 use quorate::Error;
@@ -17,20 +19,53 @@ use serde_json::json;
 const PARENT_POLL: Duration = Duration::from_millis(100);
 
 pub fn run(command: TestServerCommand) -> Result<(), Error> {
+    if command.detach {
+        return detach();
+    }
+    command.warnings.iter().for_each(|warning| say(&format!("warning: {warning}")));
     let parent = getppid();
     let _installed = super::logging::install(&command.log, SystemTime::now)?;
     super::new_runtime("the main thread")?.block_on(serve(command, parent))
 }
 
+/// Runs the same command in a process group of its own, and relays its first line.
+fn detach() -> Result<(), Error> {
+    let failed = |error| super::failed("the detached server", &error);
+    let mut args: Vec<_> = std::env::args_os().skip(1).collect();
+    let own_flags_end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
+    args.splice(own_flags_end..own_flags_end, ["--detach=false".into(), "--keep-running=true".into()]);
+    // The server must not inherit the output, because a caller that captures it would wait for the server's end.
+    let (output, writer) = std::io::pipe().map_err(failed)?;
+    let mut server = Command::new(std::env::current_exe().map_err(failed)?);
+    server.args(args).process_group(0).stdin(Stdio::null()).stdout(writer.try_clone().map_err(failed)?).stderr(writer);
+    let mut child = server.spawn().map_err(failed)?;
+    drop(server);
+    for line in BufReader::new(output).lines().map_while(Result::ok) {
+        if serde_json::from_str::<serde_json::Value>(&line).is_ok_and(|ready| ready["control"].is_string()) {
+            return print(&format!("{line}\n"));
+        }
+        let _ = writeln!(std::io::stderr(), "{line}");
+    }
+    Err(Error::Failed(format!("the detached server failed to start: {}", child.wait().map_err(failed)?)))
+}
+
+/// Writes to standard error, whatever the log level.
+fn say(text: &str) {
+    let _ = writeln!(std::io::stderr(), "quorate test-server: {text}");
+}
+
 async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Error> {
     let mut options = TestOptions::default();
-    (options.members, options.config) = (command.members, command.config);
+    options.members = command.members;
+    options.config = command.config;
+    options.addresses = command.addresses;
     options.tls = command.mutual_tls.then_some(TestTls::Mutual).or(command.tls.then_some(TestTls::Server));
     options.root_password = Some(command.root_password).filter(|password| !password.is_empty()).map(Secret::new);
     let cluster = TestCluster::start_with(options).await?;
     let api = ControlApi::bind(&cluster).await?;
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
-    let (mut ready, tls) = (json!({"endpoints": endpoints, "control": api.url().to_string()}), cluster.tls_files());
+    let mut ready = json!({"control": api.url().to_string(), "endpoints": endpoints, "pid": std::process::id()});
+    let tls = cluster.tls_files();
     for (name, path) in [("ca_file", &tls.ca), ("cert_file", &tls.cert), ("key_file", &tls.key)] {
         path.iter().for_each(|path| ready[name] = path.to_string_lossy().into());
     }
@@ -41,12 +76,19 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
             tokio::time::sleep(PARENT_POLL).await;
         }
     };
-    tokio::select! {
+    let reason = tokio::select! {
         never = api.serve() => match never {},
-        _ = signal => Ok(()),
-        Ok(()) = stdin_closed => Ok(()),
-        () = parent_exited => Ok(()),
+        name = signal => format!("it received {}", name.unwrap_or("a signal")),
+        Ok(()) = stdin_closed, if !command.keep_running => "its standard input was closed; --detach keeps it running".into(),
+        () = parent_exited, if !command.keep_running => "its parent has exited; --detach keeps it running".into(),
+    };
+    if command.keep_running {
+        // Nobody reads the standard error of a detached server, and its log has only errors by default.
+        tracing::error!("stopping, because {reason}");
+    } else {
+        say(&format!("stopping, because {reason}"));
     }
+    Ok(())
 }
 
 /// Reports EOF on standard input, but only if it is a pipe or a socket: `/dev/null` returns EOF immediately, and a background job must not

@@ -251,7 +251,9 @@ impl WatchTask {
         let _ = requests.try_send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         let requests = stream::unfold(receiver, |mut requests| async move { requests.recv().await.map(|request| (request, requests)) });
         let mut client = WatchClient::new(connection.channel.clone()).max_decoding_message_size(usize::MAX);
-        Ok(client.watch(with_leader(requests)).await?.into_inner())
+        let mut request = with_leader(requests);
+        request.metadata_mut().insert(crate::api::watch::REPORT_REWINDS, tonic::metadata::AsciiMetadataValue::from_static("true"));
+        Ok(client.watch(request).await?.into_inner())
     }
 
     /// Ends the watch if the error is definitive; otherwise reports why the stream must be recreated.

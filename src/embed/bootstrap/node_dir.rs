@@ -303,7 +303,11 @@ mod tests {
         }
         let root = tempfile::tempdir().unwrap();
         let mut record = Record::default();
-        record.remove_node(leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old"), SystemTime::now());
+        record.remove_node(
+            leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old"),
+            SystemTime::now(),
+            std::time::Duration::ZERO,
+        );
         record_file::write(root.path(), &RecordFile { record: Some(record), ..RecordFile::default() }).unwrap();
         assert!(matches!(NodeDir::open(root.path(), &options), Err(Error::Removed)) && root.path().join(SERVER).exists());
     }

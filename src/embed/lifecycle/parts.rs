@@ -156,7 +156,7 @@ impl NodeParts {
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
         let router = bootstrap_router(&exchange::handler(&self.node), defaults.warning_unary_request_duration, &metrics);
         self.bootstrap_port =
-            Some(Serving::start(listener, Limits::new(options), App { grpc: Some(Arc::new(router)), http: None, uncertified: None }));
+            Some(Serving::start(listener, Limits::new(options), App { grpc: Some(Arc::new(router)), http: None, ..App::default() }));
         Ok(())
     }
 

@@ -3,9 +3,11 @@
 use std::net::TcpListener;
 use std::sync::Arc;
 
+use super::client_port::ClientPort;
 use super::{MemberParts, OpenMember, log_barrier_of};
-use crate::api::intercept::Interceptor;
+use crate::api::intercept::TestHooks;
 use crate::auth::TokenProvider;
+use crate::channel::SocketFilter;
 use crate::config::{Config, ETCD_VERSION};
 use crate::error::Result;
 use crate::metrics::Metrics;
@@ -37,10 +39,11 @@ impl MemoryData {
 #[derive(Clone)]
 pub(crate) struct MemoryMember {
     pub data: Arc<MemoryData>,
-    /// Non-blocking sockets. They stay open across a restart, so that clients wait instead of backing off.
-    pub client_listener: Arc<Listening<TcpListener>>,
+    pub client_port: Arc<ClientPort>,
+    /// A non-blocking socket. It stays open across a restart, so that peers wait instead of backing off.
     pub peer_listener: Arc<Listening<TcpListener>>,
-    pub interceptor: Arc<dyn Interceptor>,
+    pub peer_filter: SocketFilter,
+    pub hooks: Arc<dyn TestHooks>,
 }
 
 impl std::fmt::Debug for MemoryMember {
@@ -61,7 +64,8 @@ impl MemoryMember {
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
         let machine = load_state_machine(config, Arc::new(self.data.state.reopened()), &history, &clock, &metrics.counters)?;
         check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;
-        let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: None, dir: None, tls, tokens };
+        let peer_filter = Some(self.peer_filter.clone());
+        let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: None, dir: None, tls, tokens, peer_filter };
         OpenMember::assemble(config, parts).await
     }
 }

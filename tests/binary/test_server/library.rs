@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use harness::eventually;
 use harness::users::User;
 use quorate::client::{Client, ListUpdate, RemoteOptions, Secret, WatchMessage};
 use quorate::embed::Role;
-use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use quorate::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate::proto::etcdserverpb::{LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest};
 use quorate::testing::{Fault, TestCluster, TestNodes, TestOptions, TestServer, TestTls};
 use quorate::{ApplyError, ErrorKind};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 
 use crate::test_server::TIMEOUT;
@@ -74,6 +77,56 @@ async fn reset_and_restore_return_to_exact_states() {
         assert_eq!(cluster.client().put("first", "").await.unwrap().header.unwrap().revision, 2);
         assert_eq!(cluster.client().leases().await.unwrap(), [0; 0]);
         assert!(TestServer::start().await.unwrap().restore(&checkpoint).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn renewed_leases_are_spared_and_their_streams_are_told_of_an_expiry() {
+    let server = TestServer::start().await.unwrap();
+    let client = plain(&server, 0);
+    let dead = client.grant_lease(HOUR).await.unwrap();
+    let alive = client.grant_lease(HOUR).await.unwrap();
+    client.put_with_lease("alive", "", alive).await.unwrap();
+    let requests = stream::iter([LeaseKeepAliveRequest { id: alive }]).chain(stream::pending());
+    let mut renewals = LeaseClient::new(client.channel()).lease_keep_alive(requests).await.unwrap().into_inner();
+    assert_eq!(renewals.message().await.unwrap().unwrap().ttl, 3600);
+    server.advance_renewing(2 * HOUR).await.unwrap();
+    assert_eq!(server.client().leases().await.unwrap(), [alive]);
+    assert!(server.expire(dead).await.unwrap_err().to_string().contains("no lease"));
+    server.expire_key("alive").await.unwrap();
+    let told = tokio::time::timeout(TIMEOUT, renewals.message()).await.unwrap().unwrap().unwrap();
+    assert_eq!((told.id, told.ttl), (alive, 0));
+
+    server.inject(Fault::end_streams(ApplyError::NoLeader).method("LeaseKeepAlive")).unwrap();
+    assert_eq!(renewals.message().await.unwrap_err().message(), "etcdserver: no leader");
+    assert_eq!(server.pending_faults(), 0);
+}
+
+#[tokio::test]
+async fn connection_and_login_survive_resets() {
+    for members in [1, 3] {
+        let mut options = TestOptions::default();
+        options.members = members;
+        options.root_password = Some(Secret::new("secret"));
+        let cluster = TestCluster::start_with(options).await.unwrap();
+        let client = plain(&cluster, members - 1);
+        let root = User::log_in(&client.channel(), "root", "secret").await.unwrap();
+        let mut socket = tokio::net::TcpStream::connect(client.address()).await.unwrap();
+        for _ in 0..5 {
+            cluster.reset().await.unwrap();
+            assert_eq!(root.put("key", "").await.unwrap().header.unwrap().revision, 2);
+        }
+        socket.write_all(b"GET /version HTTP/1.0\r\n\r\n").await.unwrap();
+        assert!(socket.read(&mut [0; 16]).await.unwrap() > 0);
+    }
+}
+
+#[tokio::test]
+async fn fault_can_name_a_member() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    cluster.inject(Fault::fail(ApplyError::TooManyRequests).member(1).count(9)).unwrap();
+    for member in 0..3 {
+        assert_eq!(plain(&cluster, member).get_serializable("key").await.is_err(), member == 1);
     }
 }
 
@@ -219,7 +272,9 @@ async fn nodes_become_read_only_and_recover() {
     nodes.lose_quorum().await.unwrap();
     assert_eq!(client.put("key", "").await.unwrap_err().kind(), ErrorKind::Unavailable);
     nodes.restore_quorum().await.unwrap();
-    assert!(client.delete("key").await.unwrap());
+    assert!(client.get("key").await.unwrap().is_some());
+    nodes.reset().await.unwrap();
+    assert_eq!(nodes.node(3).unwrap().client().get("key").await.unwrap(), None);
     drop(nodes);
     assert!(!dir.unwrap().parent().unwrap().exists());
 }

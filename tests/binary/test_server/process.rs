@@ -51,6 +51,10 @@ fn control_api_refuses_web_pages_and_explains_mistakes() {
         ("POST", "/advance", "Host: 127.0.0.1", r#"{"second": 1}"#, 400, "unknown field"),
         ("POST", "/faults", "Host: 127.0.0.1", r#"{"error": "boom"}"#, 400, "an error of etcd"),
         ("POST", "/restore", "Host: 127.0.0.1", r#"{"name": "a"}"#, 400, "no checkpoint"),
+        ("POST", "/expire", "Host: 127.0.0.1", r#"{"lease": "7"}"#, 400, "no lease 7"),
+        ("POST", "/expire", "Host: 127.0.0.1", r#"{"key": "a"}"#, 400, "with a lease"),
+        ("POST", "/partition", "Host: 127.0.0.1", r#"{"members": [0]}"#, 400, "both sides"),
+        ("POST", "/faults", "Host: 127.0.0.1", r#"{"end_streams": true}"#, 400, "needs"),
         ("POST", "/stop", "Host: 127.0.0.1", r#"{"member": 1}"#, 400, "from 0 to 0"),
     ] {
         let answer = http1::request(server.control_address(), &format!("{method} {path} HTTP/1.1\r\n{headers}"), body).unwrap();
@@ -79,6 +83,31 @@ async fn closing_standard_input_stops_the_server() {
     drop(server.process.child().stdin.take());
     assert!(server.process.exit_within(TIMEOUT).await.expect("the server exits").success());
     assert!(!Path::new(&key).exists());
+}
+
+#[tokio::test]
+async fn detached_server_outlives_its_command_on_a_fixed_port() {
+    let port = harness::ports::free_port();
+    let detach = || Command::new(binary()).args(["test-server", "--detach", &format!("--port={port}"), "--", "--name=a"]).output().unwrap();
+    let output = detach();
+    let ready: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let second = detach();
+    let put = harness::Client::at(([127, 0, 0, 1], port).into()).put("key", "").await;
+    rustix::process::kill_process(
+        rustix::process::Pid::from_raw(ready["pid"].as_i64().unwrap() as i32).unwrap(),
+        rustix::process::Signal::TERM,
+    )
+    .unwrap();
+    assert_eq!(put.unwrap(), 2);
+    assert!(String::from_utf8_lossy(&output.stderr).contains("--name has no effect"), "{output:?}");
+    assert!(!second.status.success());
+    assert!(String::from_utf8_lossy(&second.stderr).contains(&format!("127.0.0.1:{port}")), "{second:?}");
+}
+
+#[test]
+fn exit_states_its_reason() {
+    let output = Command::new(binary()).arg("test-server").stdin(Stdio::piped()).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("standard input was closed"), "{output:?}");
 }
 
 #[tokio::test]

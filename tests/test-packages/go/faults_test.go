@@ -9,6 +9,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.uber.org/zap"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -96,14 +97,14 @@ func TestWatchResumesAfterDroppedConnectionAndEndsWithCompaction(t *testing.T) {
 	server := quoratetest.Start(t)
 	client, ctx := connect(t, server.Endpoints)
 	watch := client.Watch(ctx, "key", clientv3.WithRev(2))
-	server.Control("/drop-connections", nil)
+	server.DropConnections()
 	writer, _ := connect(t, server.Endpoints)
 	_, err := writer.Put(ctx, "key", "")
 	expect(t, err, nil)
 	if response := <-watch; len(response.Events) != 1 {
 		t.Fatalf("got %v, want one event", response)
 	}
-	server.Control("/compact", nil)
+	server.Compact()
 	response := <-watch
 	expect(t, response.Err(), rpctypes.ErrCompacted)
 }
@@ -111,35 +112,73 @@ func TestWatchResumesAfterDroppedConnectionAndEndsWithCompaction(t *testing.T) {
 func TestNoSpaceAndReset(t *testing.T) {
 	server := quoratetest.Start(t)
 	client, ctx := connect(t, server.Endpoints)
-	server.Control("/nospace", nil)
+	server.SetNoSpace(true)
 	_, err := client.Put(ctx, "key", "")
 	expect(t, err, rpctypes.ErrNoSpace)
-	for range 200 {
+	server.Reset()
+	_, err = client.Put(ctx, "key", "")
+	expect(t, err, nil)
+}
+
+func TestOneClientSurvives2000Resets(t *testing.T) {
+	server := quoratetest.Start(t, "--root-password=secret")
+	client, err := clientv3.New(clientv3.Config{Endpoints: server.Endpoints, Username: "root", Password: "secret"})
+	expect(t, err, nil)
+	defer client.Close()
+	for range 2000 {
 		server.Reset()
-		put, err := client.Put(ctx, "key", "")
+		put, err := client.Put(t.Context(), "key", "")
 		if err != nil || put.Header.Revision != 2 {
 			t.Fatalf("after a reset: %v, %v", put, err)
 		}
 	}
 }
 
+func TestSessionEndsAtOnce(t *testing.T) {
+	server := quoratetest.Start(t)
+	client, _ := connect(t, server.Endpoints)
+	session, err := concurrency.NewSession(client, concurrency.WithTTL(3600))
+	expect(t, err, nil)
+	server.AdvanceRenewing(2 * time.Hour)
+	server.Expire(int64(session.Lease()))
+	select {
+	case <-session.Done():
+	case <-time.After(time.Minute):
+		t.Fatal("the session has not ended")
+	}
+}
+
+func TestPartitionedMemberHasNoLeader(t *testing.T) {
+	server := quoratetest.Start(t, "--members=3")
+	client, ctx := connect(t, server.Endpoints[:1])
+	server.Partition(0)
+	if leader, ok := server.Leader(); !ok || leader == 0 {
+		t.Fatalf("the leader is %d, %v", leader, ok)
+	}
+	_, err := client.Put(clientv3.WithRequireLeader(ctx), "key", "")
+	expect(t, err, rpctypes.ErrNoLeader)
+	server.Heal()
+	_, err = client.Put(ctx, "key", "")
+	expect(t, err, nil)
+}
+
 func TestLeaderChangeAndLostQuorum(t *testing.T) {
 	server := quoratetest.Start(t, "--members=3")
 	client, ctx := connect(t, server.Endpoints[:1])
-	server.Control("/move-leader", map[string]any{"member": 2})
+	server.MoveLeader(2)
 	_, err := client.MoveLeader(ctx, 1)
 	expect(t, err, rpctypes.ErrNotLeader)
-	server.Control("/stop", map[string]any{"member": 2})
+	server.StopMember(2)
 	_, err = client.Put(ctx, "key", "")
 	expect(t, err, nil)
-	server.Control("/start", map[string]any{"member": 2})
+	server.StartMember(2)
 
 	watch := client.Watch(clientv3.WithRequireLeader(ctx), "other")
-	server.Control("/lose-quorum", nil)
+	server.LoseQuorum()
 	_, err = client.Put(clientv3.WithRequireLeader(ctx), "key", "")
 	expect(t, err, rpctypes.ErrNoLeader)
 	response := <-watch
 	expect(t, response.Err(), rpctypes.ErrNoLeader)
-	server.Control("/restore-quorum", nil)
+	server.RestoreQuorum()
 	expectCount(t, client, "key", 1)
 }

@@ -77,6 +77,7 @@ impl AuthConnector {
             keep_alive: Some((options.keep_alive_interval, options.keep_alive_timeout)),
             ca_setting: FILE_NAMES.ca,
             tls_hint: "use an https:// URL",
+            filter: None,
         };
         let credentials = Credentials::new(&options.username, &options.password);
         let cluster = options.cluster.and_then(|cluster| HeaderValue::try_from(format!("{cluster:016x}")).ok());

@@ -1,0 +1,78 @@
+//! The client port of an in-memory member. It is served on a thread of its own, so that its connections can outlive the member's server.
+
+use std::net::TcpListener;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use crate::api::transport::ConnectionThread;
+use crate::api::{App, Limits, Listener, ServeOptions, Serving};
+use crate::error::Result;
+use crate::tls::Acceptor;
+use crate::util::listening::Listening;
+use crate::util::sync::lock;
+
+pub(crate) struct ClientPort {
+    open: Mutex<Option<OpenPort>>,
+    listen: Box<dyn Fn() -> Result<Listening<TcpListener>> + Send + Sync>,
+    limits: OnceLock<Arc<Limits>>,
+    /// Whether the port stays open when its server stops.
+    is_kept: AtomicBool,
+    thread: ConnectionThread,
+}
+
+struct OpenPort {
+    serving: Serving,
+    app: Arc<Mutex<App>>,
+    _listener: Listening<TcpListener>,
+}
+
+impl ClientPort {
+    /// # Errors
+    /// `Io` if the thread cannot be started.
+    pub fn new(listen: impl Fn() -> Result<Listening<TcpListener>> + Send + Sync + 'static) -> Result<ClientPort> {
+        let thread = ConnectionThread::start("quorate-clients")?;
+        Ok(ClientPort { open: Mutex::default(), listen: Box::new(listen), limits: OnceLock::new(), is_kept: false.into(), thread })
+    }
+
+    pub(in crate::server) fn limits(&self, options: &ServeOptions) -> Arc<Limits> {
+        self.limits.get_or_init(|| Limits::new(options.clone())).clone()
+    }
+
+    /// Sends all further requests to `app`, also those on open connections. Opens the port if it is closed.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub(in crate::server) fn serve(&self, app: App, tls: Option<Acceptor>, limits: Arc<Limits>) -> Result<()> {
+        self.is_kept.store(false, Ordering::Relaxed);
+        let mut open = lock(&self.open);
+        if let Some(open) = &*open {
+            *lock(&open.app) = app;
+            return Ok(());
+        }
+        let listener = (self.listen)()?;
+        let app = Arc::new(Mutex::new(app));
+        let _entered = self.thread.runtime().enter();
+        let serving = Serving::start(Listener::shared(&listener, tls)?, limits, App { delegate: Some(app.clone()), ..App::default() });
+        *open = Some(OpenPort { serving, app, _listener: listener });
+        Ok(())
+    }
+
+    /// Keeps the port and its connections open until the next server takes it over.
+    pub fn keep(&self) {
+        self.is_kept.store(true, Ordering::Relaxed);
+    }
+
+    /// Closes the port and its connections as a crash would, unless they are [kept](Self::keep).
+    pub async fn close(&self) {
+        let open = lock(&self.open).take_if(|_| !self.is_kept.load(Ordering::Relaxed));
+        if let Some(open) = open {
+            open.serving.abort().await;
+        }
+    }
+
+    /// Waits until the port's thread has handled the data and the disconnections that have arrived so far.
+    pub async fn catch_up(&self) {
+        // A timer fires only after the sockets were polled. An error means that the thread has ended.
+        let _ = self.thread.runtime().spawn(async { tokio::time::sleep(std::time::Duration::from_millis(1)).await }).await;
+    }
+}

@@ -1,0 +1,84 @@
+//! Partitions between members. Every connection between members passes through the filter of the member that dialed it.
+//!
+//! A cut connection is silent in both directions, as in a real partition. It has lost data, so it fails once the partition heals.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use crate::channel::{ByteStream, SocketFilter};
+use crate::config::Url;
+use crate::util::sync::lock;
+
+/// The members are identified by their peer ports.
+#[derive(Default)]
+pub(super) struct Partition(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The members on one side; empty if there is no partition.
+    side: BTreeSet<u16>,
+    healed: CancellationToken,
+}
+
+impl Partition {
+    /// Replaces the partition.
+    pub fn set(&self, side: BTreeSet<u16>) {
+        std::mem::replace(&mut *lock(&self.0), State { side, healed: CancellationToken::new() }).healed.cancel();
+    }
+
+    pub fn filter_of(self: &Arc<Self>, member: u16) -> SocketFilter {
+        let partition = self.clone();
+        Arc::new(move |url: &Url, socket| {
+            let ends = [member, url.port().unwrap_or_default()];
+            Box::new(Filtered { socket, partition: partition.clone(), ends, healed: None })
+        })
+    }
+}
+
+struct Filtered {
+    socket: Box<dyn ByteStream>,
+    partition: Arc<Partition>,
+    ends: [u16; 2],
+    /// Set once the connection was cut.
+    healed: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+}
+
+impl Filtered {
+    fn is_cut(&mut self) -> bool {
+        let state = lock(&self.partition.0);
+        if self.healed.is_none() && state.side.contains(&self.ends[0]) != state.side.contains(&self.ends[1]) {
+            self.healed = Some(Box::pin(state.healed.clone().cancelled_owned()));
+        }
+        self.healed.is_some()
+    }
+}
+
+impl AsyncRead for Filtered {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.is_cut();
+        match &mut self.healed {
+            Some(healed) => healed.as_mut().poll(cx).map(|()| Err(io::ErrorKind::ConnectionReset.into())),
+            None => Pin::new(&mut self.socket).poll_read(cx, buf),
+        }
+    }
+}
+
+impl AsyncWrite for Filtered {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        if self.is_cut() { Poll::Ready(Ok(buf.len())) } else { Pin::new(&mut self.socket).poll_write(cx, buf) }
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
