@@ -131,6 +131,8 @@ pub(crate) struct NodeHooks {
     /// Replaces the certificate files, if the cluster has its own CA. `http` listeners then accept TLS too.
     pub tls: Option<Tls>,
     pub notes: NotesSource,
+    /// Whether the client port is also the node's local endpoint, which refuses web pages.
+    pub is_local_endpoint: bool,
     pub interceptor: Option<Arc<dyn TestHooks>>,
 }
 

@@ -26,11 +26,11 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::bootstrap::paxos::{NodeId, Role};
+use super::bootstrap::paxos::Role;
 use super::bootstrap::wire;
 use super::config::{Backend, EmbedConfig};
 use super::probe::nodes::NodeProber;
-use super::security::Security;
+use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
 use crate::embed::cluster::context::{Departure, NodeContext};
@@ -138,8 +138,8 @@ struct Supervisor<'a> {
     /// Whether the node has followed a change of its address.
     has_moved: bool,
     health_port: Option<Serving>,
-    /// The local endpoint, and the node whose certificate it presents.
-    endpoint: Option<(ProxyPorts, Option<NodeId>)>,
+    /// The local endpoint, and the key that it presents.
+    endpoint: Option<(ProxyPorts, Option<KeyUse>)>,
     is_drained: Arc<AtomicBool>,
     limit: ShutdownLimit,
 }
@@ -189,10 +189,10 @@ impl Supervisor<'_> {
 
     /// Opens the local endpoint, unless it is open or the node has no mirror. A node that has started over gets a new one, for its new key.
     async fn open_endpoint(&mut self) -> Result<()> {
-        if self.endpoint.as_ref().is_none_or(|(_, node)| *node != self.security.node) {
+        if self.endpoint.as_ref().is_none_or(|(_, key)| *key != self.security.own_key) {
             self.close_endpoint().await;
             let ports = self.outputs.open_endpoint(&self.config, self.security.dialer.tls.as_ref()).await?;
-            self.endpoint = ports.map(|ports| (ports, self.security.node));
+            self.endpoint = ports.map(|ports| (ports, self.security.own_key));
         }
         Ok(())
     }
@@ -260,6 +260,10 @@ impl Supervisor<'_> {
         }
         if *node.departure.borrow() == Some(Departure::Copied) {
             return self.depart(&node).await;
+        }
+        // A new node learns only now how its cluster connects.
+        if keep_finished_move(&mut self.config, &mut self.security, node.known().as_ref()) {
+            return Ok(RoleEnd::Changed);
         }
         outputs.connect(&config, &self.security, Some(&node))?;
         outputs.open_mirror(&config).await?;

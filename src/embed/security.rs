@@ -23,7 +23,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::bootstrap::client::{CONNECT_TIMEOUT, Dialer, is_tls};
-use super::bootstrap::paxos::{NodeId, NodeState, Role};
+use super::bootstrap::paxos::{ClusterView, NodeId, NodeState, Role};
 use super::config::tls::{ETCD, NODES, PEERS, older_tokens};
 use super::config::{Backend, EmbedConfig, TlsMode};
 use crate::channel::ChannelConnector;
@@ -47,8 +47,15 @@ pub(super) struct Security {
     pub acceptor: Option<Acceptor>,
     /// The options for clients of the store.
     pub options: RemoteOptions,
-    /// The node whose key is in use, if the cluster has its own CA.
-    pub node: Option<NodeId>,
+    /// Set if the cluster has its own CA.
+    pub own_key: Option<KeyUse>,
+}
+
+/// The use of a node's key. Clients and ports that were made for another use must be replaced.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct KeyUse {
+    pub node: NodeId,
+    pub requires_tls: bool,
 }
 
 impl Security {
@@ -101,7 +108,7 @@ impl Security {
             tracing::warn!("KV_TOKEN is easy to guess; `quorate node token` prints a strong one");
         }
         let dialer = Dialer { token: config.token.clone(), older_tokens: older_tokens(config), connector, tls: None };
-        Ok(Security { dialer, acceptor, options, node: None })
+        Ok(Security { dialer, acceptor, options, own_key: None })
     }
 
     /// Switches outgoing and incoming connections to this node's key, and to certificates from the cluster's own CA.
@@ -113,20 +120,25 @@ impl Security {
         let tls = NodeTls::new(node.0, key, config.is_tls())?;
         let connector = tls.server_connector()?;
         (self.options.connector, self.dialer.connector.tls) = (Some(connector.clone()), Some(connector));
-        (self.acceptor, self.dialer.tls, self.node) = (Some(tls.peer_acceptor()?), Some(tls), Some(node));
+        self.acceptor = Some(tls.peer_acceptor()?);
+        self.dialer.tls = Some(tls);
+        self.own_key = Some(KeyUse { node, requires_tls: config.is_tls() });
         Ok(())
     }
 }
 
 /// Ignores `KV_TLS_MODE=prepare` once all servers of the node's cluster require TLS, so that a stale setting cannot reopen plain text.
-pub(super) fn keep_finished_move(config: &mut EmbedConfig, security: &mut Security, state: &NodeState) {
-    let has_moved = state.known().is_some_and(|known| known.servers.iter().all(|server| is_tls(&server.peer_url)));
-    if config.tls_mode == TlsMode::Prepare && has_moved {
+/// Returns whether that has changed the configuration.
+pub(super) fn keep_finished_move(config: &mut EmbedConfig, security: &mut Security, known: Option<&ClusterView>) -> bool {
+    let has_moved = known.is_some_and(|known| known.servers.iter().all(|server| is_tls(&server.peer_url)));
+    let is_stale = config.tls_mode == TlsMode::Prepare && has_moved;
+    if is_stale {
         tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
         config.tls_mode = TlsMode::Required;
         config.plaintext = false;
         security.dialer.older_tokens = older_tokens(config);
     }
+    is_stale
 }
 
 /// Checks that the configuration fits the transport of the node's cluster. `has_key` means that the node has used the cluster's own CA.

@@ -106,7 +106,7 @@ pub(crate) struct Route {
 
 enum Carrier {
     Stream(Arc<Stream>),
-    Unary(PeerChannel),
+    Unary(Box<PeerChannel>),
 }
 
 impl Link {
@@ -281,7 +281,7 @@ impl Link {
     async fn connect_unary(self: &Arc<Self>, lane: Lane, mut channel: PeerChannel) -> Result<Route, Status> {
         let connected = channel.connect(|| self.url()).await;
         self.keep_channel(lane, &channel);
-        connected.map(|()| Route { link: self.clone(), carrier: Carrier::Unary(channel) })
+        connected.map(|()| Route { link: self.clone(), carrier: Carrier::Unary(Box::new(channel)) })
     }
 
     /// Stores a unary channel for the next call. If the channel has failed, triggers a new dial at the next URL.
@@ -612,7 +612,7 @@ impl Route {
                 })
             }
             Carrier::Unary(channel) => {
-                let (link, mut channel) = (self.link.clone(), channel.clone());
+                let (link, mut channel) = (self.link.clone(), PeerChannel::clone(channel));
                 Box::pin(async move {
                     let response = unary::call(&mut channel, Some(&link.local.hello(link.id, method.lane())), method, request, limit).await;
                     link.keep_channel(method.lane(), &channel);

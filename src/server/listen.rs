@@ -127,8 +127,9 @@ impl OpenMember {
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
         let grpc = Arc::new(concurrency::add_methods(grpc, &api).interceptor(interceptor));
+        let refuses_pages = node.is_some_and(|node| node.is_local_endpoint);
         let http = |hosts: &[String]| {
-            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
+            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages };
             Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)
         };
         #[cfg(feature = "gateway")]

@@ -11,7 +11,6 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -166,6 +165,11 @@ impl Acceptor {
         stream.get_ref().0.certificate.clone()
     }
 
+    #[cfg(test)]
+    pub(super) fn workers(&self) -> &Workers {
+        &self.0.workers
+    }
+
     /// Performs the handshake. On failure, logs the error and returns `None`.
     pub async fn accept(&self, stream: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
         let remote = if let Either::Left(tcp) = &stream {
@@ -261,7 +265,7 @@ pub(crate) struct CountingSocket {
 
 impl CountingSocket {
     fn check_not_revoked(&self) -> io::Result<()> {
-        if self.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked.load(Ordering::Relaxed)) {
+        if self.is_revoked.as_ref().is_some_and(|is_revoked| is_revoked.is_set()) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's certificate is no longer accepted"));
         }
         Ok(())
@@ -270,6 +274,7 @@ impl CountingSocket {
 
 impl AsyncRead for CountingSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.is_revoked.iter().for_each(|flag| flag.reader.register(cx.waker()));
         self.check_not_revoked()?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }

@@ -3,13 +3,33 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use futures_util::task::AtomicWaker;
+
 use crate::util::sync::lock;
 
+pub(super) type RevokedFlag = Arc<Flag>;
+
 /// Set when a connection's trust has ended. All its reads and writes then fail.
-pub(super) type RevokedFlag = Arc<AtomicBool>;
+#[derive(Debug, Default)]
+pub(super) struct Flag {
+    is_set: AtomicBool,
+    /// Woken when the flag is set, so that an idle connection ends too.
+    pub reader: AtomicWaker,
+}
+
+impl Flag {
+    pub fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Acquire)
+    }
+
+    fn set(&self) {
+        self.is_set.store(true, Ordering::Release);
+        self.reader.wake();
+    }
+}
 
 /// For each connection, the grounds `T` on which it was admitted.
-pub(super) struct Admitted<T>(Mutex<Vec<(T, Weak<AtomicBool>)>>);
+pub(super) struct Admitted<T>(Mutex<Vec<(T, Weak<Flag>)>>);
 
 impl<T> Default for Admitted<T> {
     fn default() -> Self {
@@ -38,7 +58,7 @@ impl<T> Admitted<T> {
         let mut all = std::mem::take(&mut *lock(&self.0));
         all.retain(|(_, flag)| flag.strong_count() > 0);
         let untrusted = all.extract_if(.., |(grounds, _)| !is_trusted(grounds));
-        let count = untrusted.filter_map(|(_, flag)| flag.upgrade()).map(|flag| flag.store(true, Ordering::Relaxed)).count();
+        let count = untrusted.filter_map(|(_, flag)| flag.upgrade()).inspect(|flag| flag.set()).count();
         lock(&self.0).append(&mut all);
         count
     }

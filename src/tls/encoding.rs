@@ -254,6 +254,11 @@ fn has_well_formed_key(certificate: &X509Certificate<'_>) -> bool {
 }
 
 fn is_well_formed_extension(extension: &X509Extension<'_>) -> bool {
+    const NEVER_CRITICAL: [Oid<'static>; 3] =
+        [oids::OID_X509_EXT_SUBJECT_KEY_IDENTIFIER, oids::OID_X509_EXT_AUTHORITY_KEY_IDENTIFIER, oids::OID_PKIX_AUTHORITY_INFO_ACCESS];
+    if extension.critical && NEVER_CRITICAL.contains(&extension.oid) {
+        return false;
+    }
     let value = extension.value;
     let has_shape = EXTENSIONS.iter().all(|(oid, shape)| *oid != extension.oid || shape.matches(value));
     if extension.oid == oids::OID_X509_EXT_CERTIFICATE_POLICIES {

@@ -20,8 +20,6 @@ pub(super) fn is_network(bytes: &[u8]) -> bool {
 
 /// Whether a text is a URI or a relative reference.
 pub(super) fn is_uri(uri: &str) -> bool {
-    let has_valid_escapes =
-        uri.split('%').skip(1).all(|rest| rest.get(..2).is_some_and(|hex| hex.bytes().all(|it| it.is_ascii_hexdigit())));
     let hierarchy = uri.split(['?', '#']).next().unwrap_or_default();
     let (scheme, rest) = match hierarchy.split_once(':') {
         Some((scheme, rest)) if !scheme.contains('/') => (Some(scheme), rest),
@@ -29,6 +27,11 @@ pub(super) fn is_uri(uri: &str) -> bool {
     };
     let is_scheme = |scheme: &str| scheme.starts_with(|c: char| c.is_ascii_alphabetic()) && has_only(scheme, b"+-.");
     let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
+    // As in Go, escapes are checked neither in the query nor in an opaque part, such as that of a URN.
+    let is_opaque = scheme.is_some() && !rest.starts_with('/');
+    let unescaped = [if is_opaque { "" } else { rest }, uri.split_once('#').map_or("", |(_, fragment)| fragment)];
+    let mut escapes = unescaped.into_iter().flat_map(|part| part.split('%').skip(1));
+    let has_valid_escapes = escapes.all(|rest| rest.get(..2).is_some_and(|hex| hex.bytes().all(|it| it.is_ascii_hexdigit())));
     has_valid_escapes && !uri.contains(|c: char| c.is_ascii_control()) && scheme.is_none_or(is_scheme) && authority.is_none_or(is_authority)
 }
 

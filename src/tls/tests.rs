@@ -131,6 +131,25 @@ async fn refused_client_receives_the_reason() {
     assert_eq!(refused.err().unwrap().to_string(), "remote error: tls: bad certificate");
 }
 
+/// If they ran on the runtime, callers without a certificate could delay Raft.
+#[tokio::test]
+async fn handshakes_run_on_the_threads_of_the_acceptor() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("a CA");
+    let acceptor = Tls::open(&config(dir.path(), &ca)).unwrap().client.unwrap();
+    let client = client_of(dir.path(), &dir.path().join("ca.crt"), Some(&ca.sign("a", &[])));
+    let (releases, blocks): (Vec<_>, Vec<_>) = (0..workers::THREADS_MAX).map(|_| std::sync::mpsc::channel::<()>()).unzip();
+    let busy = futures_util::future::join_all(blocks.into_iter().map(|block| acceptor.workers().run(move || block.recv())));
+    let handshake = async {
+        let mut handshake = std::pin::pin!(shake(&acceptor, &client));
+        let early = tokio::time::timeout(std::time::Duration::from_millis(200), &mut handshake).await;
+        drop(releases);
+        assert!(early.is_err());
+        assert!(handshake.await.0.is_some());
+    };
+    tokio::join!(busy, handshake);
+}
+
 #[tokio::test]
 async fn connection_ends_with_its_ca_but_not_with_another_change() {
     let dir = tempfile::tempdir().unwrap();
@@ -140,16 +159,15 @@ async fn connection_ends_with_its_ca_but_not_with_another_change() {
     replace(&ca_file, &(kept.pem.clone() + &retired.pem));
     let acceptor = Tls::open(&config).unwrap().client.unwrap();
     let mut trusted = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&kept.sign("a", &[])))).await;
-    let mut untrusted = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&retired.sign("b", &[])))).await;
+    let (served, _client) = shake(&acceptor, &client_of(dir.path(), &ca_file, Some(&retired.sign("b", &[])))).await;
     replace(&ca_file, &kept.pem);
-    let write_until_refused = async {
-        while untrusted.0.as_mut().unwrap().write_all(b"x").await.is_ok() {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    };
+    // In a task of its own, so that only the revocation can wake it.
+    let idle = tokio::spawn(async move { served.unwrap().read_u8().await });
     tokio::select! {
         never = acceptor.enforce_changes() => match never {},
-        ended = tokio::time::timeout(std::time::Duration::from_secs(60), write_until_refused) => ended.unwrap(),
+        ended = tokio::time::timeout(std::time::Duration::from_secs(60), idle) => {
+            assert_eq!(ended.unwrap().unwrap().unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        }
     }
     trusted.0.as_mut().unwrap().write_all(b"x").await.unwrap();
 }

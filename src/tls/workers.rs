@@ -18,7 +18,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::util::sync::lock;
 
 /// Maximum threads of one acceptor. It also gets at most half of the processors.
-const THREADS_MAX: usize = 4;
+pub(super) const THREADS_MAX: usize = 4;
 
 type Job = Box<dyn FnOnce() + Send>;
 

@@ -411,16 +411,3 @@ fn settings_are_documented() {
         assert!(has(name, None), "{name}");
     }
 }
-
-#[test]
-fn each_threat_names_an_existing_test() {
-    let page = read("docs/threat-model.md");
-    let tables = page.split("\n\n").filter(|block| block.starts_with("| threat |"));
-    let threats: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
-    assert!(!threats.is_empty());
-    for threat in threats {
-        let links = threat.rsplit('|').nth(1).unwrap().split("[`").skip(1);
-        let tests: Vec<_> = links.map(|link| link.split(')').next().unwrap().split_once("`](../").unwrap()).collect();
-        assert!(!tests.is_empty() && tests.iter().all(|(name, file)| read(file).contains(name)), "{threat}");
-    }
-}

@@ -105,6 +105,13 @@ fn refusal(outcome: &str) -> Option<&'static str> {
     ["user name is empty", "permission denied", "invalid auth token"].into_iter().find(|text| outcome.contains(text))
 }
 
+/// The name of the gRPC code in an outcome over gRPC or as JSON.
+fn code(outcome: &str) -> String {
+    let after = |text| outcome.split_once(text).map(|(_, rest)| rest.split([',', '}']).next().unwrap());
+    let number = after(r#""code":"#).map_or(0, |number| number.parse().unwrap());
+    after("Status { code: ").map_or_else(|| format!("{:?}", tonic::Code::from_i32(number)), Into::into)
+}
+
 async fn over_grpc(channel: &Channel, token: &str, method: &MethodDescriptor, json: &str) -> String {
     async fn first<T: prost::Message + Default + 'static>(
         channel: &Channel,
@@ -216,6 +223,7 @@ fn every_method_has_a_rule() {
 async fn every_entrance_applies_the_rule() {
     let (_dir, server) = start_member(|dir| {
         let mut config = with_client_port(dir);
+        config.listen_peer_urls = vec![url(([127, 0, 0, 1], 0).into())];
         config.bcrypt_cost = 4;
         config.unsafe_no_fsync = true;
         config
@@ -253,6 +261,7 @@ async fn every_entrance_applies_the_rule() {
                 (Keys, _) if target == TARGETS[0] => None,
                 _ => Some("permission denied"),
             };
+            let mut codes = BTreeSet::new();
             for entrance in ["gRPC", "JSON", "process", "proxy"] {
                 prepare(host).await;
                 let login = if user.is_empty() { User::nobody(&direct) } else { User::log_in(&direct, user, user).await.unwrap() };
@@ -268,9 +277,13 @@ async fn every_entrance_applies_the_rule() {
                 });
                 if let Some(outcome) = outcome.await {
                     assert_eq!(refusal(&outcome), expected, "{name} {json} by {user:?} through {entrance}: {outcome:.300}");
+                    let is_unknown = outcome.contains("code: Unimplemented") || outcome.contains(r#""message":"Not Found""#);
+                    assert!(!is_unknown, "{name} through {entrance}: {outcome:.300}");
+                    codes.extend((entrance != "process").then(|| code(&outcome)));
                     calls += 1;
                 }
             }
+            assert_eq!(codes.len(), 1, "{name} {json} by {user:?}: {codes:?}");
         }
     }
     println!("{} methods, {calls} calls", methods.len());

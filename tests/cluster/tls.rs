@@ -233,13 +233,15 @@ async fn certificates_are_renewed_without_a_restart() {
     renewed.write(pki.dir.path(), "server");
     until_within("the server presents the renewed certificate", TIMEOUT, async || shown().await == der(&renewed)).await;
 
-    // Replace the CA for clients. New connections with certificates from the old CA are refused, but the open connection keeps working.
+    put(&mut open, PutRequest { key: "still".into(), value: "open".into(), ..Default::default() }).await;
+
+    // Replace the CA for clients. Certificates from the old CA are refused, also on the open connection.
     let next = Ca::new("the next CA");
     replace(&pki.ca_file, &next.pem);
     until_within("the old CA is no longer trusted", TIMEOUT, async || tls_client.health().await.is_err()).await;
     let new = next.sign("a client", &[]);
     assert!(TlsClient::new(addr, &pki.ca, Some(&new)).health().await.unwrap().contains("true"));
-    put(&mut open, PutRequest { key: "still".into(), value: "open".into(), ..Default::default() }).await;
+    until_within("the open connection ends", TIMEOUT, async || open.clone().put(PutRequest::new("late", "")).await.is_err()).await;
     server.shutdown().await.unwrap();
 }
 

@@ -166,8 +166,6 @@ fn chains() -> Vec<Vec<Spec>> {
         "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;email:example.test",
         "basicConstraints=CA:TRUE\nnameConstraints=permitted;email:b@example.test",
         "basicConstraints=CA:TRUE\nnameConstraints=permitted;URI:other.test",
-        "basicConstraints=CA:TRUE\nnameConstraints=DER:300ba000a107300582036e6f74",
-        "basicConstraints=CA:TRUE\nnameConstraints=DER:3004a0023000",
         "basicConstraints=CA:TRUE\nnameConstraints=permitted;dirName:a\n[a]\nO=other",
         "basicConstraints=CA:TRUE\nnameConstraints=critical,permitted;dirName:a\n[a]\nO=other",
         "basicConstraints=CA:TRUE\ncertificatePolicies=1.2.3.4\npolicyConstraints=critical,requireExplicitPolicy:0",
@@ -182,6 +180,12 @@ fn chains() -> Vec<Vec<Spec>> {
     for issuer in issuers.map(|extensions| Spec { extensions, ..CA }).into_iter().chain([Spec { options: "-days -1", ..CA }]) {
         chains.extend([vec![issuer.clone(), leaf.clone()], vec![CA, issuer.clone(), leaf.clone()], vec![issuer, CA, leaf.clone()]]);
     }
+    // Malformed constraints are not tried in a root, because etcd does not start with one in its CA file.
+    let malformed = [
+        "basicConstraints=CA:TRUE\nnameConstraints=DER:300ba000a107300582036e6f74",
+        "basicConstraints=CA:TRUE\nnameConstraints=DER:3004a0023000",
+    ];
+    chains.extend(malformed.map(|extensions| vec![CA, Spec { extensions, ..CA }, leaf.clone()]));
     let excluding = Spec { extensions: "basicConstraints=CA:TRUE\nnameConstraints=excluded;DNS:bad.test", ..CA };
     chains.push(vec![excluding, Spec { extensions: "subjectAltName=DNS:a.bad.test..", ..LEAF }]);
     // Self-signed certificates that are themselves in the trusted CA file.

@@ -6,7 +6,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::embed::bootstrap::paxos::NodeId;
 use crate::error::{Error, Result};
 use crate::proto::node::{Credentials, Ledger};
 use crate::status::unix_ms;
@@ -14,8 +13,11 @@ use crate::status::unix_ms;
 /// How long an entry stays after its expiry, because clocks differ.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(24 * 3600);
 
-/// Maximum unexpired entries. Beyond it, no credentials are issued and no nodes are removed.
-const ENTRIES_MAX: usize = 16_384;
+/// With this many unexpired entries, no more credentials are issued.
+pub(in crate::embed) const ISSUED_MAX: usize = 16_384;
+
+/// Maximum unexpired entries. The room above [`ISSUED_MAX`] is for revocations.
+pub(in crate::embed) const ENTRIES_MAX: usize = 4 * ISSUED_MAX;
 
 /// From this size on, expired entries are dropped. Until then, a wrong clock cannot cause a revocation to be forgotten.
 const PRUNE_THRESHOLD: usize = 1024;
@@ -26,8 +28,9 @@ impl Ledger {
         self.prune(other.pruned_before_ms);
     }
 
-    pub(super) fn insert(&mut self, id: String, new: Credentials) {
-        if new.expires_ms < self.pruned_before_ms {
+    /// Adds an entry, or merges it into the one with the same id.
+    pub(in crate::embed) fn insert(&mut self, id: String, new: Credentials) {
+        if new.expires_ms < self.pruned_before_ms && !self.entries.contains_key(&id) {
             return;
         }
         let own = self.entries.entry(id).or_default();
@@ -46,21 +49,20 @@ impl Ledger {
         self.entries.retain(|_, entry| entry.expires_ms >= self.pruned_before_ms);
     }
 
-    /// Adds an entry, or merges it into the one with the same id.
-    pub(in crate::embed) fn add(&mut self, id: NodeId, entry: Credentials, now: SystemTime) {
+    /// Drops the expired entries, on all nodes. The caller must have reason to trust `now`.
+    pub(in crate::embed) fn drop_expired(&mut self, now: SystemTime) {
         if self.entries.len() >= PRUNE_THRESHOLD {
             self.prune(unix_ms(now).saturating_sub(EXPIRY_MARGIN.as_millis() as u64));
         }
-        self.insert(id.to_string(), entry);
     }
 
     /// # Errors
-    /// `Failed` if no entry may be added.
-    pub(in crate::embed) fn check_room(&self, now: SystemTime) -> Result<()> {
-        if self.entries.values().filter(|entry| entry.expires_ms >= unix_ms(now)).count() < ENTRIES_MAX {
+    /// `Failed` if there are `limit` unexpired entries.
+    pub(in crate::embed) fn check_room(&self, limit: usize, now: SystemTime) -> Result<()> {
+        if self.entries.values().filter(|entry| entry.expires_ms >= unix_ms(now)).count() < limit {
             return Ok(());
         }
-        Err(Error::Failed(format!("the cluster has {ENTRIES_MAX} unexpired credentials and revocations, which is the limit")))
+        Err(Error::Failed(format!("the cluster has {limit} unexpired credentials and revocations, which is the limit")))
     }
 
     /// The entries of credentials, without the revocations of nodes.

@@ -164,7 +164,7 @@ impl Record {
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
         let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
-        self.ledger.get_or_insert_default().add(node, Credentials::revocation(unix_ms(now), lifetime), now);
+        self.ledger.get_or_insert_default().insert(node.to_string(), Credentials::revocation(unix_ms(now), lifetime));
         self.trim();
     }
 

@@ -14,7 +14,7 @@ use crate::client::{Client, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeS
 use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
 use crate::embed::bootstrap::node_dir::MIRROR;
-use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Role};
+use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::config::{Backend, EmbedConfig};
@@ -24,7 +24,7 @@ use crate::embed::membership::{HostRequest, REQUESTS_MAX};
 use crate::embed::probe::Peer;
 use crate::embed::probe::foreign::ForeignCluster;
 use crate::embed::probe::store::{AvailabilityPublisher, ProbeHistory, ProbeTargets, StoreProber};
-use crate::embed::security::Security;
+use crate::embed::security::{KeyUse, Security};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::proxy::{Proxy, ProxyPorts};
@@ -67,7 +67,7 @@ pub(super) struct Outputs {
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
     /// The node and the cluster for which the router's remote client was created.
-    connected_as: Mutex<Option<(Option<NodeId>, Option<u64>)>>,
+    connected_as: Mutex<Option<(Option<KeyUse>, Option<u64>)>>,
     targets: watch::Sender<Option<ProbeTargets>>,
     /// The metrics while no server runs.
     client_metrics: Arc<Metrics>,
@@ -119,7 +119,7 @@ impl Outputs {
         }
         let options =
             RemoteOptions { cluster: known.as_ref().and_then(|known| raft_cluster_id(&known.decision)), ..security.options.clone() };
-        let identity = Some((security.node, options.cluster));
+        let identity = Some((security.own_key, options.cluster));
         if *lock(&self.connected_as) != identity {
             let client =
                 |urls: &watch::Sender<_>| Client::remote_with_shutdown(urls.subscribe(), options.clone(), self.runtime_end.clone());

@@ -37,7 +37,7 @@ use crate::embed::health::Report;
 use crate::embed::membership;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
-use crate::embed::security::{Security, check_transport, keep_finished_move};
+use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_move};
 use crate::error::{Error, Result};
 use crate::member::wall_clock_ms;
 use crate::metrics::Metrics;
@@ -75,10 +75,10 @@ impl NodeParts {
         let (dir, state) =
             NodeDir::open(&config.data_dir, &DirOptions { with_key: config.uses_own_ca(), wal_dir: config.wal_dir.clone() })?;
         check_transport(config, &state, dir.has_key())?;
-        keep_finished_move(config, security, &state);
+        keep_finished_move(config, security, state.known());
         advertise::detect(config, &state, dir.node(), late).await?;
         advertise::check_local(config)?;
-        if config.uses_own_ca() && security.node != Some(dir.node()) {
+        if config.uses_own_ca() && security.own_key != Some(KeyUse { node: dir.node(), requires_tls: config.is_tls() }) {
             security.use_own_ca(config, dir.node(), dir.key()?)?;
         }
         if !config.token.is_set() && !config.is_tls() && !config.is_on_loopback() {
@@ -202,7 +202,9 @@ impl NodeParts {
         let report = Arc::downgrade(report);
         let tls = self.node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?;
         let notes = Arc::new(move || report.upgrade().map(|report| report.notes()).unwrap_or_default());
-        let hooks = NodeHooks { handler: exchange::handler(&self.node), tls, notes, interceptor: config.interceptor.clone() };
+        let is_local_endpoint = !config.mirror.is_empty() && super::endpoint::is_taken_by_server(config);
+        let hooks =
+            NodeHooks { handler: exchange::handler(&self.node), tls, notes, is_local_endpoint, interceptor: config.interceptor.clone() };
         if let Some(port) = self.bootstrap_port.take() {
             port.stop(DRAIN).await;
         }

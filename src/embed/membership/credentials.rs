@@ -7,10 +7,11 @@ use crate::config::credentials::LIFETIME;
 use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::cluster::certificates;
 use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::credentials::{ENTRIES_MAX, ISSUED_MAX};
 use crate::embed::cluster::refusal::{NOT_A_CLIENT, NOT_A_NODE, no_own_ca};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
-use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Revocation};
+use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Record, Revocation};
 use crate::status::unix_ms;
 use crate::tls::{self, NodeIdentity, Subject};
 
@@ -30,8 +31,7 @@ pub(super) async fn issue_to_sender(node: &NodeContext, identity: Option<&NodeId
 pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> Result<Outcome> {
     let CredentialsRequest { key, name, lifetime_ms, is_read_only } = request.clone();
     node.certificates.as_ref().ok_or_else(no_own_ca)?;
-    let others = node.member_nodes().len().saturating_sub(1);
-    if others > 1 && node.clock_offsets(CLOCK_OFFSET_MAX).len() >= others {
+    if has_wrong_clock(node) {
         return Err(ineligible(reason::NOT_READY, "this server's clock differs from the others', so its certificates would not be valid"));
     }
     if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
@@ -40,7 +40,7 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
     if lifetime_ms < 1000 {
         return Err(Error::Failed("the lifetime of credentials is at least 1s".into()));
     }
-    check_room(node)?;
+    check_room(node, ISSUED_MAX)?;
     let id = NodeId(tls::derived_id(&key));
     // Read before the certificate is issued, so that a rotation in between cannot make the entry outlive its CA.
     let authority_time = node.record.authority_time();
@@ -52,7 +52,12 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
     let created_ms = unix_ms(now);
     let entry =
         Credentials { name, created_ms, expires_ms: created_ms.saturating_add(lifetime_ms), is_read_only, generation, is_revoked: false };
-    match change_record(node, |record| record.ledger.get_or_insert_default().add(id, entry, now)).await {
+    let add = |record: &mut Record| {
+        let ledger = record.ledger.get_or_insert_default();
+        ledger.drop_expired(now);
+        ledger.insert(id.to_string(), entry);
+    };
+    match change_record(node, add).await {
         // Credentials are also needed while the other servers are down. The entry keeps spreading.
         Ok(()) | Err(Error::OutcomeUnknown(_)) => {}
         Err(err) => return Err(err),
@@ -76,11 +81,13 @@ pub(super) fn list(node: &NodeContext) -> Outcome {
     Outcome { credentials, ..Outcome::default() }
 }
 
-/// Revokes all credentials with a name, or those with an id. Returns them.
+/// Revokes the unexpired credentials with a name, or those with an id. Returns them.
 pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revocation) -> Result<Outcome> {
+    // Another server's clock may be behind.
+    let expired_ms = if has_wrong_clock(node) { 0 } else { unix_ms(SystemTime::now()).saturating_sub(CLOCK_OFFSET_MAX.as_millis() as u64) };
     let issued = node.record.get(|record| {
         let issued = record.ledger.iter().flat_map(|ledger| ledger.issued());
-        let named = issued.filter(|(id, entry)| *id == name || (entry.name == *name && !name.is_empty()));
+        let named = issued.filter(|(id, entry)| *id == name || (entry.name == *name && !name.is_empty() && entry.expires_ms >= expired_ms));
         named.map(|(id, entry)| (id.clone(), entry.clone())).collect()
     });
     let mut outcome = Outcome { credentials: issued, ..Outcome::default() };
@@ -102,15 +109,26 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
     u128::from_str_radix(text, 16).ok().map(NodeId).filter(|id| id.to_string() == text)
 }
 
-fn check_room(node: &NodeContext) -> Result<()> {
-    node.record.get(|record| record.ledger.iter().try_for_each(|ledger| ledger.check_room(SystemTime::now())))
+fn has_wrong_clock(node: &NodeContext) -> bool {
+    let others = node.member_nodes().len().saturating_sub(1);
+    others > 1 && node.clock_offsets(CLOCK_OFFSET_MAX).len() >= others
+}
+
+fn check_room(node: &NodeContext, limit: usize) -> Result<()> {
+    node.record.get(|record| record.ledger.iter().try_for_each(|ledger| ledger.check_room(limit, SystemTime::now())))
 }
 
 /// Refuses these nodes or credentials from now on, and ends their connections.
 pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
     if node.record.get(|record| ids.iter().any(|id| record.ledger_entry(*id).is_none())) {
-        check_room(node)?;
+        check_room(node, ENTRIES_MAX)?;
     }
     let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);
-    change_record(node, |record| ids.iter().for_each(|id| record.remove_node(*id, SystemTime::now(), lifetime))).await
+    let now = SystemTime::now();
+    let may_drop_expired = !has_wrong_clock(node);
+    let remove = |record: &mut Record| {
+        record.ledger.iter_mut().filter(|_| may_drop_expired).for_each(|ledger| ledger.drop_expired(now));
+        ids.iter().for_each(|id| record.remove_node(*id, now, lifetime));
+    };
+    change_record(node, remove).await
 }

@@ -1,4 +1,3 @@
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::*;
@@ -71,10 +70,10 @@ fn removal_invalidates_certificate_and_connections() {
     let (cluster, key) = (Cluster::new(), NodeKey::generate().unwrap());
     let certificate = cluster.issue(key.derived_id(), &key, Some(7));
     let is_closed = cluster.tls.admit(&certificate).unwrap().1.unwrap();
-    assert!(!is_closed.load(Ordering::Relaxed));
+    assert!(!is_closed.is_set());
     cluster.trust(|trust| trust.removed.extend([key.derived_id()]));
     cluster.tls.revoke_untrusted(|_| true);
-    assert!(is_closed.load(Ordering::Relaxed));
+    assert!(is_closed.is_set());
     assert_eq!(cluster.accepts(&certificate), [true, false, false, false]);
 }
 
@@ -83,7 +82,7 @@ fn connections_end_with_their_ca_unless_their_node_knows_the_token() {
     let cluster = Cluster::new();
     let keys = [(); 2].map(|()| NodeKey::generate().unwrap());
     let flags = keys.each_ref().map(|key| cluster.tls.admit(&cluster.issue(key.derived_id(), key, None)).unwrap().1.unwrap());
-    let closed = || flags.each_ref().map(|flag| flag.load(Ordering::Relaxed));
+    let closed = || flags.each_ref().map(|flag| flag.is_set());
     cluster.trust(|trust| trust.authorities.push(Cluster::new().authority));
     cluster.tls.revoke_untrusted(|_| false);
     assert_eq!(closed(), [false, false]);

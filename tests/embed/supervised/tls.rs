@@ -186,7 +186,7 @@ async fn move_to_tls(fleet: &mut Fleet, nodes: &[usize]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn intruders_are_refused_and_logged() {
-    let (mut fleet, server, [victim, removed, intruder]) = (fleet(4, 1), [0], [1, 2, 3]);
+    let (mut fleet, server, [victim, removed, intruder]) = (fleet(5, 1), [0], [1, 2, 3]);
     fleet.set_all("KV_PLAINTEXT", "true");
     fleet.start(&[0, victim, removed]);
     until_writable(&fleet, &[0, victim, removed]).await;
@@ -200,6 +200,13 @@ async fn intruders_are_refused_and_logged() {
     roll(&mut fleet, &server, |fleet, node| fleet.set(node, "KV_TLS_MODE", "prepare")).await;
     assert!(fleet.log(0).contains("ignored KV_TLS_MODE=prepare"));
     assert!(!has_warning(&fleet.health(0).await, "tls-incomplete"));
+    let reinstalled = 4;
+    fleet.set(reinstalled, "KV_TLS_MODE", "prepare");
+    fleet.start(&[reinstalled]);
+    until_writable(&fleet, &[reinstalled]).await;
+    assert!(fleet.log(reinstalled).contains("ignored KV_TLS_MODE=prepare"));
+    assert!(!has_warning(&fleet.health(reinstalled).await, "tls-incomplete"));
+    fleet.kill(&[reinstalled]);
     let [victim_id, removed_id] = [victim, removed].map(async |node| fleet.health(node).await["node"].as_str().unwrap().to_owned());
     let (victim_id, removed_id) = (victim_id.await, removed_id.await);
 

@@ -24,7 +24,7 @@ fn diverged() -> [Record; 3] {
         record.pin(NodeId(7), &[server as u8], at(server));
         record.pin(NodeId(u128::from(server % 3 + 1)), b"key", at(server));
         let issued = Credentials { name: "backup".into(), created_ms: server, expires_ms: 9000, ..Credentials::default() };
-        record.ledger.get_or_insert_default().add(NodeId(2), issued, at(server));
+        record.ledger.get_or_insert_default().insert(NodeId(2).to_string(), issued);
         record.remove_node(NodeId(server.into()), at(server), Duration::ZERO);
         record.add_older_clusters(&[id(server.into())]);
         record
@@ -89,12 +89,12 @@ fn revocations_last_as_long_as_their_certificates() {
     // An earlier release has revoked 1, and 2 is valid for three years.
     let mut record = Record { removed_nodes: [(NodeId(1).to_string(), 0)].into(), ..Record::default() };
     let issued = Credentials { created_ms: 1, expires_ms: 3000 * YEAR, ..Credentials::default() };
-    record.ledger.get_or_insert_default().add(NodeId(2), issued, at(1));
+    record.ledger.get_or_insert_default().insert(NodeId(2).to_string(), issued);
     let unaware = record.clone();
     (2..1200).for_each(|node| record.remove_node(NodeId(node), at(node as u64), Duration::ZERO));
     let revoked = |record: &Record| [1, 2, 3].map(|node| record.trust(at(0)).removed.contains(&node));
     assert_eq!(revoked(&record), [true; 3]);
-    record.remove_node(NodeId(9999), at(2 * YEAR), Duration::ZERO);
+    record.ledger.as_mut().unwrap().drop_expired(at(2 * YEAR));
     record.merge(&unaware, Role::Server);
     assert_eq!(revoked(&record), [false, true, false]);
 }
