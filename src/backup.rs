@@ -325,7 +325,8 @@ impl Backups {
 
     /// Spawns a task that is cancelled on shutdown.
     fn spawn<F: Future<Output = ()> + Send + 'static>(&self, task: impl FnOnce(Arc<BackupMaker>) -> F) {
-        let (stop, task) = (self.maker.stop.clone(), task(self.maker.clone()));
+        let stop = self.maker.stop.clone();
+        let task = task(self.maker.clone());
         self.maker.tasks.spawn_on(async move { stop.run_until_cancelled(task).await }, &self.runtime);
     }
 
@@ -496,7 +497,8 @@ impl BackupMaker {
         let mut source = self.client.backup().await?;
         let mut more = true;
         while more {
-            let (mut chunks, mut bytes) = (Vec::new(), 0);
+            let mut chunks = Vec::new();
+            let mut bytes = 0;
             while more && bytes < WRITE_BYTES {
                 match source.next().await? {
                     Some(chunk) => {
@@ -522,8 +524,10 @@ impl BackupMaker {
 
     /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
     async fn remove_expired(&self, newest: &BackupInfo) {
-        let (store, newest) = (self.store.clone(), newest.clone());
-        let (keep, keep_for) = (self.config.keep, self.config.keep_for);
+        let store = self.store.clone();
+        let newest = newest.clone();
+        let keep = self.config.keep;
+        let keep_for = self.config.keep_for;
         let removed = self.blocking(move || {
             if keep == 0 && keep_for.is_none() {
                 return Ok(());

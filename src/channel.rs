@@ -135,7 +135,9 @@ impl ChannelConnector {
     /// The reason why the connection failed. No request has been sent.
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<Channel, String>> {
         let (greeted, mut greeting) = watch::channel(None);
-        let (endpoint, connector, limit) = (self.endpoint(url), self.stream_connector(url, greeted), self.connect_timeout);
+        let endpoint = self.endpoint(url);
+        let connector = self.stream_connector(url, greeted);
+        let limit = self.connect_timeout;
         // Skip the outermost error, an uninformative "transport error".
         let explain = |err: tonic::transport::Error| error_chain(err.source().unwrap_or(&err));
         let connecting = async move {
@@ -188,7 +190,8 @@ impl ChannelConnector {
     }
 
     fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
-        let (tcp, tls) = (self.tcp_connector(GaiResolver::new()), self.tls_for(url).cloned());
+        let tcp = self.tcp_connector(GaiResolver::new());
+        let tls = self.tls_for(url).cloned();
         StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, filter: self.filter.clone(), greeted: Arc::new(greeted) }
     }
 }
@@ -240,7 +243,9 @@ impl Service<Uri> for StreamConnector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        let (tls, url, greeted) = (self.tls.clone(), self.url.clone(), self.greeted.clone());
+        let tls = self.tls.clone();
+        let url = self.url.clone();
+        let greeted = self.greeted.clone();
         let hint = if tls.is_some() { None } else { Some(self.tls_hint) };
         let tcp = self.tcp.clone();
         let filter = self.filter.clone();

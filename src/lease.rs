@@ -240,7 +240,8 @@ impl Queues {
 
     /// The earliest deadline, either an expiry or a revocation retry, with the id of its lease.
     fn next(&self) -> Option<(Duration, i64)> {
-        let (waiting, revoking) = (self.waiting.first().copied(), self.revoking.first().copied());
+        let waiting = self.waiting.first().copied();
+        let revoking = self.revoking.first().copied();
         waiting.into_iter().chain(revoking).min()
     }
 }
@@ -394,7 +395,8 @@ impl Lessor {
     pub fn promote(&mut self, now: Duration, extend: Duration) {
         self.primary = true;
         let interval = self.options.checkpoint_interval;
-        let (mut waiting, mut checkpoints) = (Vec::with_capacity(self.leases.len()), Vec::new());
+        let mut waiting = Vec::with_capacity(self.leases.len());
+        let mut checkpoints = Vec::new();
         for (id, entry) in &mut self.leases {
             let clock = new_clock(interval, now, now.saturating_add(seconds(entry.full())).saturating_add(extend));
             waiting.push((clock.expiry, *id));

@@ -116,7 +116,8 @@ fn printed(result: std::io::Result<()>) -> Result<()> {
 
 /// Writes an entry: a line for each of its requests, or one JSON object.
 fn write_entry(entry: &RaftEntry, is_committed: bool, json: bool, out: &mut String) {
-    let (index, term) = (entry.log_id.index, *entry.log_id.leader_id);
+    let index = entry.log_id.index;
+    let term = *entry.log_id.leader_id;
     let (texts, name, value): (Vec<String>, _, Value) = match &entry.payload {
         EntryPayload::Blank => (vec!["leader".into()], "leader", true.into()),
         EntryPayload::Membership(members) => {
@@ -186,8 +187,9 @@ fn describe(command: &Command) -> (String, Value) {
             return (text, json!({ "lease_checkpoints": { "term": seen.term, "checkpoints": checkpoints } }));
         }
         Some(Op::Alarm(alarm)) => {
-            let (action, kind, member) =
-                (format!("{:?}", alarm.action()), format!("{:?}", alarm.alarm()), format!("{:x}", alarm.member_id));
+            let action = format!("{:?}", alarm.action());
+            let kind = format!("{:?}", alarm.alarm());
+            let member = format!("{:x}", alarm.member_id);
             let text = format!("{action} {kind} of member {member}");
             ("alarm", text, json!({ "action": action, "alarm": kind, "member": member }))
         }
@@ -245,14 +247,17 @@ fn keys(key: &[u8], end: &[u8]) -> String {
 }
 
 fn put(put: &PutRequest) -> Description {
-    let (key, value) = (escaped(&put.key), escaped(&put.value));
+    let key = escaped(&put.key);
+    let value = escaped(&put.value);
     let mut text = if put.ignore_value { format!("\"{key}\", its value kept") } else { format!("\"{key}\" = \"{value}\"") };
     if put.ignore_lease {
         text += ", its lease kept";
     } else if put.lease != 0 {
         let _ = write!(text, ", lease {:x}", put.lease);
     }
-    let (lease, ignore_value, ignore_lease) = (put.lease, put.ignore_value, put.ignore_lease);
+    let lease = put.lease;
+    let ignore_value = put.ignore_value;
+    let ignore_lease = put.ignore_lease;
     ("put", text, json!({ "key": key, "value": value, "lease": lease, "ignore_value": ignore_value, "ignore_lease": ignore_lease }))
 }
 
@@ -309,7 +314,8 @@ fn compare(compare: &Compare) -> (String, Value) {
     // Strings are already escaped; JSON formatting would escape them twice.
     let expected = with.as_str().map_or_else(|| with.to_string(), |text| format!("\"{text}\""));
     let text = format!("{target}({}) {sign} {expected}", keys(&compare.key, &compare.range_end));
-    let (key, range_end) = (escaped(&compare.key), escaped(&compare.range_end));
+    let key = escaped(&compare.key);
+    let range_end = escaped(&compare.range_end);
     (text, json!({ "target": target, "sign": sign, "with": with, "key": key, "range_end": range_end }))
 }
 

@@ -232,7 +232,9 @@ impl Member {
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
         let peer_store = self.options.member_dir.clone().map(peer_store::PeerStore::new);
-        let (mut metrics, mut membership_at, mut removals) = (ctx.raft.metrics(), None, 0);
+        let mut metrics = ctx.raft.metrics();
+        let mut membership_at = None;
+        let mut removals = 0;
         loop {
             {
                 let now = metrics.borrow_and_update();

@@ -154,7 +154,8 @@ impl Metrics {
 
     /// All metrics, in the text format 0.0.4.
     pub fn text(&self) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         self.register(&mut registry);
         match prometheus_client::encoding::text::encode(&mut text, &registry) {
             Ok(()) => text::plain(&text),

@@ -300,10 +300,12 @@ impl Store {
     /// Counts the index entries in a range, including those of deleted keys, up to `max`.
     fn count_entries(&self, range: &KeyRange, max: usize) -> usize {
         let Some((start, end)) = range.span() else { return 1 };
-        let (mut count, mut from) = (0, start.to_vec());
+        let mut count = 0;
+        let mut from = start.to_vec();
         while count < max {
             // Count in steps, releasing the lock in between so that writers are not blocked.
-            let (state, step) = (self.state(), STEP_KEYS.min(max - count));
+            let state = self.state();
+            let step = STEP_KEYS.min(max - count);
             let mut entries = state.index.range(&from, end);
             count += entries.by_ref().take(step).count();
             let Some((next, _)) = entries.next() else { break };

@@ -80,7 +80,8 @@ impl Proxy {
     /// # Errors
     /// `Failed` if a service cannot be built.
     pub fn serve(self, config: &Config, listeners: Vec<Listener>, monitoring: Vec<Listener>) -> Result<ProxyPorts> {
-        let (proxy, metrics) = (Arc::new(self), Metrics::of_client());
+        let proxy = Arc::new(self);
+        let metrics = Metrics::of_client();
         let grpc = Arc::new(services::router(&proxy, config, &metrics));
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };

@@ -627,7 +627,8 @@ async fn open(cluster: Arc<Cluster>, member: usize, config: Config, identity: Id
     let mut rng = StdRng::seed_from_u64(seed);
     let disk_time = move || disks::sync(disk_faults.clone(), Duration::from_millis(rng.random_range(from..=to)));
     tokio::spawn(environment::owned(stepper.clone().drive(disk_time)));
-    let (started, rate) = (Instant::now(), host.rate);
+    let started = Instant::now();
+    let rate = host.rate;
     let clock: Clock = Arc::new(move || started.elapsed().mul_f64(rate));
     let log_barrier = LogBarrier(Arc::new(move || stepper.drain()));
     let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier) };

@@ -137,12 +137,14 @@ impl Tls {
     /// # Errors
     /// `Config`, if a file is unreadable or invalid.
     pub fn open(config: &Config) -> Result<Tls> {
-        let (clients, peers) = (&config.client_transport_security, &config.peer_transport_security);
+        let clients = &config.client_transport_security;
+        let peers = &config.peer_transport_security;
         let unsupported: Vec<&str> = config.cipher_suites.iter().map(String::as_str).filter(|name| cipher_suite(name).is_none()).collect();
         if !unsupported.is_empty() {
             tracing::warn!(suites = ?unsupported, "ignoring unsupported cipher suites");
         }
-        let (serves_clients, serves_peers) = (config.client_listeners().any(Url::is_tls), config.listen_peer_urls.iter().any(Url::is_tls));
+        let serves_clients = config.client_listeners().any(Url::is_tls);
+        let serves_peers = config.listen_peer_urls.iter().any(Url::is_tls);
         for (plane, serves, files, plain) in [
             ("client", serves_clients, clients, config.client_listeners().find(|url| !url.is_tls())),
             ("peer", serves_peers, peers, config.listen_peer_urls.iter().find(|url| !url.is_tls())),
@@ -172,8 +174,11 @@ impl Tls {
     /// # Errors
     /// `Io`, `Config`.
     pub fn open_generated(&mut self, config: &Config) -> Result<()> {
-        let (clients, peers) = (&config.client_transport_security, &config.peer_transport_security);
-        let (dir, years, now) = (config.effective_data_dir().join("fixtures"), config.self_signed_cert_validity, SystemTime::now());
+        let clients = &config.client_transport_security;
+        let peers = &config.peer_transport_security;
+        let dir = config.effective_data_dir().join("fixtures");
+        let years = config.self_signed_cert_validity;
+        let now = SystemTime::now();
         if clients.is_generated() && config.client_listeners().any(Url::is_tls) {
             let urls = config.client_listeners().chain(&config.advertise_client_urls);
             let pair = generated::key_pair(&dir.join("client"), urls, years, now)?;

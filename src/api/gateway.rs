@@ -144,7 +144,9 @@ impl Gateway {
         let mut requests = Requests::new(body, self.limit, usage);
         let path = route.grpc_path();
         if route.takes_stream() {
-            let (route, permits, used) = (route.clone(), self.permits.clone(), usage.clone());
+            let route = route.clone();
+            let permits = self.permits.clone();
+            let used = usage.clone();
             return Call::start(&self.server, usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
         }
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.

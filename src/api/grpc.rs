@@ -223,9 +223,11 @@ impl Router {
         E: Into<Failure> + Send + 'static,
     {
         let metrics = self.metrics.method(service, method, MethodKind::Unary);
-        let (state, slow) = (state.clone(), self.slow.clone());
+        let state = state.clone();
+        let slow = self.slow.clone();
         self.direct(service, method, MethodKind::Unary, move |call| {
-            let (state, handler) = (state.clone(), handler.clone());
+            let state = state.clone();
+            let handler = handler.clone();
             unary::serve(call, metrics.start(), slow.clone(), move |info, request| handler(state, info, request))
         })
     }
@@ -249,10 +251,12 @@ impl Router {
         E: Into<Failure> + Send + 'static,
     {
         let metrics = self.metrics.method(service, method, MethodKind::ServerStream);
-        let (state, stream_end) = (state.clone(), self.stream_end.clone());
+        let state = state.clone();
+        let stream_end = self.stream_end.clone();
         let path = format!("/{service}/{method}");
         self.direct(service, method, MethodKind::ServerStream, move |call| {
-            let (state, handler) = (state.clone(), handler.clone());
+            let state = state.clone();
+            let handler = handler.clone();
             let end: BoxFuture<'static, Error> =
                 if stall.is_none() { stream_end(&path, &call.headers) } else { Box::pin(std::future::pending()) };
             stream::serve_responses(call, metrics.start(), stall, end, move |info, request| handler(state, info, request))
@@ -272,10 +276,12 @@ impl Router {
     {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
         self.request_streams.push(format!("/{service}/{method}"));
-        let (state, stream_end) = (state.clone(), self.stream_end.clone());
+        let state = state.clone();
+        let stream_end = self.stream_end.clone();
         let path = format!("/{service}/{method}");
         self.direct(service, method, MethodKind::BidiStream, move |call| {
-            let (state, handler) = (state.clone(), handler.clone());
+            let state = state.clone();
+            let handler = handler.clone();
             let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
             let credentials = Credentials { is_refused, ..Credentials::new(&call.headers, call.open.usage.certificate()) };
             let credentials = Arc::new(credentials);

@@ -136,7 +136,8 @@ fn chunks<T: Send + 'static>(
         let Some((mut hits, kept)) = left else { return Ok(None) };
         let on_disk = hits.as_slice().first().is_some_and(|hit| hit.kv.is_none());
         let read = move || {
-            let (mut kvs, mut read) = (Vec::new(), 0);
+            let mut kvs = Vec::new();
+            let mut read = 0;
             while kvs.len() < keys
                 && read < bytes
                 && let Some(hit) = hits.next()

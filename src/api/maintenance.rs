@@ -136,7 +136,8 @@ impl Api {
                 Backup::start_for_etcd(self.member.clone(), self.members(), version).await?
             }
         };
-        let (first, left) = (backup.next().await?, backup.size());
+        let first = backup.next().await?;
+        let left = backup.size();
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
             let Some(blob) = blob else { return Ok(None) };
             let next = backup.next().await?;

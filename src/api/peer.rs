@@ -68,7 +68,8 @@ fn add_bootstrap(router: Router, handler: &BootstrapHandler) -> Router {
 
 /// The router of a member's peer port. Requests that take longer than `slow` are logged.
 pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>, slow: Duration, metrics: &Arc<Metrics>) -> Router {
-    let (called, log) = (member.clone(), LogLimiter::default());
+    let called = member.clone();
+    let log = LogLimiter::default();
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
         let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
             .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)));

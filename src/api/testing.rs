@@ -204,7 +204,9 @@ impl TestServer {
     pub async fn start_with(options: ServeOptions) -> Self {
         let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let (state, metrics, limits) = (Arc::new(State::default()), Metrics::new("3.7.4", "3.7"), Limits::new(options));
+        let state = Arc::new(State::default());
+        let metrics = Metrics::new("3.7.4", "3.7");
+        let limits = Limits::new(options);
         let serving = Serving::start(listener, limits.clone(), app(&state, &metrics));
         TestServer { addr, state, metrics, limits, serving }
     }

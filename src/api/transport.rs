@@ -422,7 +422,10 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             }
             continue;
         }
-        let (security, usage, app, stop) = (listener.security(), ConnectionUsage::new(limits.clone()), app.clone(), stop.child_token());
+        let security = listener.security();
+        let usage = ConnectionUsage::new(limits.clone());
+        let app = app.clone();
+        let stop = stop.child_token();
         let interceptor = app.current().grpc.as_ref().and_then(|router| router.interceptor.clone());
         let serve = |stream| connection(stream, security, usage, app, stop);
         let spawned = match interceptor {
@@ -487,7 +490,8 @@ pub(crate) fn pipe_server(router: Arc<Router>) -> PipeServer {
 
 async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let Some(first) = app.current().http.clone() else { return };
-    let (is_tls, used) = (io.is_tls(), usage.clone());
+    let is_tls = io.is_tls();
+    let used = usage.clone();
     // The session that takes over the connection after an upgrade.
     let upgraded: Arc<OnceLock<Session>> = Arc::default();
     let session = upgraded.clone();

@@ -46,7 +46,9 @@ pub(super) fn to_peer_stream<B>(
     if request.method() != Method::GET || request.uri().path() != UPGRADE_PATH || protocol != UPGRADE_PROTOCOL {
         return None;
     }
-    let (transport, certificate, upgraded) = (transport.clone(), certificate.cloned(), hyper::upgrade::on(request));
+    let transport = transport.clone();
+    let certificate = certificate.cloned();
+    let upgraded = hyper::upgrade::on(request);
     let mut response = switching_to(UPGRADE_PROTOCOL);
     response.extensions_mut().insert(Session::new(Box::pin(async move {
         if let Ok(upgraded) = upgraded.await {

@@ -67,7 +67,10 @@ pub(super) fn admit_with_first_leader(
     let deadline = member.transport().epoch() + LEADERLESS_CHECKS * member.options.election_timeout;
     let check_deadline = move || if Instant::now() < deadline { Ok(()) } else { Err(status(ApplyError::NoLeader.into())) };
     check_deadline()?;
-    let (member, path, headers, certificate) = (member.clone(), path.to_owned(), headers.clone(), certificate.cloned());
+    let member = member.clone();
+    let path = path.to_owned();
+    let headers = headers.clone();
+    let certificate = certificate.cloned();
     Ok(Admission::Pending(Box::pin(async move {
         while !member.leadership.has_leader() {
             check_deadline()?;
@@ -84,13 +87,16 @@ impl Api {
     /// Resolves to an error when a long-lived stream must be closed: the server is stopping, or the client requires a leader and there has
     /// been none for [`LEADERLESS_CHECKS`] election timeouts.
     pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> SendFuture<'static, Error> {
-        let (member, stop, requires_leader) = (self.member.clone(), self.stop.clone(), requires_leader(headers));
+        let member = self.member.clone();
+        let stop = self.stop.clone();
+        let requires_leader = requires_leader(headers);
         let injected = self.interceptor.as_ref().map_or_else(|| std::future::pending().boxed(), |it| it.stream_end(path));
         let leaderless = async move {
             if !requires_leader {
                 return std::future::pending().await;
             }
-            let (mut checks, mut without) = (ticks(member.options.election_timeout), 0);
+            let mut checks = ticks(member.options.election_timeout);
+            let mut without = 0;
             while without < LEADERLESS_CHECKS {
                 checks.tick().await;
                 without = if member.leadership.has_leader() { 0 } else { without + 1 };
@@ -263,7 +269,8 @@ impl WatchStream {
             let bodies = answer.bodies(self.session.store()).map_err(status)?;
             return Ok(Some(Frame::new(&self.member, answer, bodies)));
         }
-        let (member, store) = (self.member.clone(), self.session.store().clone());
+        let member = self.member.clone();
+        let store = self.session.store().clone();
         self.encoding = Some(Box::pin(async move {
             let (bodies, answer) = member.blocking(move || (answer.bodies(&store), answer)).await?;
             Ok(Frame::new(&member, answer, bodies?))

@@ -7,7 +7,8 @@ use super::tokens::ParsedToken;
 
 /// Checks that any text is either parsed or rejected, and that accepted claims have not expired.
 pub fn token_parse(input: &[u8]) {
-    let (text, now) = (String::from_utf8_lossy(input), UNIX_EPOCH + Duration::from_secs(1000));
+    let text = String::from_utf8_lossy(input);
+    let now = UNIX_EPOCH + Duration::from_secs(1000);
     let _ = (ParsedToken::parse(&text), decoded(&text));
     let fields = ["revision", "exp", "nbf", "username"].into_iter().zip(text.lines());
     let mut claims = serde_json::json!({ "username": "a" });

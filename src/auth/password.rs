@@ -101,7 +101,8 @@ impl PasswordPool {
     }
 
     fn with_threads(threads: usize, spawn: impl Fn(Work) -> JoinHandle<()> + Send + Sync + 'static) -> PasswordPool {
-        let (threads, slots) = (Arc::new(Semaphore::new(threads)), Semaphore::new(WAITING_MAX));
+        let threads = Arc::new(Semaphore::new(threads));
+        let slots = Semaphore::new(WAITING_MAX);
         PasswordPool { spawn: Box::new(spawn), threads, slots, verified: Arc::new(Recent::new(CACHE_MAX)) }
     }
 
@@ -133,7 +134,9 @@ impl PasswordPool {
         if is_verified() {
             return Ok(true);
         }
-        let (password, hash, verified) = (password.to_vec(), hash.to_vec(), self.verified.clone());
+        let password = password.to_vec();
+        let hash = hash.to_vec();
+        let verified = self.verified.clone();
         let work = move || {
             let is_right = verify(&password, &hash);
             // Cache the result before releasing the thread, because the next caller may be waiting with the same password.

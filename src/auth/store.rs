@@ -87,7 +87,10 @@ pub(crate) struct AuthStore {
 
 impl Default for AuthStore {
     fn default() -> Self {
-        let (users, roles, keys, parts) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let users = BTreeMap::new();
+        let roles = BTreeMap::new();
+        let keys = BTreeMap::new();
+        let parts = BTreeMap::new();
         AuthStore { is_enabled: false, revision: FIRST_REVISION, users, roles, keys, parts }
     }
 }

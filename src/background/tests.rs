@@ -73,7 +73,8 @@ fn stored_records(disk: &Mem) -> u64 {
 /// A compaction completes without further writes, and its records are gone from the storage by then.
 #[test]
 fn compaction_completes_on_idle_store() {
-    let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
+    let disk = Arc::new(Mem::new());
+    let failure = ReportedFailure::default();
     let store = open(&disk);
     write(&store, 3000);
     let wanted = compact(&store);
@@ -93,7 +94,8 @@ fn compaction_completes_on_idle_store() {
 /// Compactions, rewrites and shutdown complete even when throttled by continuous writes.
 #[test]
 fn throttled_work_completes() {
-    let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
+    let disk = Arc::new(Mem::new());
+    let failure = ReportedFailure::default();
     let store = open(&disk);
     write(&store, 200);
     let background = start(&store, &failure, real_clock());
@@ -103,7 +105,8 @@ fn throttled_work_completes() {
             self.0.store(true, Ordering::Relaxed);
         }
     }
-    let (done, applier) = (AtomicBool::new(false), Mutex::new(()));
+    let done = AtomicBool::new(false);
+    let applier = Mutex::new(());
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     std::thread::scope(|scope| {
         // Stops the thread below even if a wait times out; otherwise the scope would wait for that thread forever.
@@ -128,7 +131,8 @@ fn throttled_work_completes() {
             runtime.block_on(background.defragment()).unwrap();
         }
         // Wait until the thread has seen the writes before stopping it.
-        let (written, before) = (|| store.history().stats().written_bytes, store.history().stats().written_bytes);
+        let written = || store.history().stats().written_bytes;
+        let before = store.history().stats().written_bytes;
         wait_for("a write", || {
             background.poll();
             written() > before
@@ -144,7 +148,8 @@ fn throttled_work_completes() {
 /// Compaction continues while nothing can be written, and is reported once its dead records were written.
 #[test]
 fn full_disk_does_not_stop_compaction() {
-    let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
+    let disk = Arc::new(Mem::new());
+    let failure = ReportedFailure::default();
     let store = open(&disk);
     write(&store, 300);
     store.history().sync().unwrap();
@@ -174,7 +179,8 @@ fn full_disk_does_not_stop_compaction() {
 fn failed_rewrite_is_not_fatal() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     for kind in [ErrorKind::StorageFull, ErrorKind::Other] {
-        let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
+        let disk = Arc::new(Mem::new());
+        let failure = ReportedFailure::default();
         let store = open(&disk);
         let now = Arc::new(AtomicU64::new(0));
         let clock: Clock = {
@@ -221,7 +227,8 @@ fn large_write_triggers_early_sync() {
         fn failed(&self, _: Error) {}
     }
     let (store, (sender, durable)) = (open(&Arc::new(Mem::new())), std::sync::mpsc::channel());
-    let (current, clock) = (Arc::new(Current::new(store.clone())), Arc::new(|| Duration::ZERO));
+    let current = Arc::new(Current::new(store.clone()));
+    let clock = Arc::new(|| Duration::ZERO);
     let background = BackgroundWriter::start(current, Durable(sender), "test", None, clock, Arc::default()).unwrap();
     let mut writer = store.begin();
     writer.put(&Bytes::from_static(b"key"), &vec![b'v'; SYNC_BYTES as usize].into(), 0);
@@ -235,7 +242,8 @@ fn large_write_triggers_early_sync() {
 /// The files' waste is freed although no write succeeds, and that makes room for the write.
 #[test]
 fn full_disk_does_not_stop_reclaiming() {
-    let (disk, failure) = (Arc::new(Mem::new()), ReportedFailure::default());
+    let disk = Arc::new(Mem::new());
+    let failure = ReportedFailure::default();
     let store = open(&disk);
     let mut writer = store.begin();
     writer.put(&Bytes::from_static(b"key"), &vec![b'v'; 8 << 20].into(), 0);

@@ -114,7 +114,8 @@ impl Bucket {
         let runtime =
             Builder::new_multi_thread().worker_threads(1).max_blocking_threads(1).thread_name("quorate-backup").enable_all().build();
         let runtime = runtime.map_err(|err| Error::io("start the thread for", url, err))?;
-        let (runtime, uploads) = (Some(runtime), TaskTracker::new());
+        let runtime = Some(runtime);
+        let uploads = TaskTracker::new();
         let client = BucketClient { url: url.to_owned(), prefix, store, runtime, uploads, stop: stop.clone() };
         Ok(Bucket { client: Arc::new(client), cluster_ids: ClusterIds::default() })
     }
@@ -165,7 +166,8 @@ impl BucketClient {
     {
         let Some(runtime) = &self.runtime else { return Err(Error::Stopped) };
         let (sender, receiver) = mpsc::sync_channel(1);
-        let (request, stop) = (request(self.store.clone()), self.stop.clone());
+        let request = request(self.store.clone());
+        let stop = self.stop.clone();
         runtime.spawn(async move {
             let outcome = stop.run_until_cancelled(tokio::time::timeout(REQUEST_TIMEOUT, request)).await;
             let _ = sender.send(outcome);
@@ -193,7 +195,8 @@ impl BucketClient {
     fn abort(self: &Arc<Self>, name: &str, cleanup: impl Future<Output = bool> + Send + 'static, is_awaited: bool) {
         let Some(runtime) = &self.runtime else { return };
         let (sender, receiver) = mpsc::sync_channel(1);
-        let (stop, guard) = (self.stop.clone(), (self.uploads.token(), self.clone()));
+        let stop = self.stop.clone();
+        let guard = (self.uploads.token(), self.clone());
         runtime.spawn(async move {
             let mut cleanup = std::pin::pin!(tokio::time::timeout(ABORT_TIMEOUT, cleanup));
             let is_done = match stop.run_until_cancelled(&mut cleanup).await {
@@ -288,7 +291,8 @@ impl BackupStore for Bucket {
     fn list(&self) -> Result<Vec<BackupInfo>> {
         let prefix = self.client.prefix.clone();
         let objects = self.client.request("list", "", move |store| async move {
-            let (mut objects, mut seen) = (Vec::new(), 0);
+            let mut objects = Vec::new();
+            let mut seen = 0;
             let mut listed = store.list(Some(&prefix));
             while let Some(object) = listed.try_next().await? {
                 seen += 1;
@@ -330,7 +334,8 @@ impl BackupStore for Bucket {
     fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>> {
         // If the store is unavailable, fail before requesting a snapshot from the member.
         self.client.exists(LAST_TRY)?;
-        let (client, buffer) = (self.client.clone(), BytesMut::new());
+        let client = self.client.clone();
+        let buffer = BytesMut::new();
         let _guard = client.uploads.token();
         Ok(Box::new(ObjectWriter { client, _guard, begun, buffer, sent: 0, header: None, upload: None, may_exist: false }))
     }
@@ -348,7 +353,8 @@ impl BackupStore for Bucket {
     }
 
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
-        let (key, text) = (self.client.key(LAST_TRY), last.to_text());
+        let key = self.client.key(LAST_TRY);
+        let text = last.to_text();
         let written = self.client.request("write", LAST_TRY, move |store| async move { store.put(&key, text.into()).await.map(drop) });
         // After a failed backup the store is probably unavailable, which has already been logged.
         if last.outcome.is_err() { Ok(()) } else { written }
@@ -486,7 +492,8 @@ impl ObjectWriter {
                 self.upload = None;
             }
             None => {
-                let (key, bytes) = (self.client.key(&name), std::mem::take(&mut self.buffer).freeze());
+                let key = self.client.key(&name);
+                let bytes = std::mem::take(&mut self.buffer).freeze();
                 self.sent = bytes.len() as u64;
                 self.client.request("send", &name, move |store| async move { store.put(&key, bytes.into()).await.map(drop) })?;
             }

@@ -171,7 +171,8 @@ impl BackupStore for BackupDirectory {
             Err(_) if last.outcome.is_err() => return Ok(()),
             lock => lock?,
         };
-        let (path, text) = (self.path.join(LAST_TRY), last.to_text());
+        let path = self.path.join(LAST_TRY);
+        let text = last.to_text();
         match files::write_whole(&self.path, LAST_TRY, text.as_bytes()) {
             Err(err) if err.is_disk_full() => {
                 remove(&path.with_extension("new"))?;
@@ -310,7 +311,8 @@ mod tests {
     fn shared_directory_is_locked_per_backup() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("shared");
-        let (one, two) = (BackupDirectory::shared(&path), BackupDirectory::shared(&path));
+        let one = BackupDirectory::shared(&path);
+        let two = BackupDirectory::shared(&path);
         assert_eq!((one.list().unwrap(), one.read_last_try()), (Vec::new(), None));
         let back_up = |store: &BackupDirectory, revision: i64| {
             let mut writer = store.create(SystemTime::now()).unwrap();
@@ -382,7 +384,9 @@ mod tests {
             snapshot::write(&Header { cluster_id, revision: 1, ..Header::default() }, [], &mut out, Path::new("memory")).unwrap();
             make(&store, &out).unwrap()
         };
-        let (first, other, newest) = (of(7), of(8), of(7));
+        let first = of(7);
+        let other = of(8);
+        let newest = of(7);
         fs::write(dir.path().join(name(SystemTime::now(), 3)), "damaged").unwrap();
         assert_eq!(of_cluster(store.list().unwrap(), 7), [first, newest]);
         assert_eq!(of_cluster(store.list().unwrap(), 8), [other]);

@@ -145,7 +145,8 @@ impl Inspection {
 
 impl Contents {
     pub(super) fn of(machine: &StateMachine) -> Contents {
-        let (position, store) = (machine.applied(), machine.store());
+        let position = machine.applied();
+        let store = machine.store();
         let (term, index) = position.log_id.map_or((0, 0), |id| (*id.leader_id, id.index));
         let leases = lock(&machine.lessor).len() as u64;
         let users = read(&machine.auth).user_names().len() as u64;

@@ -111,7 +111,8 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
         etcd => etcd,
     };
     let source = Restorable::open(file, options)?;
-    let (bump, newest) = (options.bump_revision, source.revision());
+    let bump = options.bump_revision;
+    let newest = source.revision();
     let revision = newest.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);
     let too_far = || Error::Config(format!("bump-revision is {bump}; added to the backup's revision {newest} it exceeds the maximum"));
     let revision = revision.ok_or_else(too_far)?;
@@ -147,7 +148,8 @@ fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bo
 }
 
 fn convert(etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
-    let (cluster_id, member_id) = (etcd.cluster_id, etcd.member_id);
+    let cluster_id = etcd.cluster_id;
+    let member_id = etcd.member_id;
     let name = etcd.name().filter(|_| options.name == Config::default().name).unwrap_or(&options.name).to_owned();
     let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name, options.progress.as_ref())?;
     Ok(Restored {
@@ -182,9 +184,12 @@ struct NewMember<'a> {
 impl NewMember<'_> {
     /// Writes state, identity and log into an empty directory, durably.
     fn write(mut self, dir: &mut DataDir) -> Result<Restored> {
-        let (file, revision, is_bumped) = (self.file, self.revision, self.options.bump_revision > 0);
+        let file = self.file;
+        let revision = self.revision;
+        let is_bumped = self.options.bump_revision > 0;
         let progress = self.options.progress.as_ref();
-        let (this, mut cluster) = (RefCell::new(&mut self), None);
+        let this = RefCell::new(&mut self);
+        let mut cluster = None;
         seed::write_state(
             &dir.state(),
             file,
@@ -320,7 +325,8 @@ mod tests {
     #[test]
     fn rejected_restore_removes_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, data_dir) = (dir.path().join("a backup"), dir.path().join("data"));
+        let file = dir.path().join("a backup");
+        let data_dir = dir.path().join("data");
         let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };
         snapshot::write(&header, [], &mut fs::File::create(&file).unwrap(), &file).unwrap();
         let first = files::lock_dir_itself(&data_dir).unwrap();

@@ -48,7 +48,8 @@ mod tests {
     use super::*;
 
     fn backup(name: &str, created: SystemTime) -> BackupInfo {
-        let (path, soundness) = (PathBuf::new(), Soundness::WhenWritten);
+        let path = PathBuf::new();
+        let soundness = Soundness::WhenWritten;
         BackupInfo { name: name.to_owned(), path, cluster_id: None, created, revision: 1, bytes: 1, soundness }
     }
 

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn detects_clock_set_back() {
-        let (before, due) = (at("2027-11-23T12:00:00Z"), at("2027-11-24T00:00:00Z"));
+        let before = at("2027-11-23T12:00:00Z");
+        let due = at("2027-11-24T00:00:00Z");
         let second = Duration::from_secs(1);
         assert_eq!(next_sleep(before, at("2026-11-23T12:00:00Z"), due), Err(at("2026-11-23T12:00:00Z")));
         assert_eq!(next_sleep(before, before, due), Ok(Some(SLEEP_MAX)));

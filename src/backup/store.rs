@@ -180,7 +180,8 @@ impl ClusterIds {
     /// The first error of `read_header`, which is not called again afterwards.
     pub fn complete(&self, backups: &mut [BackupInfo], read_header: impl Fn(&BackupInfo) -> Result<Option<u64>>) -> Result<()> {
         let known = lock(&self.0).clone();
-        let (mut found, mut outcome) = (BTreeMap::new(), Ok(()));
+        let mut found = BTreeMap::new();
+        let mut outcome = Ok(());
         for backup in backups {
             backup.cluster_id = match known.get(&backup.name) {
                 Some(id) => Some(*id),

@@ -76,9 +76,15 @@ fn magic(file: &File) -> Option<u32> {
 fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64)> {
     let mut fields = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES + 8)?;
     let sum = checksum(fields.get(..META_BYTES)?);
-    let (magic, version, page_bytes, _flags) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
-    let (root, _sequence, _freelist) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());
-    let (pages, transaction) = (fields.get_u64_le(), fields.get_u64_le());
+    let magic = fields.get_u32_le();
+    let version = fields.get_u32_le();
+    let page_bytes = fields.get_u32_le();
+    let _flags = fields.get_u32_le();
+    let root = fields.get_u64_le();
+    let _sequence = fields.get_u64_le();
+    let _freelist = fields.get_u64_le();
+    let pages = fields.get_u64_le();
+    let transaction = fields.get_u64_le();
     let is_valid = magic == MAGIC && version == VERSION && PAGE_BYTES.contains(&page_bytes) && fields.get_u64_le() == sum;
     is_valid.then_some((page_bytes, root, pages, transaction))
 }
@@ -152,12 +158,15 @@ impl BoltFile {
             Ok::<_, Error>(Bytes::from(page))
         };
         let page = read(1)?;
-        let (mut own_id, mut kind, mut overflow) = (page.slice(..8), page.slice(8..10), page.slice(12..HEADER_BYTES));
+        let mut own_id = page.slice(..8);
+        let mut kind = page.slice(8..10);
+        let mut overflow = page.slice(12..HEADER_BYTES);
         if own_id.get_u64_le() != id {
             return Err(self.damaged(id, "page id mismatch"));
         }
         let pages = 1 + u64::from(overflow.get_u32_le());
-        let (bytes, most) = (pages * self.page_bytes, if kind.get_u16_le() == LEAF { LEAF_BYTES_MAX } else { BRANCH_BYTES_MAX });
+        let bytes = pages * self.page_bytes;
+        let most = if kind.get_u16_le() == LEAF { LEAF_BYTES_MAX } else { BRANCH_BYTES_MAX };
         if bytes > most {
             return Err(self.damaged(id, &format!("the page has {bytes} bytes; at most {most} are allowed")));
         }
@@ -167,7 +176,8 @@ impl BoltFile {
 
     fn parse(&self, id: u64, bytes: Bytes) -> Result<Node> {
         let mut head = bytes.get(8..12).ok_or_else(|| self.damaged(id, "truncated header"))?;
-        let (kind, elements) = (head.get_u16_le(), usize::from(head.get_u16_le()));
+        let kind = head.get_u16_le();
+        let elements = usize::from(head.get_u16_le());
         if kind != BRANCH && kind != LEAF {
             return Err(self.damaged(id, "neither a branch nor a leaf"));
         }

@@ -94,7 +94,8 @@ fn leaves(file: &[u8], page: usize, depth: usize) -> Vec<(usize, &[u8])> {
     if number(file, at + 8, 2) != usize::from(BRANCH) {
         return vec![(depth, key(at + HEADER_BYTES, 4))];
     }
-    let (children, mut found) = (number(file, at + 10, 2), Vec::new());
+    let children = number(file, at + 10, 2);
+    let mut found = Vec::new();
     assert!(children >= 2, "page {page} has {children} children");
     for element in (0..children).map(|index| at + HEADER_BYTES + index * ELEMENT_BYTES) {
         let below = leaves(file, number(file, element + 8, 8), depth + 1);
@@ -131,7 +132,8 @@ fn rejects_oversized_page() {
     let path = dir.path().join("db");
     for (count, most) in [(1, LEAF_BYTES_MAX), (2, BRANCH_BYTES_MAX)] {
         let mut bytes = written(&[("key", (0..count).map(|key: u8| (vec![key], vec![0; LEAF_BYTES])).collect())]);
-        let (root, overflow) = (first_root(&bytes), most / PAGE_BYTES as u64);
+        let root = first_root(&bytes);
+        let overflow = most / PAGE_BYTES as u64;
         bytes[root * PAGE_BYTES + 12..][..4].copy_from_slice(&(overflow as u32).to_le_bytes());
         let pages = (bytes.len() / PAGE_BYTES) as u64 + overflow;
         // Modify the newer meta page.

@@ -90,7 +90,9 @@ impl BucketSize {
 
     /// The maximum number of pages that the bucket needs.
     fn pages(&self) -> u64 {
-        let (page, head, element) = (PAGE_BYTES as u64, HEADER_BYTES as u64, ELEMENT_BYTES as u64);
+        let page = PAGE_BYTES as u64;
+        let head = HEADER_BYTES as u64;
+        let element = ELEMENT_BYTES as u64;
         let content = self.bytes + element * self.entries;
         let leaves = content / LEAF_BYTES as u64 + 1;
         let mut pages = (content + leaves * head).div_ceil(page) + leaves - 1;
@@ -252,7 +254,8 @@ impl BoltWriter {
 
     /// Writes a node, and returns its page.
     fn write(&mut self, kind: u16, node: &Node) -> u64 {
-        let (page, pages) = (self.next, node.bytes().div_ceil(PAGE_BYTES));
+        let page = self.next;
+        let pages = node.bytes().div_ceil(PAGE_BYTES);
         put_header(&mut self.out, page, kind, node.elements.len(), pages);
         // The distance from the current element to its key.
         let mut offset = ELEMENT_BYTES * node.elements.len();

@@ -116,7 +116,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let limit = Duration::from_secs(60);
-        let (tcp_timeout, connect_timeout) = (limit, limit);
+        let tcp_timeout = limit;
+        let connect_timeout = limit;
         let connector = ChannelConnector {
             tls: None,
             local_address: None,

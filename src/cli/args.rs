@@ -33,7 +33,8 @@ pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matche
 
 /// Rewrites `-flag` as `--flag`, which clap would read as a series of short flags. A value is left alone even if it looks like a flag.
 fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
-    let (mut args, mut rewritten) = (args.iter().cloned(), Vec::new());
+    let mut args = args.iter().cloned();
+    let mut rewritten = Vec::new();
     while let Some(arg) = args.next() {
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|flag| !flag.is_empty()) else {
             command = command.find_subcommand(&arg).unwrap_or(command);

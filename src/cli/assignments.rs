@@ -49,7 +49,8 @@ impl ServerArgs {
         let mut discarded = ServerSettings::default();
         for (name, value) in given(matches) {
             let Some((flag, is_deprecated)) = server_flags::find(name) else { continue };
-            let (source, value) = (format!("--{name}"), value.to_owned());
+            let source = format!("--{name}");
+            let value = value.to_owned();
             flag.apply(&mut discarded, &source, &value)?;
             match (&flag.effect, flag.name) {
                 (FlagEffect::Command, "config-file") => parsed.config_file = Some(value).filter(|path| !path.is_empty()),

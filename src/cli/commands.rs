@@ -53,7 +53,8 @@ pub(super) fn completions(shell: &str) -> Result<String> {
             .args(command.get_arguments().filter(|arg| !arg.is_hide_set()))
             .subcommands(command.get_subcommands().map(without_hidden_flags))
     }
-    let (shell, mut script) = (shell.parse::<Shell>().map_err(Error::Config)?, Vec::new());
+    let shell = shell.parse::<Shell>().map_err(Error::Config)?;
+    let mut script = Vec::new();
     clap_complete::generate(shell, &mut without_hidden_flags(&tree()), "quorate", &mut script);
     Ok(String::from_utf8_lossy(&script).into_owned())
 }

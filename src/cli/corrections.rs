@@ -9,7 +9,8 @@ use super::settings::ServerSettings;
 use crate::config::{AutoCompactionMode, BCRYPT_COSTS, Config, REQUEST_BYTES_MAX, VALIDITY_YEARS_MAX, parse_duration};
 
 pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
-    let (config, default) = (&mut settings.config, Config::default());
+    let config = &mut settings.config;
+    let default = Config::default();
     if config.max_request_bytes > REQUEST_BYTES_MAX {
         notes.push(Note::warning(format!(
             "max-request-bytes is {}; requests are limited to {REQUEST_BYTES_MAX} bytes",

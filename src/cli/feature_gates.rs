@@ -24,7 +24,8 @@ pub(super) fn set(settings: &mut ServerSettings, value: &str) -> Parsed {
     let mut chosen: Vec<(&str, bool)> = Vec::new();
     for part in value.split(',').filter(|part| !part.is_empty()) {
         let (name, text) = part.split_once('=').ok_or_else(|| format!("missing bool value for {}", part.trim()))?;
-        let (name, text) = (name.trim(), text.trim());
+        let name = name.trim();
+        let text = text.trim();
         let is_on = boolean(text).map_err(|why| format!("invalid value of {name}={text}, err: {why}"))?;
         if !["AllAlpha", "AllBeta"].contains(&name) && !GATES.iter().any(|(gate, _)| *gate == name) {
             let known = GATES.map(|(gate, _)| gate).join(", ");

@@ -88,7 +88,8 @@ impl LogRotation {
     pub(super) fn configure(&mut self, json: &str) -> std::result::Result<Vec<String>, String> {
         let settings: Map<String, Value> =
             serde_json::from_str(json).map_err(|err| format!("improperly formatted log rotation config: {err}"))?;
-        let (mut megabytes, mut unknown) = (0, Vec::new());
+        let mut megabytes = 0;
+        let mut unknown = Vec::new();
         for (name, value) in settings.iter().filter(|(_, value)| !value.is_null()) {
             let number =
                 || value.as_i64().map(|number| number.clamp(0, u32::MAX.into()) as u32).ok_or_else(|| format!("{name} must be an integer"));

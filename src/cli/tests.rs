@@ -47,7 +47,10 @@ fn run_case(case: &str) -> String {
         return case.to_owned();
     }
     let given = case.split("\n---").next().unwrap();
-    let (mut args, mut env, mut file_name, mut file) = (Vec::new(), Vec::new(), None, String::new());
+    let mut args = Vec::new();
+    let mut env = Vec::new();
+    let mut file_name = None;
+    let mut file = String::new();
     for line in given.lines().skip(1) {
         if let Some(rest) = line.strip_prefix('$') {
             args.extend(words(rest).into_iter().map(OsString::from));
@@ -83,7 +86,9 @@ fn run_case(case: &str) -> String {
 
 /// Splits at spaces outside single quotes.
 fn words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quoted) = (Vec::new(), None::<String>, false);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut quoted = false;
     for c in line.chars() {
         match c {
             '\'' => {

@@ -20,7 +20,8 @@ pub struct TracingConfig {
 
 impl Default for TracingConfig {
     fn default() -> Self {
-        let (address, service_name) = ("localhost:4317".into(), "etcd".into());
+        let address = "localhost:4317".into();
+        let service_name = "etcd".into();
         TracingConfig { is_enabled: false, address, service_name, instance_id: String::new(), sampling_rate: 0 }
     }
 }
@@ -39,7 +40,8 @@ impl TracingConfig {
     }
 
     pub(super) fn validate(&self) -> Result<()> {
-        let (rate, most) = (self.sampling_rate, Self::SAMPLING_RATE_MAX);
+        let rate = self.sampling_rate;
+        let most = Self::SAMPLING_RATE_MAX;
         if self.is_enabled && !(0..=most).contains(&rate) {
             return Err(Error::Config(format!("distributed-tracing-sampling-rate is {rate}; it must be from 0 to {most}")));
         }

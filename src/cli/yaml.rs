@@ -50,7 +50,8 @@ const SECTIONS: &[(&str, &[(&str, &str)])] = &[
 
 /// The assignments of a file, in order, and warnings about unknown keys.
 pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
-    let (mut assignments, mut notes) = (Vec::new(), Vec::new());
+    let mut assignments = Vec::new();
+    let mut notes = Vec::new();
     let (text, rest) = split_first_document(text);
     if rest.lines().any(has_content) {
         notes.push(Note::warning("the configuration file has more than one YAML document; only the first is used".into()));
@@ -80,7 +81,8 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
 
 /// Splits a file before the marker that ends its first document. A marker begins a line, and cannot be part of a value.
 fn split_first_document(text: &str) -> (&str, &str) {
-    let (mut at, mut has_begun) = (0, false);
+    let mut at = 0;
+    let mut has_begun = false;
     for line in text.split_inclusive('\n') {
         let word = line.trim_start_matches('\u{feff}').split([' ', '\t', '\r', '\n']).next();
         let is_marker = matches!(word, Some("---" | "..."));

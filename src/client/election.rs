@@ -118,7 +118,9 @@ impl Client {
 
     /// Observes the leaders of an election and the values that they proclaim.
     pub fn observe(&self, election: impl Into<Bytes>) -> Observer {
-        let (client, name, events) = (self.clone(), election.into(), VecDeque::new());
+        let client = self.clone();
+        let name = election.into();
+        let events = VecDeque::new();
         Observer(Streamed::new(ObserverState { client, name, watcher: None, has_leader: false, events, last: None }))
     }
 }

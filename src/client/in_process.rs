@@ -271,7 +271,9 @@ impl InProcessWatch {
     async fn answer(&mut self) -> Result<WatchAnswer> {
         let mut health = self.member.health();
         loop {
-            let (session, progress_ticks, member) = (&mut self.session, &mut self.progress_ticks, &self.member);
+            let session = &mut self.session;
+            let progress_ticks = &mut self.progress_ticks;
+            let member = &self.member;
             let tick = async {
                 match progress_ticks {
                     Some(ticks) => drop(ticks.tick().await),

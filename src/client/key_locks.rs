@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn tasks_lock_in_order() {
-        let (locks, key) = (Arc::new(KeyLocks::default()), Bytes::from_static(b"l/1"));
+        let locks = Arc::new(KeyLocks::default());
+        let key = Bytes::from_static(b"l/1");
         let first = locks.lock(&key).now_or_never().flatten().expect("the key is unlocked");
         assert!(locks.try_lock(&key).now_or_never().expect("should not wait").is_none());
         let mut second = Box::pin(locks.lock(&key));
@@ -156,7 +157,8 @@ mod tests {
 
     #[test]
     fn try_lock_waits_for_a_release() {
-        let (locks, key) = (Arc::new(KeyLocks::default()), Bytes::from_static(b"l/1"));
+        let locks = Arc::new(KeyLocks::default());
+        let key = Bytes::from_static(b"l/1");
         let guard = locks.try_lock(&key).now_or_never().flatten().expect("the key is unlocked");
         guard.releasing();
         let mut trying = Box::pin(locks.try_lock(&key));

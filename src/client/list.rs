@@ -245,7 +245,8 @@ impl ListWatchState {
     async fn next(&mut self) -> Result<ListUpdate> {
         loop {
             let Some(watcher) = &mut self.watcher else {
-                let (key, range_end) = (first_key(&self.request.key), self.request.range_end.clone());
+                let key = first_key(&self.request.key);
+                let range_end = self.request.range_end.clone();
                 let listing = self.client.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await?;
                 let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
                     Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },

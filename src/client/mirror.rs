@@ -200,7 +200,8 @@ impl Mirror {
     /// `NotMirrored` for a key outside the prefixes; `Unavailable` until the keys were fetched for the first time; `MirrorTooLarge`. A
     /// mirror that reads a member's store can also fail like a serializable read on that member.
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<MirrorRead<Option<KeyValue>>> {
-        let (key, confirmed) = (key.as_ref(), self.shared.confirmed());
+        let key = key.as_ref();
+        let confirmed = self.shared.confirmed();
         if let Source::Copy(copy) = &*read(&self.shared.source)
             && let Some((kv, revision)) = copy.replica.get_quickly(self.prefixed(key).as_deref().unwrap_or(key))
         {
@@ -264,7 +265,8 @@ impl Mirror {
         if is_done() {
             return Ok(());
         }
-        let (shared, mut updated) = (&self.shared, self.shared.updated.subscribe());
+        let shared = &self.shared;
+        let mut updated = self.shared.updated.subscribe();
         let done = async {
             while !is_done() {
                 // A listing that failed because of a compaction is retried.

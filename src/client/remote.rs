@@ -189,7 +189,8 @@ impl RemoteBackend {
         let SharedRemote { options, connections, .. } = &*self.shared;
         self.timers.check()?;
         let deadline = Instant::now() + options.request_timeout;
-        let (mut backoff, mut failures) = (RETRY_BACKOFF, 0);
+        let mut backoff = RETRY_BACKOFF;
+        let mut failures = 0;
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
         loop {

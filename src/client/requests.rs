@@ -182,7 +182,9 @@ impl Compare {
     }
 
     fn equal(key: Bytes, target: CompareTarget, value: TargetUnion) -> Compare {
-        let (result, target, target_union) = (CompareResult::Equal as i32, target as i32, Some(value));
+        let result = CompareResult::Equal as i32;
+        let target = target as i32;
+        let target_union = Some(value);
         Compare { result, target, key, target_union, ..Compare::default() }
     }
 }

@@ -311,7 +311,8 @@ mod tests {
                     }
                 };
                 let renew = |timeout, is_retry: bool| {
-                    let (timers, first) = (&timers, (!is_retry).then_some(Member::Hangs));
+                    let timers = &timers;
+                    let first = (!is_retry).then_some(Member::Hangs);
                     let all = move || vec![Member::Hangs, Member::Down, Member::RecoversAt(recovery)];
                     async move { renew_urgently(timers, timeout, first, all, ask).await }
                 };

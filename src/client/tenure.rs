@@ -225,7 +225,9 @@ impl KeeperTask {
             Claim::Leadership { election, value } => {
                 self.state.send_replace(None);
                 let leadership = session.election(election.clone()).campaign(value.clone()).await?;
-                let (revision, began_at, is_held) = (leadership.revision(), leadership.elected_at(), leadership.is_held());
+                let revision = leadership.revision();
+                let began_at = leadership.elected_at();
+                let is_held = leadership.is_held();
                 (Some(leadership), revision, began_at, is_held)
             }
         };
@@ -233,7 +235,8 @@ impl KeeperTask {
         let _end = tenure.ended.clone().drop_guard();
         (self.backoff, self.held_with) = (RETRY_BACKOFF, Some(tenure.session.lease()));
         self.state.send_replace(Some(Ok(tenure.clone())));
-        let (session, key) = (&tenure.session, &tenure.is_held.key);
+        let session = &tenure.session;
+        let key = &tenure.is_held.key;
         session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())).await?
     }
 

@@ -96,7 +96,8 @@ impl Client {
             let outcome = body(Transaction(attempt.clone())).await;
             let changes = std::mem::take(&mut *lock(&attempt.changes));
             if !changes.is_compacted {
-                let (value, read_at) = (outcome?, *attempt.revision.lock().await);
+                let value = outcome?;
+                let read_at = *attempt.revision.lock().await;
                 if let Some(revision) = Box::pin(self.commit(&changes, read_at)).await? {
                     return Ok(Committed { value, revision });
                 }
@@ -128,7 +129,8 @@ impl Client {
         key: Bytes,
         change: impl FnMut(Option<&KeyValue>) -> Result<(Option<Bytes>, T)>,
     ) -> Result<Committed<T>> {
-        let (key, change) = (&key, &Mutex::new(change));
+        let key = &key;
+        let change = &Mutex::new(change);
         self.transact(|transaction| async move {
             let old = transaction.get(key).await?;
             let (new, result) = lock(change)(old.as_ref())?;
@@ -248,7 +250,8 @@ impl Transaction {
     /// # Errors
     /// As [`Client::get`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
-        let (attempt, key) = (&*self.0, copied(key));
+        let attempt = &*self.0;
+        let key = copied(key);
         if let Some(write) = lock(&attempt.changes).writes.get(&key).cloned() {
             return Ok(write.map(|(value, lease)| KeyValue { key, value, lease, ..KeyValue::default() }));
         }

@@ -239,7 +239,8 @@ pub(crate) fn redacted_location(location: &Path) -> String {
 
 /// Decodes the percent-encoding of a URL's path.
 fn percent_decoded(path: &str) -> Option<String> {
-    let (mut bytes, mut rest) = (Vec::new(), path.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = path.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
         rest = tail;
         bytes.push(if *first == b'%' {

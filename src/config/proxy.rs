@@ -45,7 +45,8 @@ pub struct ProxyConfig {
 impl Default for ProxyConfig {
     fn default() -> Self {
         let listen_client_urls = vec![Url::http("127.0.0.1", 23790)];
-        let (data_dir, listen_peer_urls) = (Some("default.proxy".into()), Vec::new());
+        let data_dir = Some("default.proxy".into());
+        let listen_peer_urls = Vec::new();
         ProxyConfig {
             endpoints: vec![Url::http("127.0.0.1", 2379)],
             discovery_srv: String::new(),

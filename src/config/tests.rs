@@ -12,7 +12,8 @@ fn default_is_valid() {
 
 #[test]
 fn without_listeners_clears_every_listen_url() {
-    let (listen_client_http_urls, listen_metrics_urls) = (vec![url("http://127.0.0.1:1")], vec![url("http://127.0.0.1:2")]);
+    let listen_client_http_urls = vec![url("http://127.0.0.1:1")];
+    let listen_metrics_urls = vec![url("http://127.0.0.1:2")];
     let config = Config { listen_client_http_urls, listen_metrics_urls, ..Config::default() }.without_listeners();
     assert!(config.listen_client_urls.is_empty() && config.listen_peer_urls.is_empty());
     assert!(config.listen_client_http_urls.is_empty() && config.listen_metrics_urls.is_empty());
@@ -102,7 +103,8 @@ fn automatic_compaction() {
 #[cfg(feature = "tls")]
 #[test]
 fn only_clients_share_an_address_with_and_without_tls() {
-    let (plain, tls) = ("http://127.0.0.1:1", "https://127.0.0.1:1");
+    let plain = "http://127.0.0.1:1";
+    let tls = "https://127.0.0.1:1";
     for (clients, metrics, is_valid) in [
         (vec![plain, tls], vec![], true),
         (vec![tls, plain], vec![], true),

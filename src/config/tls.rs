@@ -173,8 +173,10 @@ impl TransportSecurity {
         let named = |name: &str| format!("{prefix}{name}");
         // Some flags of the client settings have a prefix, too.
         let prefixed = |name: &str| format!("{}{name}", if prefix.is_empty() { "client-" } else { prefix });
-        let (cert, key) = (("cert-file", &self.cert_file), ("key-file", &self.key_file));
-        let (client_cert, client_key) = (("client-cert-file", &self.client_cert_file), ("client-key-file", &self.client_key_file));
+        let cert = ("cert-file", &self.cert_file);
+        let key = ("key-file", &self.key_file);
+        let client_cert = ("client-cert-file", &self.client_cert_file);
+        let client_key = ("client-key-file", &self.client_key_file);
         for (name, path) in [cert, key, client_cert, client_key, ("trusted-ca-file", &self.trusted_ca_file)] {
             if path.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
                 return Err(invalid(&named(name), "empty", "set it to a file, or leave it unset"));
@@ -221,7 +223,8 @@ impl Config {
     }
 
     pub(super) fn validate_tls(&self) -> Result<()> {
-        let (clients, peers) = (&self.client_transport_security, &self.peer_transport_security);
+        let clients = &self.client_transport_security;
+        let peers = &self.peer_transport_security;
         clients.validate_flag_combinations("", self.client_listeners().any(Url::is_tls))?;
         peers.validate_flag_combinations("peer-", self.has_tls_peers())?;
         let min = self.tls_min_version;

@@ -67,7 +67,10 @@ impl<'a> TokenSetting<'a> {
 impl<'a> JwtOptions<'a> {
     fn new(mut options: BTreeMap<&'a str, &'a str>) -> Result<Self, String> {
         let mut option = |name: &str| options.remove(name).filter(|value| !value.is_empty());
-        let (method, public_key, private_key, ttl) = (option("sign-method"), option("pub-key"), option("priv-key"), option("ttl"));
+        let method = option("sign-method");
+        let public_key = option("pub-key");
+        let private_key = option("priv-key");
+        let ttl = option("ttl");
         let Some(sign_method) = method.filter(|method| SIGN_METHODS.contains(method)) else {
             return Err(format!("auth: invalid auth signature method: set sign-method to one of {}", SIGN_METHODS.join(", ")));
         };
@@ -99,11 +102,13 @@ mod tests {
             Ok(TokenSetting::Jwt(options)) => options,
             other => panic!("{text}: {other:?}"),
         };
-        let (ttl, unknown) = (DEFAULT_TTL, Vec::new());
+        let ttl = DEFAULT_TTL;
+        let unknown = Vec::new();
         let verifier = JwtOptions { sign_method: "RS256", public_key: Some("a.pub"), private_key: None, ttl, unknown };
         assert_eq!(options("jwt,pub-key=a.pub,sign-method=RS256"), verifier);
         assert_eq!(options("jwt,pub-key=a.pub,priv-key=,sign-method=RS256,ttl="), verifier);
-        let (ttl, unknown) = (Duration::from_secs(600), vec!["other"]);
+        let ttl = Duration::from_secs(600);
+        let unknown = vec!["other"];
         let signer = JwtOptions { sign_method: "HS256", public_key: None, private_key: Some("b"), ttl, unknown };
         assert_eq!(options("jwt,other=x,priv-key=b,sign-method=HS256,ttl=10m"), signer);
         assert_eq!(options("jwt,priv-key=b,sign-method=HS256,ttl=999ms").ttl, Duration::from_secs(1));

@@ -89,7 +89,8 @@ impl Config {
     }
 
     fn validate_limits(&self) -> Result<()> {
-        let (heartbeat, election) = (self.heartbeat_interval_ms, self.election_timeout_ms);
+        let heartbeat = self.heartbeat_interval_ms;
+        let election = self.election_timeout_ms;
         if heartbeat == 0 {
             return Err(invalid("heartbeat-interval", "0 ms", "it must be at least 1 ms"));
         }

@@ -19,7 +19,8 @@ impl Config {
         for name in self.host_whitelist.iter().filter(|name| name.contains(|c: char| c == '/' || c.is_whitespace())) {
             warnings.push(format!("host-whitelist has {name:?}, which matches no request; list host names or addresses, without scheme"));
         }
-        let (clients, peers) = (&self.client_transport_security, &self.peer_transport_security);
+        let clients = &self.client_transport_security;
+        let peers = &self.peer_transport_security;
         for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {
             let has_filter = !files.allowed_cn.is_empty() || !files.allowed_hostname.is_empty() || files.crl_file.is_some();
             if files.is_generated() && !prefix.is_empty() && files.asks_for_certificates() {

@@ -83,7 +83,8 @@ pub struct NodeSummary {
 
 impl NodeSummary {
     fn new(listed: ListedNode) -> Option<NodeSummary> {
-        let (who, report) = (listed.who?, listed.report.unwrap_or_default());
+        let who = listed.who?;
+        let report = listed.report.unwrap_or_default();
         Some(NodeSummary {
             id: NodeId(wire::from_id(&who.node)?).to_string(),
             name: who.name,
@@ -244,7 +245,8 @@ impl Admin {
 
     /// Finds a server and sends it the request. Tries the configured addresses first, then the server addresses that those nodes report.
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
-        let (mut tried, mut cluster) = (Vec::new(), self.cluster);
+        let mut tried = Vec::new();
+        let mut cluster = self.cluster;
         let entries: Vec<String> = self.addresses.iter().map(|url| host_port(url).to_owned()).collect();
         let records = records::resolve(&entries, LOOKUP_TIMEOUT).await.of_pools(&entries);
         let mut next: VecDeque<String> = records.iter().map(|record| self.dialer.url(record)).chain(self.addresses.clone()).collect();

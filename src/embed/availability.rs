@@ -87,7 +87,8 @@ pub struct Availability {
 impl Default for Availability {
     fn default() -> Self {
         let since = SystemTime::now();
-        let (access, reason) = (Access::Starting, NOT_PROBED.into());
+        let access = Access::Starting;
+        let reason = NOT_PROBED.into();
         Availability { access, reason, since, kv: false, kv_since: since, kv_write: false, kv_write_since: since }
     }
 }
@@ -238,7 +239,8 @@ mod tests {
 
     #[test]
     fn leader_change_is_never_read_only() {
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         assert_eq!(run(&mut tracker, &mut now, [Probe::Good]), [Access::ReadWrite]);
         // 4.5 seconds without a leader.
         assert_eq!(run(&mut tracker, &mut now, (0..9).map(|_| bad())), [Access::Degraded; 9]);
@@ -250,7 +252,8 @@ mod tests {
 
     #[test]
     fn lost_quorum_is_read_only_until_recovered() {
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         run(&mut tracker, &mut now, [Probe::Good]);
         let seen = run(&mut tracker, &mut now, (0..10).map(|_| bad()));
         assert_eq!(seen.iter().position(|access| *access == Access::ReadOnly), Some(9));
@@ -267,7 +270,8 @@ mod tests {
 
     #[test]
     fn flapping_network_does_not_flap_state() {
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         run(&mut tracker, &mut now, [Probe::Good, bad()]);
         let flapping = (0..1_000).map(|at| if at % 4 == 0 { bad() } else { Probe::Good });
         // Three good probes between two bad probes count as a recovery; two do not.
@@ -284,7 +288,8 @@ mod tests {
     /// Writes are rejected locally only if no server would respond.
     #[test]
     fn writes_fail_fast_only_while_no_server_responds() {
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         let is_lost = |tracker: &Tracker, now: u64| tracker.is_lost(Duration::from_millis(now));
         run(&mut tracker, &mut now, [Probe::Good, bad()]);
         assert!(!is_lost(&tracker, now));
@@ -297,14 +302,16 @@ mod tests {
         run(&mut tracker, &mut now, [Probe::Refused("no space".into()), bad()]);
         assert!(tracker.access == Access::ReadOnly && !is_lost(&tracker, now));
         // A store that has never responded.
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         run(&mut tracker, &mut now, (0..10).map(|_| bad()));
         assert!(is_lost(&tracker, now));
     }
 
     #[test]
     fn definite_refusal_is_read_only_immediately() {
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         let full = Probe::Refused("no space".into());
         assert_eq!(run(&mut tracker, &mut now, [Probe::Good, full]), [Access::ReadWrite, Access::ReadOnly]);
         assert_eq!(tracker.reason, "no space");
@@ -330,7 +337,8 @@ mod tests {
 
     #[test]
     fn start_without_quorum_becomes_read_only() {
-        let (mut tracker, mut now) = (Tracker::new(Duration::ZERO), 0);
+        let mut tracker = Tracker::new(Duration::ZERO);
+        let mut now = 0;
         let seen = run(&mut tracker, &mut now, (0..10).map(|_| bad()));
         assert_eq!((seen[0], seen[8], seen[9]), (Access::Starting, Access::Starting, Access::ReadOnly));
     }

@@ -294,8 +294,10 @@ mod tests {
         assert!(would_miss(&only_server).await, "a sole server expects backups from the start");
 
         let often = "* * * * * *";
-        let (leader, sharing) = (start("shared", often, Some(true)), start("shared", often, None));
-        let (follower, client) = (start("follower", often, Some(false)), start("client", often, None));
+        let leader = start("shared", often, Some(true));
+        let sharing = start("shared", often, None);
+        let follower = start("follower", often, Some(false));
+        let client = start("client", often, None);
         until("the store is known to be shared", async || would_miss(&sharing).await).await;
         until("the follower has left a backup to the leader", async || !would_miss(&follower).await).await;
         client.back_up().await.unwrap();

@@ -292,7 +292,8 @@ impl StatusSource for Report {
                 let Availability { reason, since, .. } = self.availability.borrow().clone();
                 WriteAccess { refusal: Some(self.waiting_for().unwrap_or(reason)), since }
             });
-            let (at, history) = (SystemTime::now(), self.client_status.history.samples());
+            let at = SystemTime::now();
+            let history = self.client_status.history.samples();
             let backups = metrics.counters.backups.state(at);
             Status { at, name: self.name.clone(), role, access, servers, store, backups, history, notes: self.notes() }
         })
@@ -338,7 +339,8 @@ mod tests {
                 now.set(SystemTime::now(), access, if can_write { "" } else { "no server answers" }, true, can_write);
             });
             assert_eq!(get("/livez").await, (200, "ok\n".into()));
-            let (ready, health) = (get("/readyz").await, get("/health").await);
+            let ready = get("/readyz").await;
+            let health = get("/health").await;
             assert_eq!((ready.0, health.0), (code, code), "{access}");
             assert!(can_write || (ready.1.contains("no server answers") && health.1.contains("no server answers")), "{ready:?} {health:?}");
         }

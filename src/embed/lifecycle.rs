@@ -80,7 +80,8 @@ pub(super) type Started = Option<oneshot::Sender<Result<RunningNode>>>;
 pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut Started) -> Result<()> {
     let security = Security::open(&config)?;
     let (outputs, requests) = Outputs::new(&config, control.is_supervised);
-    let (start_timeout, late) = (config.start_timeout, control.stop.child_token());
+    let start_timeout = config.start_timeout;
+    let late = control.stop.child_token();
     let mut supervisor = Supervisor {
         detects_address: config.advertise_ip.is_none() && config.advertise_name.is_none(),
         config,
@@ -244,7 +245,9 @@ impl Supervisor<'_> {
     }
 
     async fn join_and_serve(&mut self, parts: &mut NodeParts) -> Result<RoleEnd> {
-        let (outputs, node, config) = (self.outputs, parts.node.clone(), self.config.clone());
+        let outputs = self.outputs;
+        let node = parts.node.clone();
+        let config = self.config.clone();
         outputs.report.set(|facts| (facts.progress, facts.node) = (Some(node.driver.progress()), Arc::downgrade(&node)));
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
@@ -282,7 +285,9 @@ impl Supervisor<'_> {
 
     /// Serves until the node's role ends. If the server fails in the meantime, a supervised node restarts it.
     async fn serve(&mut self, parts: &mut NodeParts, node: &Arc<NodeContext>, prober: &NodeProber) -> Result<RoleEnd> {
-        let (control, outputs, mut backoff) = (self.control, self.outputs, RETRY_BACKOFF);
+        let control = self.control;
+        let outputs = self.outputs;
+        let mut backoff = RETRY_BACKOFF;
         let mut failure = self.start_server(parts).await.err();
         loop {
             match failure.take() {
@@ -316,7 +321,8 @@ impl Supervisor<'_> {
             }
             outputs.publish(node.role(), parts.server.as_ref(), self.started, &control.stop);
             let is_server_down = node.role() == Role::Server && parts.server.is_none();
-            let (mut departure, mut promoted) = (node.departure.subscribe(), node.driver.promoted());
+            let mut departure = node.departure.subscribe();
+            let mut promoted = node.driver.promoted();
             let pause = if is_server_down { backoff.next_delay_at(Instant::now()) } else { Duration::ZERO };
             let mut moved = None;
             failure = tokio::select! {
@@ -356,7 +362,8 @@ impl Supervisor<'_> {
         if endpoint::is_taken_by_server(&self.config) {
             self.close_endpoint().await;
         }
-        let (cancel, mut departure) = (self.late.child_token(), parts.node.departure.subscribe());
+        let cancel = self.late.child_token();
+        let mut departure = parts.node.departure.subscribe();
         let timer = async {
             let _ = timeout(self.config.start_timeout, departure.wait_for(Option::is_some)).await;
             cancel.cancel();

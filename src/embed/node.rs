@@ -83,7 +83,8 @@ impl Node {
         let guard = control.stop.clone().drop_guard();
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
-        let (shared, drain_timeout) = (control.clone(), config.promotion_limit());
+        let shared = control.clone();
+        let drain_timeout = config.promotion_limit();
         let thread = std::thread::Builder::new().name(format!("quorate-embed-{}", config.hostname)).spawn(move || {
             let mut started = Some(started);
             let threads = BLOCKING_THREADS + backups::THREADS;

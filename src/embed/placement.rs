@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn moves_end_at_an_even_spread() {
-        let (mut servers, mut clients) = (nodes("aaaaa"), nodes("bbbbcccc"));
+        let mut servers = nodes("aaaaa");
+        let mut clients = nodes("bbbbcccc");
         let mut moves = 0;
         while let Some((from, to)) = next_move(&servers, &clients, |_| true) {
             std::mem::swap(&mut servers[from], &mut clients[to]);

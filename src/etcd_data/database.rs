@@ -194,8 +194,11 @@ impl RaftState {
     /// # Errors
     /// `Corrupt` if the file is damaged, and `Io` if it cannot be read.
     pub fn read(path: &Path) -> Result<RaftState> {
-        let (file, mut applied, mut members) = (BoltFile::open(path)?, 0, EtcdMembers::default());
-        let (mut term, mut configuration) = (0, serde_json::Value::Null);
+        let file = BoltFile::open(path)?;
+        let mut applied = 0;
+        let mut members = EtcdMembers::default();
+        let mut term = 0;
+        let mut configuration = serde_json::Value::Null;
         decode_all(&file, "meta", |key, mut value| {
             match key {
                 b"consistent_index" if value.len() == 8 => applied = value.get_u64(),
@@ -261,7 +264,8 @@ impl Checksum {
     fn begin(path: &Path, is_verified: bool) -> Result<Checksum> {
         let failed = |err| Error::io("read", path, err);
         let file = File::open(path).map_err(failed)?;
-        let (size, mut expected) = (file.metadata().map_err(failed)?.len(), [0; 32]);
+        let size = file.metadata().map_err(failed)?.len();
+        let mut expected = [0; 32];
         let content = if size % BLOCK_BYTES == SUM_BYTES { size - SUM_BYTES } else { size };
         if content < size {
             file.read_exact_at(&mut expected, content).map_err(failed)?;
@@ -303,7 +307,8 @@ fn revision(key: &[u8]) -> Option<(i64, u32, bool)> {
 
 /// The revision of the last compaction, or 0. A compaction that was in progress is treated as finished.
 fn compacted(file: &Arc<BoltFile>) -> Result<i64> {
-    let (mut last, mut meta) = (0, file.bucket(b"meta")?);
+    let mut last = 0;
+    let mut meta = file.bucket(b"meta")?;
     while let Some((key, value)) = meta.as_mut().map(Cursor::next).transpose()?.flatten() {
         if key.ends_with(b"CompactRev") {
             last = last.max(revision(&value).map_or(0, |(main, ..)| main));
@@ -323,7 +328,8 @@ fn leases(file: &Arc<BoltFile>) -> Result<Vec<(Vec<u8>, Bytes)>> {
 }
 
 fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
-    let (mut is_enabled, mut at) = (false, 0);
+    let mut is_enabled = false;
+    let mut at = 0;
     let mut settings = file.bucket(b"auth")?;
     while let Some((key, mut value)) = settings.as_mut().map(Cursor::next).transpose()?.flatten() {
         match &key[..] {

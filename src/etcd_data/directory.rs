@@ -344,7 +344,8 @@ impl EtcdDirectory {
         let mut next = || metas.next().map_or_else(|| database.next_item(), |meta| Ok(Some(meta)));
         write_state(&dir.state(), &self.path, seed.applied(revision), progress, &mut next, &mut || Ok(vec![seed.membership_meta()]))?;
 
-        let (cluster_id, member_id) = (self.cluster_id, self.member_id);
+        let cluster_id = self.cluster_id;
+        let member_id = self.member_id;
         dir.set_identity(Identity { cluster_id, member_id, name: name.into(), joined: true, incarnation: environment::random().max(1) })?;
         let mut members = self.applied_members.clone();
         let mut entries = self.log.entries(None).map(|entry| {

@@ -226,7 +226,8 @@ impl EtcdLog {
             if length == 0 {
                 break;
             }
-            let (bytes, padding) = (length & (u64::MAX >> 8), if length >> 63 == 1 { (length >> 56) & 7 } else { 0 });
+            let bytes = length & (u64::MAX >> 8);
+            let padding = if length >> 63 == 1 { (length >> 56) & 7 } else { 0 };
             let begin = at + 8;
             if begin + bytes + padding > end {
                 if is_last && bytes <= RECORD_BYTES_MAX {
@@ -390,7 +391,9 @@ mod tests {
 
     /// Like `imported`, where `term` is the term of the database's last entry. All WAL entries have term 2.
     fn imported_after(entries: &[(u64, &'static str)], after: u64, term: Option<u64>) -> Result<Vec<Bytes>> {
-        let (dir, mut file, mut crc) = (tempfile::tempdir().unwrap(), Vec::new(), 0);
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = Vec::new();
+        let mut crc = 0;
         for &(index, key) in entries {
             let put = Command { op: Some(Op::Put(PutRequest::new(key, ""))), ..Command::default() };
             let command = match key {

@@ -114,7 +114,8 @@ impl EtcdMembers {
 
     /// Applies a change. Returns `false` if etcd rejects it.
     pub(super) fn change(&mut self, change: &ConfChange, max_learners: usize) -> bool {
-        let (id, json) = (change.member_id, serde_json::from_slice(&change.context).unwrap_or(Value::Null));
+        let id = change.member_id;
+        let json = serde_json::from_slice(&change.context).unwrap_or(Value::Null);
         let peer_urls = urls(&json, "peerURLs");
         let is_known = self.members.contains_key(&id);
         let is_taken =
@@ -217,7 +218,8 @@ mod tests {
             (REMOVE, 1, "", true),
             (ADD, 1, r#"{"peerURLs":["http://a:1"]}"#, false),
         ] {
-            let (before, change) = (members.clone(), ConfChange { kind, member_id, context: context.into() });
+            let before = members.clone();
+            let change = ConfChange { kind, member_id, context: context.into() };
             assert_eq!((members.change(&change, 1), members != before), (is_applied, is_applied), "{change:?}");
         }
         assert_eq!((members.voters(), &members.members[&2].peer_urls[..]), ([2].into(), &["http://b:2".to_owned()][..]));

@@ -247,7 +247,8 @@ proptest! {
     #[test]
     fn lessor_matches_model(ops in prop::collection::vec(op(), 1..120)) {
         let options = LessorOptions { min_ttl: 2, checkpoint_interval: Some(INTERVAL), revoke_retry: RETRY };
-        let (mut lessor, mut model) = (Lessor::new(options), Model::default());
+        let mut lessor = Lessor::new(options);
+        let mut model = Model::default();
         let mut now = Duration::ZERO;
         for op in ops {
             match op {
@@ -262,7 +263,9 @@ proptest! {
                     prop_assert_eq!(lessor.grant(id, lessor.raised_ttl(ttl), now), expected);
                     if let Ok(ttl) = expected {
                         let expiry = now + Duration::from_secs(ttl as u64);
-                        let (retry, offered, keys) = (None, false, vec![]);
+                        let retry = None;
+                        let offered = false;
+                        let keys = vec![];
                         model.leases.push(Plain { id, ttl, remaining_ttl: 0, expiry, retry, refreshed: now, offered, keys });
                     }
                 }

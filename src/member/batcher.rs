@@ -110,8 +110,10 @@ pub(super) fn answer_all<R: Send + 'static>(answers: impl IntoIterator<Item = (R
 
 impl<T, R> Batcher<T, R> {
     pub fn new(limits: BatchLimits) -> Self {
-        let (free_bytes, in_flight) = (Arc::new(Semaphore::new(limits.queue_bytes)), Arc::new(Semaphore::new(limits.in_flight)));
-        let (paced, dispatched) = (Arc::new(Semaphore::new(PACED_PERMITS as usize)), Mutex::new(Instant::now()));
+        let free_bytes = Arc::new(Semaphore::new(limits.queue_bytes));
+        let in_flight = Arc::new(Semaphore::new(limits.in_flight));
+        let paced = Arc::new(Semaphore::new(PACED_PERMITS as usize));
+        let dispatched = Mutex::new(Instant::now());
         Batcher { limits, waiting: Mutex::default(), pushed: Notify::new(), free_bytes, in_flight, paced, dispatched }
     }
 
@@ -198,7 +200,8 @@ impl<T, R> Batcher<T, R> {
     pub fn take(&self) -> Vec<(T, ReplySender<R>)> {
         let mut batch = {
             let mut waiting = lock(&self.waiting);
-            let (mut len, mut size) = (0, 0_usize);
+            let mut len = 0;
+            let mut size = 0_usize;
             for (_, caller) in waiting.iter().take(self.limits.batch_len) {
                 size = size.saturating_add(caller.size);
                 if len > 0 && size > self.limits.batch_size {
@@ -258,9 +261,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn distant_link_gets_a_bounded_number_of_paced_batches() {
-        let (batcher, pace) = (Batcher::<u32, u32>::new(LIMITS), Duration::from_millis(4));
+        let batcher = Batcher::<u32, u32>::new(LIMITS);
+        let pace = Duration::from_millis(4);
         let round_trip = PACED_PER_ROUND_TRIP_MAX * pace;
-        let (began, mut in_flight) = (Instant::now(), Vec::new());
+        let began = Instant::now();
+        let mut in_flight = Vec::new();
         let waiting = loop {
             let answer = batcher.push(0, 0, None).unwrap();
             match tokio::time::timeout(round_trip, batcher.next(|| round_trip)).await {

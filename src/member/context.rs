@@ -162,8 +162,10 @@ impl MemberContext {
     ) -> Arc<MemberContext> {
         let identity = network.transport.identity().clone();
         let leadership = LeaderTracker::new(identity.member_id, options.election_timeout, raft.clone(), machine.clone(), network.clone());
-        let (runtime, quarantined) = (Handle::current(), AtomicBool::new(false));
-        let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
+        let runtime = Handle::current();
+        let quarantined = AtomicBool::new(false);
+        let tasks = TaskTracker::new();
+        let stop = CancellationToken::new();
         let mut ended = health.subscribe();
         if !matches!(*ended.borrow(), Health::Running) {
             ended.mark_changed();

@@ -189,7 +189,8 @@ impl CorruptionChecker {
         if !self.ctx.leadership.has_peers() {
             return Ok(());
         }
-        let (store, began) = (self.ctx.store(), Instant::now());
+        let store = self.ctx.store();
+        let began = Instant::now();
         let own = match self.ctx.within(INITIAL_TIMEOUT, self.hash(store.revision())).await {
             Err(Error::Timeout) => {
                 self.ctx.counters().corruption_skipped.inc();
@@ -202,7 +203,8 @@ impl CorruptionChecker {
         let revision = own.hashed;
         match verdict {
             Verdict::Equal => {
-                let (compared, took) = (hashes.len() - 1, began.elapsed());
+                let compared = hashes.len() - 1;
+                let took = began.elapsed();
                 tracing::info!(revision, hash = own.hash, compared, ?took, "compared the state with the other members'");
                 return Ok(());
             }
@@ -237,7 +239,8 @@ impl CorruptionChecker {
 
     /// As the leader, compares all members' histories.
     pub(super) async fn check_history(self: Arc<Self>) {
-        let (mut term, mut undecided) = (0, None);
+        let mut term = 0;
+        let mut undecided = None;
         loop {
             self.next_turn(self.ctx.options.corrupt_check_time).await;
             if term != self.ctx.leadership.term() {
@@ -266,7 +269,9 @@ impl CorruptionChecker {
     /// As the leader, compares all members' compaction hashes.
     pub(super) async fn check_compactions(self: Arc<Self>) {
         // The revision up to which all members were compared, in this term.
-        let (mut done, mut term, mut undecided) = (0, 0, None);
+        let mut done = 0;
+        let mut term = 0;
+        let mut undecided = None;
         loop {
             self.next_turn(self.ctx.options.compact_hash_check_time).await;
             if term != self.ctx.leadership.term() {
@@ -351,7 +356,8 @@ impl CorruptionChecker {
             };
             (id, hash)
         });
-        let (mut hashes, mut is_complete) = (BTreeMap::from([(self.ctx.id(), own.hash)]), true);
+        let mut hashes = BTreeMap::from([(self.ctx.id(), own.hash)]);
+        let mut is_complete = true;
         for (id, hash) in futures_util::future::join_all(asked).await {
             match hash {
                 Ok(hash) => {

@@ -97,9 +97,12 @@ impl Election {
 
     /// Stands for election whenever an election is due.
     pub(super) async fn run(self: Arc<Self>) {
-        let (timeout, started) = (self.ctx.options.election_timeout, Instant::now());
-        let (mut roles, mut links) = (self.ctx.leadership.roles(), self.ctx.network.transport.changes());
-        let (mut spread, mut is_hurried) = (jitter(timeout / 4), self.is_hurried.subscribe());
+        let timeout = self.ctx.options.election_timeout;
+        let started = Instant::now();
+        let mut roles = self.ctx.leadership.roles();
+        let mut links = self.ctx.network.transport.changes();
+        let mut spread = jitter(timeout / 4);
+        let mut is_hurried = self.is_hurried.subscribe();
         // In a new single-member cluster, openraft has already started the first election.
         let has_begun = self
             .ctx
@@ -138,7 +141,8 @@ impl Election {
 
     /// Returns when this member should stand for election, or `None` if it must not stand at present.
     fn due(&self, started: Instant, spread: Duration) -> Option<Instant> {
-        let (own, timeout) = (self.ctx.id(), self.ctx.options.election_timeout);
+        let own = self.ctx.id();
+        let timeout = self.ctx.options.election_timeout;
         let (is_voter, is_alone) = {
             let metrics = self.ctx.raft.metrics();
             let now = metrics.borrow_watched();
@@ -154,7 +158,8 @@ impl Election {
             let state = lock(&self.state);
             (state.voted, state.yields_until)
         };
-        let (heard, wait) = (self.ctx.leadership.heard(), self.fitness.election_timeout() + spread);
+        let heard = self.ctx.leadership.heard();
+        let wait = self.fitness.election_timeout() + spread;
         let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
             Some(lost) => lost,
             None if is_alone => voted.map_or(started, |voted| voted + wait),

@@ -87,7 +87,8 @@ struct Quorums {
 
 impl Fitness {
     pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<Fitness> {
-        let (lost_entries, is_stopping) = (LostEntries::new(ctx.clone()), AtomicBool::new(false));
+        let lost_entries = LostEntries::new(ctx.clone());
+        let is_stopping = AtomicBool::new(false);
         Arc::new(Fitness {
             ctx,
             background,
@@ -213,7 +214,8 @@ impl Fitness {
         let own = self.condition();
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
-        let (id, membership) = (self.ctx.id(), now.membership_config.membership());
+        let id = self.ctx.id();
+        let membership = now.membership_config.membership();
         let Quorums { has_quorum, can_commit, has_good_links, is_dispensable } = self.quorums(&now, tenure);
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
@@ -302,8 +304,10 @@ impl Fitness {
 
     /// Polls this member's disks and links for as long as the cluster has other members.
     pub(super) async fn monitor(self: Arc<Self>) {
-        let (timeout, mut links) = (self.ctx.options.election_timeout, self.ctx.network.transport.changes());
-        let (mut period, mut replication) = (timeout / POLLS, BTreeMap::new());
+        let timeout = self.ctx.options.election_timeout;
+        let mut links = self.ctx.network.transport.changes();
+        let mut period = timeout / POLLS;
+        let mut replication = BTreeMap::new();
         loop {
             self.lost_entries.clear_if_caught_up().await;
             self.announce();
@@ -316,7 +320,8 @@ impl Fitness {
             while tokio::select! { biased; () = &mut tick => false, _ = links.changed() => true } {
                 self.announce();
             }
-            let (log_at, state_at) = (self.ctx.wal.waits_at(), self.background.works_at());
+            let log_at = self.ctx.wal.waits_at();
+            let state_at = self.background.works_at();
             {
                 let mut disks = lock(&self.disks);
                 disks.log.poll(log_at, period, timeout);
@@ -330,7 +335,8 @@ impl Fitness {
 
     /// The problems that the members report, and the followers whose replication has stalled.
     fn find_problems(&self, replication: &mut BTreeMap<u64, StallDetector>, period: Duration) -> BTreeMap<u64, Problem> {
-        let (own, timeout) = (self.problem(), self.ctx.options.election_timeout);
+        let own = self.problem();
+        let timeout = self.ctx.options.election_timeout;
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();

@@ -122,7 +122,8 @@ impl LeaderCheck {
                 }
             }
         }
-        let (asked, mut members) = (Instant::now(), Vec::new());
+        let asked = Instant::now();
+        let mut members = Vec::new();
         let is_new = |id: &u64| !confirmed.contains(id) && !first.iter().flatten().any(|first| first == id);
         calls.extend(membership.voter_ids().filter(is_new).map(ask));
         while !is_quorum(&confirmed, voter_sets) {
@@ -146,7 +147,8 @@ impl LeaderCheck {
 
 /// Picks members from `ranked`, in order, until they form a quorum with `confirmed`. Returns `None` if there are not enough.
 fn fewest(ranked: &[u64], confirmed: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> Option<Vec<u64>> {
-    let (mut all, mut chosen) = (confirmed.clone(), Vec::new());
+    let mut all = confirmed.clone();
+    let mut chosen = Vec::new();
     for id in ranked.iter().filter(|id| !confirmed.contains(id)) {
         all.insert(*id);
         chosen.push(*id);

@@ -261,7 +261,8 @@ impl LeaderTracker {
     ///
     /// Without streams, this member may receive a leader's messages but be unable to connect to it. Each failed dial then counts as a loss.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
-        let (link, heard) = (self.network.transport.get(self.leader())?, *lock(&self.heard));
+        let link = self.network.transport.get(self.leader())?;
+        let heard = *lock(&self.heard);
         let settled = *lock(&self.leader_since) + self.election_timeout;
         let is_one_way = |failed: &Instant| *failed > settled && heard > Some(*failed);
         link.lost().filter(|lost| Some(*lost) >= heard).or_else(|| link.unreachable().filter(is_one_way))

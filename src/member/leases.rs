@@ -152,7 +152,9 @@ impl LeaseKeeper {
     pub async fn renew(&self, id: i64) -> Result<i64> {
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
-        let (asked, deadline, mut backoff) = (Instant::now(), self.ctx.deadline(), LEADER_BACKOFF);
+        let asked = Instant::now();
+        let deadline = self.ctx.deadline();
+        let mut backoff = LEADER_BACKOFF;
         loop {
             match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
@@ -225,7 +227,9 @@ impl LeaseKeeper {
     /// The remaining time of a lease, in seconds; -1 when there is no such lease.
     pub async fn remaining(&self, id: i64) -> Result<i64> {
         self.ctx.check_not_quarantined()?;
-        let (asked, deadline, mut backoff) = (Instant::now(), self.ctx.deadline(), LEADER_BACKOFF);
+        let asked = Instant::now();
+        let deadline = self.ctx.deadline();
+        let mut backoff = LEADER_BACKOFF;
         loop {
             if let Some(remaining) = self.remaining_here(id, asked) {
                 return Ok(remaining);
@@ -328,7 +332,8 @@ impl LeaseKeeper {
             }
             let (expired, stored, term) = {
                 let mut lessor = lock(&machine.lessor);
-                let (now, term) = (machine.expiry_time(), self.term.load(Ordering::Relaxed));
+                let now = machine.expiry_time();
+                let term = self.term.load(Ordering::Relaxed);
                 let expired = lessor.expired(now, REVOKE_MAX);
                 let checkpoints = lessor.checkpoints_due(now).into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
                 let checkpoints: Vec<_> = checkpoints.collect();
@@ -369,7 +374,9 @@ mod tests {
     #[tokio::test]
     async fn grants_fail_at_limit_until_lease_is_revoked() {
         let dir = tempfile::tempdir().unwrap();
-        let (data_dir, listen_client_urls, listen_peer_urls) = (Some(dir.path().join("data")), Vec::new(), Vec::new());
+        let data_dir = Some(dir.path().join("data"));
+        let listen_client_urls = Vec::new();
+        let listen_peer_urls = Vec::new();
         let server =
             crate::Server::start(crate::Config { data_dir, listen_client_urls, listen_peer_urls, ..Default::default() }).await.unwrap();
         let client = server.client();

@@ -47,7 +47,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn logins_are_delayed_only_during_writes_and_up_to_limit() {
         for (logins, writes_per_ms, took) in [(100, 0, PAUSE), (100, 1, 100 * PAUSE), (5000, 1, WAIT_MAX)] {
-            let (pacer, began) = (LoginPacer::default(), Instant::now());
+            let pacer = LoginPacer::default();
+            let began = Instant::now();
             let revision = || 1 + writes_per_ms * began.elapsed().as_millis() as i64;
             futures_util::future::join_all((0..logins).map(|_| pacer.turn(revision))).await;
             assert_eq!(began.elapsed(), took);

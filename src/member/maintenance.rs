@@ -138,7 +138,8 @@ impl Maintenance {
         };
         let mut seen: VecDeque<(Instant, i64)> = VecDeque::new();
         loop {
-            let (now, newest) = (Instant::now(), self.ctx.store().revision());
+            let now = Instant::now();
+            let newest = self.ctx.store().revision();
             let revision = match auto {
                 AutoCompaction::Revision(keep) => newest.saturating_sub(keep),
                 AutoCompaction::Periodic(period) => {
@@ -162,7 +163,8 @@ impl Maintenance {
     /// Makes the background writer poll within [`POLL_INTERVAL`] of each applied entry or installed snapshot, so that it can sleep while
     /// the member is idle.
     pub async fn poll_writer(self: Arc<Self>) {
-        let (mut metrics, mut seen) = (self.ctx.raft.metrics(), None);
+        let mut metrics = self.ctx.raft.metrics();
+        let mut seen = None;
         loop {
             let applied = metrics.borrow_and_update().last_applied;
             if std::mem::replace(&mut seen, applied) != applied {

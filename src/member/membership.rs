@@ -92,7 +92,8 @@ impl ClusterMembership {
         reads: Arc<ReadIndex>,
         proposer: Arc<Proposer>,
     ) -> Arc<ClusterMembership> {
-        let (one_change, promotion_timeout) = (Mutex::new(()), OnceLock::new());
+        let one_change = Mutex::new(());
+        let promotion_timeout = OnceLock::new();
         Arc::new(ClusterMembership { ctx, leader, reads, proposer, one_change, promotion_timeout })
     }
 
@@ -173,7 +174,8 @@ impl ClusterMembership {
         self.ctx.leadership.check_voter()?;
         // Extend the deadline when adding servers, because the leader first waits to hear from the other members.
         let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
-        let (deadline, mut backoff) = (self.ctx.deadline() + timeouts * self.ctx.options.election_timeout, LEADER_BACKOFF);
+        let deadline = self.ctx.deadline() + timeouts * self.ctx.options.election_timeout;
+        let mut backoff = LEADER_BACKOFF;
         // Adding servers has its own checks.
         let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::Enlist(_));
         let mut has_leader = self.ctx.leadership.has_leader();

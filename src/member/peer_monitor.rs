@@ -83,7 +83,8 @@ impl DriftWarnings {
     /// Warns about a member's drift. The message starts with etcd's wording, which operators search for.
     fn report(&mut self, id: u64, drift_ms: i64) {
         if self.admit(id, drift_ms) {
-            let (member, seconds_ahead) = (format!("{id:x}"), drift_ms as f64 / 1000.0);
+            let member = format!("{id:x}");
+            let seconds_ahead = drift_ms as f64 / 1000.0;
             tracing::warn!(%member, seconds_ahead, "prober found high clock drift: the members disagree on when certificates and JWTs expire");
         }
     }
@@ -146,7 +147,8 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
         let client = ctx.network.client(id, member);
         // Connect first, so that the round-trip time excludes connection setup.
         let _ = tokio::time::timeout(PING_INTERVAL, client.link.connect(Lane::Control)).await;
-        let (began, peer) = (Instant::now(), ctx.counters().peers.get(id));
+        let began = Instant::now();
+        let peer = ctx.counters().peers.get(id);
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
@@ -174,7 +176,8 @@ async fn is_removed_at(ctx: &MemberContext, url: &str) -> bool {
 
 /// As the leader, logs once when a member falls silent, and once when it responds again.
 pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
-    let (mut silent, mut leads_since) = (BTreeSet::new(), None);
+    let mut silent = BTreeSet::new();
+    let mut leads_since = None;
     loop {
         ctx.next_tick(POLL_INTERVAL).await;
         if !ctx.leadership.is_leading_peers() {

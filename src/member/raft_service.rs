@@ -89,7 +89,8 @@ impl RaftService {
         if !request.entries.is_empty() {
             return self.append(request).await;
         }
-        let (vote, previous) = (request.vote.map(vote_from_proto), request.previous.map(log_id_from_proto));
+        let vote = request.vote.map(vote_from_proto);
+        let previous = request.previous.map(log_id_from_proto);
         // A read confirmation only checks the vote, so it can be answered without going through Raft's event loop.
         if previous.is_none() && request.committed.is_none() && vote.is_some() && vote == self.ctx.vote() {
             self.ctx.leadership.hear_leader();

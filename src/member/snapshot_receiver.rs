@@ -147,7 +147,8 @@ impl SnapshotReceiver {
 
     /// Creates the file for a new snapshot, replacing the old one.
     async fn begin(&self, request: &PutSnapshotRequest, old: Option<IncomingSnapshot>) -> Result<IncomingSnapshot> {
-        let (dir, id) = (self.ctx.options.member_dir.clone(), request.id);
+        let dir = self.ctx.options.member_dir.clone();
+        let id = request.id;
         let file = self.ctx.blocking(move || {
             drop(old);
             dir.map_or_else(SnapshotFile::in_memory, |dir| SnapshotFile::create(&dir, id))
@@ -181,7 +182,8 @@ impl SnapshotReceiver {
                         transfer.done();
                     }
                     let (report, done) = watch::channel(None);
-                    let (receiver, file) = (self.clone(), file.clone());
+                    let receiver = self.clone();
+                    let file = file.clone();
                     incoming.progress = Progress::Installing(done.clone());
                     self.ctx.spawn(async move {
                         let outcome = receiver.replace_state(&file, vote_from_proto(vote), log_id_from_proto(last)).await;
@@ -231,14 +233,16 @@ impl SnapshotReceiver {
 
     /// Builds a store from the file, in steps.
     async fn prepare(&self, path: PathBuf, last: LogId) -> Result<PreparedState> {
-        let (machine, cluster) = (self.ctx.machine.clone(), self.ctx.identity.cluster_id);
+        let machine = self.ctx.machine.clone();
+        let cluster = self.ctx.identity.cluster_id;
         let mut builder = self.ctx.blocking(move || StateBuilder::begin(&path, &machine, cluster, last)).await??;
         let mut more = true;
         while more {
             // A failed builder is dropped inside the closure, along with its files.
             (builder, more) = self.ctx.blocking(move || builder.step().map(|more| (builder, more))).await??;
         }
-        let (machine, options) = (self.ctx.machine.clone(), self.ctx.options.history.clone());
+        let machine = self.ctx.machine.clone();
+        let options = self.ctx.options.history.clone();
         self.ctx.blocking(move || builder.finish(&machine, options)).await?
     }
 

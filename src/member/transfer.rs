@@ -49,8 +49,10 @@ impl LeadershipTransfer {
     }
 
     async fn supervise(&self, term: u64) {
-        let (leadership, began) = (&self.ctx.leadership, Instant::now());
-        let (mut polls, mut transfer_began) = (0, None);
+        let leadership = &self.ctx.leadership;
+        let began = Instant::now();
+        let mut polls = 0;
+        let mut transfer_began = None;
         loop {
             self.ctx.next_tick(self.ctx.options.election_timeout / POLLS).await;
             if !leadership.is_leading_peers() || leadership.term() != term {

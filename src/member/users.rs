@@ -180,7 +180,8 @@ impl Users {
             match &*self.ctx.options.users.tokens {
                 // Signing can take milliseconds, too long for this thread.
                 TokenProvider::Jwt(jwt) => {
-                    let (jwt, now) = (jwt.clone(), SystemTime::now() + self.ctx.machine.skipped());
+                    let jwt = jwt.clone();
+                    let now = SystemTime::now() + self.ctx.machine.skipped();
                     return self.ctx.blocking(move || jwt.sign(&name, revision, now)).await?;
                 }
                 TokenProvider::Nothing => return Err(ApplyError::AuthFailed.into()),

@@ -66,7 +66,8 @@ impl Backups {
     /// Returns the state for the status page, or `None` if backups are not enabled.
     pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
         let time = |seconds: u64| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0);
-        let (since, newest) = (time(self.since.load(Ordering::Relaxed))?, time(self.newest()));
+        let since = time(self.since.load(Ordering::Relaxed))?;
+        let newest = time(self.newest());
         let missed = lock(&self.expected).as_ref().and_then(|(schedule, delay)| {
             let due = schedule.next(newest.unwrap_or(since))?;
             let late = schedule.next(due).map_or(due + GRACE, |next| next.min(due + GRACE));

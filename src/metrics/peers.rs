@@ -183,7 +183,9 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
         let mut family = page.family(name, help, kind)?;
         all.iter().try_for_each(|(id, peer)| write(&mut family, &labels(id), peer))
     };
-    let (counter, gauge, histogram) = (MetricType::Counter, MetricType::Gauge, MetricType::Histogram);
+    let counter = MetricType::Counter;
+    let gauge = MetricType::Gauge;
+    let histogram = MetricType::Histogram;
 
     family("etcd_network_active_peers", "The current number of active peer connections", gauge, &both, &|out, labels, peer| {
         number(out, labels, u64::from(peer.is_active.load(Ordering::Relaxed)))

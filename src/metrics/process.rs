@@ -18,7 +18,8 @@ pub(super) fn encode(page: &mut Page<'_>) -> fmt::Result {
     let fields: Vec<&str> = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect()).unwrap_or_default();
     let field = |number: usize| fields.get(number - 3)?.parse::<f64>().ok();
     if let (Some(user), Some(system)) = (field(14), field(15)) {
-        let (name, help) = ("process_cpu_seconds", "Total user and system CPU time spent in seconds");
+        let name = "process_cpu_seconds";
+        let help = "Total user and system CPU time spent in seconds";
         let seconds = (user + system) / TICKS;
         page.family(name, help, MetricType::Counter)?.encode_counter::<NoLabelSet, f64, u64>(&seconds, None)?;
     }

@@ -62,7 +62,9 @@ mod tests {
     fn responses_are_kept_only_while_claimed() {
         let claims = Claims::default();
         let response = || Some(Response::ResponseTxn(Default::default()));
-        let (applied, pending, cancelled) = (claims.claim(1), claims.claim(2), claims.claim(3));
+        let applied = claims.claim(1);
+        let pending = claims.claim(2);
+        let cancelled = claims.claim(3);
         drop(cancelled);
         for id in [1, 3, 4] {
             claims.offer(id, response);

@@ -86,7 +86,8 @@ impl HashScan {
     /// Hashes up to `max` records, or fewer once those that were read reach `max_bytes`. Returns whether more records remain. After an
     /// error the caller can repeat the step.
     pub fn step(&mut self, store: &Store, max: usize, max_bytes: usize) -> Result<bool> {
-        let (mut visited, mut bytes) = (0, 0);
+        let mut visited = 0;
+        let mut bytes = 0;
         let mut more = None;
         let mut crc = self.crc;
         let from = self.next;

@@ -162,7 +162,8 @@ impl<T> Intervals<T> {
         // The vector contains at least the removed node, and `entry` ensures that all indexes fit in 32 bits.
         self.rename(self.nodes.len() as u32 - 1, removed);
         let value = self.nodes.swap_remove(removed as usize).value;
-        let (len, capacity) = (self.nodes.len(), self.nodes.capacity());
+        let len = self.nodes.len();
+        let capacity = self.nodes.capacity();
         if capacity > SPARE_NODES && len < capacity / 4 {
             // Leave the vector half full, so that the cost of reallocating is amortized over O(n) changes.
             self.nodes.shrink_to((2 * len).max(SPARE_NODES));

@@ -220,7 +220,8 @@ fn check_request(request: &Request, budget: usize) -> Result<(), ApplyError> {
 /// way that etcd detects. On each nesting level, etcd checks all deletes first, then the nested Txns in order, then the puts.
 #[allow(clippy::type_complexity)]
 fn written(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<(Bytes, Bytes)>), ApplyError> {
-    let (mut puts, mut deletes) = (BTreeSet::new(), Vec::new());
+    let mut puts = BTreeSet::new();
+    let mut deletes = Vec::new();
     let clash = |key: &Bytes, puts: &BTreeSet<Bytes>, deletes: &[(Bytes, Bytes)]| {
         // A delete with no upper bound (its end is one zero byte) is treated as empty here.
         let deleted = |(start, end): &(Bytes, Bytes)| if end.is_empty() { key == start } else { key >= start && key < end };
@@ -234,7 +235,8 @@ fn written(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<(Bytes, Bytes)>), 
     }
     for request in requests() {
         if let Request::RequestTxn(txn) = request {
-            let (then, otherwise) = (written(&txn.success)?, written(&txn.failure)?);
+            let then = written(&txn.success)?;
+            let otherwise = written(&txn.failure)?;
             then.0.iter().chain(&otherwise.0).try_for_each(|key| clash(key, &puts, &deletes))?;
             for (more_puts, more_deletes) in [then, otherwise] {
                 puts.extend(more_puts);

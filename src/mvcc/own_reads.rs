@@ -187,7 +187,8 @@ mod tests {
 
     #[test]
     fn branches_exclude_each_other() {
-        let (large, get) = (|| put("k", 1 << 20), |times| reads(span("k", ""), times));
+        let large = || put("k", 1 << 20);
+        let get = |times| reads(span("k", ""), times);
         assert_eq!(checked(&[nested(large(), get(100))]), Ok(()));
         assert_eq!(checked(&[large(), nested(get(40), get(40))]), Ok(()));
         assert_eq!(checked(&[large(), nested(get(40), vec![]), nested(vec![], get(40))]), TOO_LARGE);

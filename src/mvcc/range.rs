@@ -398,7 +398,8 @@ impl RangeScan {
     /// false if pairs remain.
     fn fetch(&mut self, store: &Store, inline: bool) -> Result<bool> {
         let mut reader = store.history().reader();
-        let (mut reads, mut bytes) = (0, 0);
+        let mut reads = 0;
+        let mut bytes = 0;
         while let Some(hit) = self.hits.get_mut(self.fetched) {
             let kv = match hit.kv.take() {
                 Some(kv) => kv,
@@ -489,7 +490,8 @@ impl RangeScan {
         // As in apply, no work is charged for a single-key read, or for the one extra key that is collected beyond the limit.
         let mut free = usize::from(self.range.span().is_none() || self.wanted() != usize::MAX);
         while self.walking {
-            let (state, before) = (store.state(), self.hits.len());
+            let state = store.state();
+            let before = self.hits.len();
             self.walking = self.walk(&state, state.revision, STEP_KEYS);
             let found = self.hits.len() - before;
             budget.work(VISIT_COST * found.saturating_sub(free))?;

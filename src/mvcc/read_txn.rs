@@ -109,7 +109,8 @@ impl LongTxn {
         ranges(ops).try_for_each(|range| txn::check_revision(range.revision, self.revision, self.compacted))?;
 
         let header = txn::header(self.revision);
-        let (mut pairs, mut bytes) = (0, 0);
+        let mut pairs = 0;
+        let mut bytes = 0;
         let mut responses = Vec::with_capacity(ops.len());
         for range in ranges(ops) {
             tally.ranges += 1;
@@ -133,7 +134,8 @@ impl LongTxn {
     /// Whether a compare holds for every key of its range.
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
-        let (mut from, mut is_empty) = (Some(range.start().to_vec()), true);
+        let mut from = Some(range.start().to_vec());
+        let mut is_empty = true;
         while let Some(key) = from {
             let keys;
             (keys, from) = self.step(&range, &key);

@@ -70,7 +70,8 @@ impl Replica {
         let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
         // No other member compares hashes with this store, so compactions skip hashing.
         store.restored = i64::MAX;
-        let (live, current) = (kvs.iter().map(size_of_pair).sum(), RwLock::new(CurrentPairs::new(&kvs)));
+        let live = kvs.iter().map(size_of_pair).sum();
+        let current = RwLock::new(CurrentPairs::new(&kvs));
         kvs.sort_by_key(|kv| kv.mod_revision);
         for pairs in kvs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
             store.replay(pairs);
@@ -81,7 +82,8 @@ impl Replica {
         drop(state);
         lock(&store.compaction).done = revision;
         store.history.sync()?;
-        let (hub, sizes) = (Arc::new(WatchHub::new(revision, Arc::default())), Mutex::new(Sizes { live, ..Sizes::default() }));
+        let hub = Arc::new(WatchHub::new(revision, Arc::default()));
+        let sizes = Mutex::new(Sizes { live, ..Sizes::default() });
         Ok(Replica { store: Arc::new(store), hub, current, sizes })
     }
 
@@ -179,7 +181,8 @@ impl Store {
     /// Writes the changes of one revision, keeping their original metadata, and returns their events.
     fn replay(&self, changes: &[KeyValue]) -> Vec<Event> {
         let encode = |(sub, kv): (u32, &KeyValue)| {
-            let (revision, delete) = (Revision { main: kv.mod_revision, sub }, kv.version == 0);
+            let revision = Revision { main: kv.mod_revision, sub };
+            let delete = kv.version == 0;
             let encoded = if delete { deleted(&kv.key, kv.mod_revision) } else { EncodedKv::encode(kv) };
             Event { key: kv.key.clone(), revision, delete, kv: encoded }
         };

@@ -82,7 +82,8 @@ impl Script {
     }
 
     fn stream(&mut self, name: &str) -> &mut Session {
-        let (hub, store) = (&self.hub, &self.store);
+        let hub = &self.hub;
+        let store = &self.store;
         self.streams.entry(name.to_owned()).or_insert_with(|| Session::new(hub.clone(), store.clone()))
     }
 

@@ -130,7 +130,8 @@ impl<V: Weighted> Default for Tree<V> {
 
 impl<V: Weighted> Tree<V> {
     pub fn new() -> Tree<V> {
-        let (leaves, inners) = (Pool::new(), Pool::new());
+        let leaves = Pool::new();
+        let inners = Pool::new();
         let mut tree = Tree { leaves, inners, root: 0, height: 0, len: 0, live: 0, path: Vec::new() };
         tree.clear();
         tree
@@ -256,7 +257,8 @@ impl<V: Weighted> Tree<V> {
 
     /// The number of live entries before `key`.
     fn rank(&self, key: &[u8]) -> usize {
-        let (mut id, mut rank) = (self.root, 0);
+        let mut id = self.root;
+        let mut rank = 0;
         for _ in 0..self.height {
             let inner = self.inners.at(id);
             let at = inner.route(key);
@@ -284,7 +286,8 @@ impl<V: Weighted> Tree<V> {
     /// Updates the counts after a possible change of entry `i`. `path` leads to `leaf`.
     fn settle(&mut self, leaf: u32, i: usize) {
         let leaf = self.leaves.at_mut(leaf);
-        let (was, is) = (leaf.live >> i & 1 == 1, leaf.values[i].live());
+        let was = leaf.live >> i & 1 == 1;
+        let is = leaf.values[i].live();
         if was != is {
             leaf.live ^= 1 << i;
             self.count(is);
@@ -404,8 +407,10 @@ impl<V: Weighted> Tree<V> {
         }
         let parent = self.inners.at(node);
         for at in [Some(at), at.checked_sub(1)].into_iter().flatten().filter(|at| at + 1 < parent.len()) {
-            let (left, right) = (parent.child(at), parent.child(at + 1));
-            let (left_leaf, right_leaf) = (self.leaves.at(left), self.leaves.at(right));
+            let left = parent.child(at);
+            let right = parent.child(at + 1);
+            let left_leaf = self.leaves.at(left);
+            let right_leaf = self.leaves.at(right);
             if left_leaf.len() + right_leaf.len() > KEYS_MAX * 3 / 4 {
                 continue;
             }
@@ -448,7 +453,8 @@ impl<V: Weighted> Tree<V> {
                 at + 1 < parent.len() && children(*at) + children(at + 1) <= CHILDREN_MAX * 3 / 4
             });
             let Some(left_at) = fitting else { return };
-            let (left, right) = (parent.child(left_at), parent.child(left_at + 1));
+            let left = parent.child(left_at);
+            let right = parent.child(left_at + 1);
             let between = parent.separators()[left_at].clone();
             let live = parent.live(left_at) + parent.live(left_at + 1);
             let merged = self.take_inner(right);
@@ -497,7 +503,8 @@ impl<V: Weighted> Tree<V> {
         }
         let inner = self.inners.at(id);
         inner.check_invariants();
-        let (mut len, mut live) = (0, 0);
+        let mut len = 0;
+        let mut live = 0;
         for i in 0..inner.len() {
             let low = if i == 0 { low } else { &inner.separators()[i - 1] };
             let high = inner.separators().get(i).map(|s| &**s).or(high);

@@ -318,7 +318,9 @@ fn do_put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse> 
 pub(crate) fn delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse> {
     if request.prev_kv {
         let mut budget = Budget::new();
-        let (key, range_end, at) = (&request.key, &request.range_end, writer.at());
+        let key = &request.key;
+        let range_end = &request.range_end;
+        let at = writer.at();
         if count_range(writer, &KeyRange::new(key, range_end), usize::MAX, at, &mut budget)? > PAIRS_UNMEASURED {
             measure_now(writer, key, range_end, &mut budget)?;
         }
@@ -464,7 +466,8 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
         return check(found);
     }
     let (start, end) = range.span().unwrap_or((b"", Bound::Before(b"")));
-    let (mut visited, mut all_hold) = (0, true);
+    let mut visited = 0;
+    let mut all_hold = true;
     // Count live keys only, because the number of deleted keys that the index still has depends on the progress of this member's
     // compaction.
     for found in writer.state.index.range(start, end).filter_map(|(_, entry)| entry.current()) {

@@ -153,7 +153,8 @@ mod tests {
             Header { id, ..Header::of(kind::REPLY) }.put_encoded(message, &mut bytes);
         }
         for size in [1, 13, 14, 15, 1000, bytes.len()] {
-            let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
+            let mut decoder = Decoder::default();
+            let mut frames = Vec::new();
             for chunk in bytes.chunks(size) {
                 decoder.buffer().put_slice(chunk);
                 while let Some((header, message)) = decoder.next(usize::MAX).unwrap() {
@@ -167,7 +168,8 @@ mod tests {
 
     #[test]
     fn oversized_frame_is_refused_by_its_header() {
-        let (mut decoder, mut bytes) = (Decoder::default(), BytesMut::new());
+        let mut decoder = Decoder::default();
+        let mut bytes = BytesMut::new();
         Header::of(kind::HELLO).put_encoded(&[0; 11], &mut bytes);
         decoder.buffer().put_slice(&bytes[..HEADER_BYTES]);
         assert_eq!(decoder.next(10).unwrap_err().to_string(), "a frame of 11 bytes exceeds the limit of 10");

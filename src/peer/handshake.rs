@@ -53,7 +53,8 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
     let dialing = async {
         let parsed: Url = url.parse().map_err(|err| failed(&err))?;
         let socket = connect(local, resolver, &parsed, to).await.map_err(|err| failed(&err))?;
-        let (mut socket, mut decoder) = (socket.ok_or(DialError::NoUpgrade)?, Decoder::default());
+        let mut socket = socket.ok_or(DialError::NoUpgrade)?;
+        let mut decoder = Decoder::default();
         send(&mut socket, kind::HELLO, &local.hello(to, lane)).await.map_err(|err| failed(&err))?;
         let hello = receive_hello(&mut socket, &mut decoder).await.map_err(|err| failed(&err))?.map_err(DialError::Failed)?;
         if (hello.from, hello.lane()) != (to, lane) {

@@ -309,7 +309,8 @@ impl Link {
 
     /// Waits until the lane's current stream is replaced or closed. If the lane has no stream, waits for that to happen to its next stream.
     pub async fn until_rerouted(&self, lane: Lane) {
-        let (mut changed, mut first) = (self.route_changes(), None);
+        let mut changed = self.route_changes();
+        let mut first = None;
         loop {
             let current = lock(&self.state).stream(lane).cloned();
             match (&first, current) {
@@ -461,7 +462,8 @@ impl Link {
     async fn keep_connected(self: &Arc<Self>) {
         self.local.started.cancelled().await;
         let mut changed = self.changed.subscribe();
-        let (mut due, mut has_dialed) = (Instant::now(), false);
+        let mut due = Instant::now();
+        let mut has_dialed = false;
         loop {
             changed.mark_unchanged();
             let (is_complete, is_listed, accepted) = {
@@ -553,7 +555,8 @@ impl Link {
     async fn probe(&self, url: String) -> Result<PeerChannel, Status> {
         let mut channel = self.channel();
         channel.connect(|| Ok(url)).await?;
-        let (hello, limit) = (self.local.hello(self.id, Lane::Control), self.local.connector.connect_timeout);
+        let hello = self.local.hello(self.id, Lane::Control);
+        let limit = self.local.connector.connect_timeout;
         unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
         Ok(channel)
     }
@@ -612,7 +615,8 @@ impl Route {
                 })
             }
             Carrier::Unary(channel) => {
-                let (link, mut channel) = (self.link.clone(), PeerChannel::clone(channel));
+                let link = self.link.clone();
+                let mut channel = PeerChannel::clone(channel);
                 Box::pin(async move {
                     let response = unary::call(&mut channel, Some(&link.local.hello(link.id, method.lane())), method, request, limit).await;
                     link.keep_channel(method.lane(), &channel);

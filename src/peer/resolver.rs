@@ -70,7 +70,8 @@ impl Resolver {
     }
 
     fn start_lookup(&self, name: &str, addresses: Vec<IpAddr>) -> Host {
-        let (hosts, name) = (Arc::downgrade(&self.hosts), name.to_owned());
+        let hosts = Arc::downgrade(&self.hosts);
+        let name = name.to_owned();
         let lookup = async move {
             let found = lookup(&name).await.map_err(|err| format!("failed to resolve {name}: {err}"));
             if let Some(hosts) = hosts.upgrade()

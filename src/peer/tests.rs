@@ -63,7 +63,8 @@ fn transport(id: u64, member: &Member) -> Arc<Transport> {
 /// A pipe that carries 10 kB in 100 ms each way, and nothing while it is cut.
 fn slow_pipe(is_cut: &Arc<AtomicBool>) -> [DuplexStream; 2] {
     let ((a, near), (b, far)) = (duplex(10_000), duplex(10_000));
-    let (near, far) = (tokio::io::split(near), tokio::io::split(far));
+    let near = tokio::io::split(near);
+    let far = tokio::io::split(far);
     for (mut from, mut to) in [(near.0, far.1), (far.0, near.1)] {
         let is_cut = is_cut.clone();
         tokio::spawn(async move {
@@ -82,7 +83,8 @@ fn slow_pipe(is_cut: &Arc<AtomicBool>) -> [DuplexStream; 2] {
 
 /// Two members with one stream per lane. Member 0 has dialed all the streams.
 fn pair() -> Pair {
-    let (members, is_cut) = ([Member::default(), Member::default()], Arc::default());
+    let members = [Member::default(), Member::default()];
+    let is_cut = Arc::default();
     let transports = [transport(0, &members[0]), transport(1, &members[1])];
     let links = [transports[0].link(1, &[]), transports[1].link(0, &[])];
     let pair = Pair { transports, members, links, is_cut };
@@ -113,13 +115,15 @@ async fn start(link: &Arc<Link>, bytes: usize, handled_after_ms: u64) -> BoxFutu
 #[tokio::test(start_paused = true)]
 async fn both_sides_call_over_the_same_stream() {
     let pair = pair();
-    let (forth, back) = (start(&pair.links[0], 3, 0).await, start(&pair.links[1], 5, 0).await);
+    let forth = start(&pair.links[0], 3, 0).await;
+    let back = start(&pair.links[1], 5, 0).await;
     assert_eq!((forth.await.unwrap(), back.await.unwrap()), (3, 5));
 }
 
 #[tokio::test(start_paused = true)]
 async fn slow_transfer_outlasts_its_limit_and_delays_no_control_call() {
-    let (pair, began) = (pair(), Instant::now());
+    let pair = pair();
+    let began = Instant::now();
     let large = tokio::spawn(start(&pair.links[0], 2_000_000, 0).await);
     sleep(LIMIT).await;
     pair.links[0].call(Method::ReadIndex, ReadIndexRequest::default(), Duration::from_millis(50)).await.unwrap();
@@ -166,7 +170,8 @@ async fn blocked_lane_is_replaced_soon_while_the_other_origin_works() {
     pair.open(Lane::Control, 1, &Arc::default());
     sleep(LIMIT).await;
     pair.is_cut.store(true, Ordering::Relaxed);
-    let (stuck, began) = (start(&pair.links[0], 1, 0).await, Instant::now());
+    let stuck = start(&pair.links[0], 1, 0).await;
+    let began = Instant::now();
     pair.links[0].until_rerouted(Lane::Bulk).await;
     sleep(Duration::from_millis(10)).await;
     assert!(began.elapsed() < Duration::from_millis(1600), "{:?}", began.elapsed());
@@ -206,7 +211,8 @@ async fn closed_connection_is_noticed_at_once() {
 #[tokio::test(start_paused = true)]
 async fn drain_leaves_no_call_with_unknown_outcome() {
     let pair = pair();
-    let (served, own) = (start(&pair.links[0], 1, 1000).await, start(&pair.links[1], 2, 1500).await);
+    let served = start(&pair.links[0], 1, 1000).await;
+    let own = start(&pair.links[1], 2, 1500).await;
     sleep(Duration::from_millis(10)).await;
     // This call arrives after the goodbye was sent.
     let crossing = start(&pair.links[0], 5000, 0).await;

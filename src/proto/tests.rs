@@ -28,7 +28,8 @@ fn descriptor_lists_every_method() {
         for service in &file.service {
             for method in &service.method {
                 let star = |streams: bool| if streams { "*" } else { "" };
-                let (client, server) = (star(method.client_streaming()), star(method.server_streaming()));
+                let client = star(method.client_streaming());
+                let server = star(method.server_streaming());
                 found.insert(format!("{}.{}: {client}{}{server}", file.package(), service.name(), method.name()));
             }
         }
@@ -81,7 +82,8 @@ fn stored_bytes_are_sent_unchanged() {
 #[test]
 fn decoding_shares_bytes() {
     let kv = EncodedKv::encode(&KeyValue { key: "key".into(), value: "value".into(), ..Default::default() });
-    let (bytes, plain) = (kv.to_bytes(), kv.decode().unwrap());
+    let bytes = kv.to_bytes();
+    let plain = kv.decode().unwrap();
     assert!(bytes.as_ptr_range().contains(&plain.key.as_ptr()) && bytes.as_ptr_range().contains(&plain.value.as_ptr()));
     let wire = Bytes::from(PutResponse { header: None, prev_kv: Some(kv) }.encode_to_vec());
     let plain = PutResponse::decode(wire.clone()).unwrap().prev_kv.unwrap().decode().unwrap();

@@ -52,7 +52,8 @@ impl GrpcProxy {
         let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
         let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
         let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
-        let (mut mirror, mut saver) = (None, None);
+        let mut mirror = None;
+        let mut saver = None;
         if !config.mirror.is_empty() {
             let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
             let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, true)?);
@@ -62,7 +63,8 @@ impl GrpcProxy {
         }
         let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
         let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
-        let (has_namespace, orders_reads) = (!config.namespace.is_empty(), config.serializable_ordering);
+        let has_namespace = !config.namespace.is_empty();
+        let orders_reads = config.serializable_ordering;
         let proxy = Proxy { proxies, has_namespace, orders_reads, ..Proxy::new(client, mirror) };
         let ports = proxy.serve(&config.server, listeners, monitoring)?;
         tracing::info!(address = ?addrs, "started gRPC proxy");
@@ -102,7 +104,8 @@ async fn endpoints(config: &ProxyConfig) -> Result<Vec<Url>> {
 #[cfg(feature = "dns")]
 async fn discover(config: &ProxyConfig) -> Result<Vec<Url>> {
     use crate::dns::{Resolver, normalized};
-    let (domain, name) = (&config.discovery_srv, &config.discovery_srv_name);
+    let domain = &config.discovery_srv;
+    let name = &config.discovery_srv_name;
     let urls = crate::server::service_urls(&Resolver::system(), "etcd-client", name, domain).await?;
     // A forged record must not direct the proxy to a host for which anyone can get a certificate.
     let is_secure = |url: &Url| url.is_tls() && format!(".{}", normalized(url.host())).ends_with(&format!(".{}", normalized(domain)));
@@ -140,7 +143,8 @@ impl Proxies {
 
     /// Registers this proxy in the format of etcd's naming package.
     fn register(&self, ttl: i64) -> Option<Registration> {
-        let (prefix, address) = (self.prefix.as_ref()?, self.own.client_urls.first()?);
+        let prefix = self.prefix.as_ref()?;
+        let address = self.own.client_urls.first()?;
         let value = json!({ "Op": 0, "Addr": address, "Metadata": json!({ "name": self.own.name }).to_string() });
         Some(self.client.register(format!("{prefix}{address}"), value.to_string(), ttl))
     }

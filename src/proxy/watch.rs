@@ -156,7 +156,8 @@ impl WatchStream {
             }
             Some(RequestUnion::CreateRequest(_)) if self.states.len() >= WATCHES_MAX => self.refuse("etcdserver: too many watches".into()),
             Some(RequestUnion::CreateRequest(request)) => {
-                let (proxy, client) = (self.proxy.clone(), self.client.clone());
+                let proxy = self.proxy.clone();
+                let client = self.client.clone();
                 self.creation = Some(Box::pin(async move { (request.clone(), create(&proxy, &client, request).await) }));
             }
             Some(RequestUnion::CancelRequest(cancel)) if self.states.contains_key(&cancel.watch_id) => {
@@ -219,7 +220,8 @@ impl WatchStream {
         let canceled = WatchResponse { canceled: true, ..self.response(id, self.revision()) };
         let Some(state) = self.states.get_mut(&id) else { return Ok(()) };
         state.position = state.position.max(message.as_ref().map_or(0, WatchMessage::revision));
-        let (position, is_fragmented) = (state.position, state.request.fragment);
+        let position = state.position;
+        let is_fragmented = state.request.fragment;
         match message {
             Ok(WatchMessage::Events(events)) => {
                 self.delivered = self.delivered.max(position);
@@ -254,7 +256,8 @@ impl WatchStream {
     }
 
     fn send_events(&mut self, head: WatchResponse, events: Vec<WatchEvent>, is_fragmented: bool) {
-        let (mut response, mut bytes) = (head.clone(), 0);
+        let mut response = head.clone();
+        let mut bytes = 0;
         for WatchEvent { kind, kv, prev_kv } in events {
             let kind = if kind == EventKind::Delete { EventType::Delete } else { EventType::Put };
             let event = Event { r#type: kind as i32, kv: Some(EncodedKv::encode(&kv)), prev_kv: prev_kv.as_ref().map(EncodedKv::encode) };

@@ -458,7 +458,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         };
         let backend = prepared.store().history().backend().clone();
         environment::spawn_blocking(&tokio::runtime::Handle::current(), move || backend.activate()).await?.map_err(to_io)?;
-        let (revision, index) = (prepared.store().revision(), meta.last_log_id.map_or(0, |id| id.index));
+        let revision = prepared.store().revision();
+        let index = meta.last_log_id.map_or(0, |id| id.index);
         self.machine.replace(*prepared);
         self.machine.counters.snapshots_received.inc();
         tracing::info!(revision, index, "the state was replaced with a snapshot from the leader");

@@ -178,7 +178,9 @@ pub(crate) async fn truncate_after(wal: &Wal, index: Option<u64>) -> Result<()> 
 /// # Errors
 /// As [`Wal::entries`]; `Failed` for an entry that this release does not know.
 pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membership>> {
-    let (mut next, end, mut newest) = (from.max(wal.log_state().first), wal.log_state().next(), None);
+    let mut next = from.max(wal.log_state().first);
+    let end = wal.log_state().next();
+    let mut newest = None;
     while next < end {
         for entry in wal.entries(next..end, READ_BYTES)? {
             next = entry.id.index + 1;

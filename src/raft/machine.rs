@@ -265,7 +265,9 @@ impl StateMachine {
         let store = self.store();
         let compacted = store.revisions().1;
         let floor = store.pin(compacted.max(1))?.revocable();
-        let (position, metas, transfers) = (self.applied(), self.metas(), self.transfers.clone());
+        let position = self.applied();
+        let metas = self.metas();
+        let transfers = self.transfers.clone();
         Ok(SnapshotStart { pin: store.pin(0)?.revocable(), floor, compacted, position, metas, transfers })
     }
 
@@ -431,8 +433,12 @@ impl LoadedState {
             }
             position.log_id = applied.log_id.map(log_id_from_proto);
         }
-        let (mut alarms, mut auth, mut members) = (Alarms::default(), AuthStore::default(), Members::default());
-        let (mut leases, mut cluster_version, mut installed) = (Vec::new(), None, None);
+        let mut alarms = Alarms::default();
+        let mut auth = AuthStore::default();
+        let mut members = Members::default();
+        let mut leases = Vec::new();
+        let mut cluster_version = None;
+        let mut installed = None;
         for (name, value) in saved.meta {
             if let Some(id) = name.strip_prefix(META_LEASE) {
                 let lease = Lease::decode(&value).map_err(|what| damaged(format!("lease {id:02x?}: {what}")))?;

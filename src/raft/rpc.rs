@@ -160,7 +160,8 @@ impl MemberClient {
         let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);
         let response = route.call(method, request, if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() });
         Box::pin(async move {
-            let (id, term) = (client.id(), vote.map_or(0, |vote| vote.term));
+            let id = client.id();
+            let term = vote.map_or(0, |vote| vote.term);
             let response = tokio::select! {
                 biased;
                 response = response => response.map_err(Status::from),

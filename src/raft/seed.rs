@@ -143,7 +143,8 @@ pub(crate) fn write_log(path: &Path, seed: &Seed, entries: &mut dyn Iterator<Ite
     let mut write = || {
         durable(|done| wal.save_vote(encode_vote(&seed.vote), done))?;
         durable(|done| wal.purge(to_wal(seed.last), done))?;
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for entry in &mut *entries {
             let RaftEntry { log_id, payload } = entry?;
             let payload = encode_payload(&payload);

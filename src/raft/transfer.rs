@@ -65,7 +65,8 @@ impl OutgoingSnapshot {
     /// # Errors
     /// `Failed` if the metadata does not fit the format.
     pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart) -> Result<OutgoingSnapshot> {
-        let (last, transfer) = (start.position.log_id, RunningTransfer::new(start.transfers.clone()));
+        let last = start.position.log_id;
+        let transfer = RunningTransfer::new(start.transfers.clone());
         // The creation time is recorded only for backups.
         let writer = Some(SnapshotWriter::new(cluster_id, member_id, 0, start)?);
         Ok(OutgoingSnapshot { last, piece: Bytes::new(), offset: 0, end: false, writer, _transfer: transfer })

@@ -211,7 +211,8 @@ pub(super) async fn join_promoted(
 /// Queries each member once. Sets `no_leader` if a member is up but knows of no leader.
 async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &mut bool) -> Result<Identity> {
     let members = config.initial_members()?;
-    let (mut failures, mut mismatch) = (Vec::new(), None);
+    let mut failures = Vec::new();
+    let mut mismatch = None;
     let mut answers = members_at_each(initial_peer_urls(config, &config.name), connector);
     while let Some((url, answer)) = answers.next().await {
         match answer {
@@ -256,7 +257,8 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
     };
     let mut members: Vec<&ListedMember> = reply.members.iter().collect();
     members.sort_by_cached_key(|member| std::cmp::Reverse(configured.iter().filter_map(|entry| similarity(member, entry)).max()));
-    let (mut ours, mut unused) = (None, Vec::from_iter(configured));
+    let mut ours = None;
+    let mut unused = Vec::from_iter(configured);
     for member in members {
         let best = unused.iter().enumerate().filter_map(|(at, entry)| Some((similarity(member, entry)?, at))).max();
         match best.map(|(_, at)| unused.swap_remove(at)) {
@@ -298,7 +300,8 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
     let own = bootstrap_identity(config, &peer_urls, ids)?;
     let other = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
     let answers: Vec<_> = members_at_each(initial_peer_urls(config, &own.name), connector).collect().await;
-    let (mut identity, mut has_leader) = (&own, false);
+    let mut identity = &own;
+    let mut has_leader = false;
     for reply in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
         let Some(ours) = [&own, &other].into_iter().find(|ours| ours.cluster_id == reply.cluster_id) else { continue };
         let found = reply.members.iter().find(|member| member.id == ours.member_id);

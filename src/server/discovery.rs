@@ -85,7 +85,8 @@ fn joined(config: &Config, members: &[String]) -> Result<Config> {
     if names.len() != members.len() {
         return Err(failed("each member needs a name of its own"));
     }
-    let (initial_cluster, initial_cluster_token) = (members.join(","), config.discovery.token.clone());
+    let initial_cluster = members.join(",");
+    let initial_cluster_token = config.discovery.token.clone();
     tracing::info!(cluster = initial_cluster, "discovery joined cluster successfully");
     Ok(Config { initial_cluster, initial_cluster_token, ..config.clone() })
 }

@@ -116,7 +116,8 @@ impl OpenMember {
         let uncertified_limits = Limits::for_monitoring(options.clone());
         // Use separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
-        let (peer_limits, metrics_limits) = (Limits::new(options.clone()), Limits::for_monitoring(options));
+        let peer_limits = Limits::new(options.clone());
+        let metrics_limits = Limits::for_monitoring(options);
         let metrics = self.metrics.clone();
         metrics.set_source(Some(gauges(
             self.member.clone(),

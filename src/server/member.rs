@@ -191,7 +191,8 @@ impl OpenMember {
             // The first start was interrupted, and the cluster has yet to be bootstrapped.
             discovered = discover(config, given_up).await?;
         }
-        let (member_dir, dir) = (Some(dir.member().to_owned()), Some(dir));
+        let member_dir = Some(dir.member().to_owned());
+        let dir = Some(dir);
         let config = discovered.as_ref().unwrap_or(config);
         Self::assemble(
             config,
@@ -246,7 +247,8 @@ impl OpenMember {
 
         let lost_entries = member_dir.as_deref().map(lost_entries).transpose()?.flatten();
         let compacted_at = Arc::new(AtomicU64::new(0));
-        let (health, durable) = (watch::Sender::new(Health::Running), watch::Sender::new(0));
+        let health = watch::Sender::new(Health::Running);
+        let durable = watch::Sender::new(0);
         let events = StorageEvents { machine: machine.clone(), health, durable, compacted_at: compacted_at.clone() };
         let background =
             BackgroundWriter::start(machine.current.clone(), events.clone(), &config.name, config.quota(), clock, counters.clone());
@@ -258,7 +260,8 @@ impl OpenMember {
         let transport = Transport::new(identity.clone(), counters, connector, election_timeout);
         let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
         let log_store = LogStore::new(wal.clone());
-        let (raft_config, applier) = (Arc::new(crate::raft::config::config(identity.cluster_id)?), Applier { machine: machine.clone() });
+        let raft_config = Arc::new(crate::raft::config::config(identity.cluster_id)?);
+        let applier = Applier { machine: machine.clone() };
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;

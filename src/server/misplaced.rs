@@ -69,7 +69,8 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     }
     let asked = urls.len();
     let ask = async |url: String| Some((tokio::time::timeout(ANSWER_TIMEOUT, known_members_at(&url, connector)).await.ok()?.ok()?, url));
-    let (mut answers, mut foreign) = (urls.into_iter().map(ask).collect::<FuturesUnordered<_>>(), Vec::new());
+    let mut answers = urls.into_iter().map(ask).collect::<FuturesUnordered<_>>();
+    let mut foreign = Vec::new();
     while let Some(answer) = answers.next().await {
         match answer {
             // The common case: no need to wait for further responses.

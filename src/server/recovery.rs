@@ -202,7 +202,9 @@ async fn fetch_from(
     given_up: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), FetchError> {
     let (file, last) = client.fetch_snapshot(dir.member(), purged, given_up).await?;
-    let (cluster, state, history) = (identity.cluster_id, opener.read()?, opener.history.clone());
+    let cluster = identity.cluster_id;
+    let state = opener.read()?;
+    let history = opener.history.clone();
     // This blocks on the disk, for a long time if the state is large. That is acceptable because nothing else runs on this runtime yet.
     let built = tokio::task::spawn_blocking(move || {
         let built = build(file.path(), &state, cluster, last, history);

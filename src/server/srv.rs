@@ -68,7 +68,8 @@ pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Con
     let own = config.advertised_peer_urls(&config.listen_peer_urls);
     let addresses = async |url: &Url| resolver.addresses(url.host()).await.unwrap_or_default();
     let (own_addresses, found) = tokio::join!(join_all(own.iter().map(addresses)), join_all(urls.iter().map(addresses)));
-    let (mut members, mut own_urls) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut own_urls = Vec::new();
     // A number must not be this member's name.
     let mut numbers = (0u64..).map(|number| number.to_string()).filter(|number| *number != config.name);
     for (url, found) in urls.iter().zip(&found) {

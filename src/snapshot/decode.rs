@@ -176,7 +176,9 @@ impl<R: Read> FrameReader<R> {
         let mut head = [0; FRAME_HEAD];
         self.fill(&mut head)?;
         let mut fields = &head[..];
-        let (len, kind, sequence) = (fields.get_u32_le() as usize, fields.get_u8(), fields.get_u64_le());
+        let len = fields.get_u32_le() as usize;
+        let kind = fields.get_u8();
+        let sequence = fields.get_u64_le();
         // The checksum can only be verified after reading the payload, so first reject a length that is impossible for this kind of frame.
         let possible = match kind {
             kind::HEADER => (HEADER_FIXED..=HEADER_FIXED + VERSION_MAX).contains(&len),
@@ -230,13 +232,16 @@ fn parse_item(frame: &mut Bytes) -> Option<Item> {
     let split = |len: usize, frame: &mut Bytes| (len <= frame.len()).then(|| frame.split_to(len));
     match frame.try_get_u8().ok()? {
         tag::META => {
-            let (key, value) = (frame.try_get_u32_le().ok()? as usize, frame.try_get_u32_le().ok()? as usize);
+            let key = frame.try_get_u32_le().ok()? as usize;
+            let value = frame.try_get_u32_le().ok()? as usize;
             // Copy the bytes, because callers often keep metas, and a slice would keep the whole frame in memory.
-            let (key, value) = (split(key, frame)?, split(value, frame)?);
+            let key = split(key, frame)?;
+            let value = split(value, frame)?;
             Some(Item::Meta { key: Bytes::copy_from_slice(&key), value: Bytes::copy_from_slice(&value) })
         }
         tag @ (tag::RECORD | tag::TOMBSTONE) => {
-            let (main, sub) = (frame.try_get_i64_le().ok()?, frame.try_get_u32_le().ok()?);
+            let main = frame.try_get_i64_le().ok()?;
+            let sub = frame.try_get_u32_le().ok()?;
             let len = frame.try_get_u32_le().ok()? as usize;
             Some(Item::Record { main, sub, tombstone: tag == tag::TOMBSTONE, bytes: split(len, frame)? })
         }

@@ -101,7 +101,8 @@ fn error(bytes: &[u8]) -> String {
 
 /// The byte ranges of the frames.
 fn frames(bytes: &[u8]) -> Vec<Range<usize>> {
-    let (mut at, mut all) = (MAGIC.len(), vec![]);
+    let mut at = MAGIC.len();
+    let mut all = vec![];
     while at < bytes.len() - SHA_LEN {
         let len = FRAME_HEAD + (&bytes[at..]).get_u32_le() as usize;
         all.push(at..at + len);
@@ -208,7 +209,8 @@ fn missing_repeated_and_swapped_frames_are_detected() {
 #[test]
 fn forged_content_is_refused() {
     let valid = parts(&stream());
-    let (last, end) = (valid.len() - 1, valid.len() - 2);
+    let last = valid.len() - 1;
+    let end = valid.len() - 2;
     let changed = |change: &dyn Fn(&mut Vec<Part>)| {
         let mut frames = valid.clone();
         change(&mut frames);

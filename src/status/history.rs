@@ -77,13 +77,15 @@ struct Recorded {
 impl History {
     /// Adds a sample if one is due.
     pub fn record(&self, totals: Totals) {
-        let (now, mut recorded) = (Instant::now(), lock(&self.0));
+        let now = Instant::now();
+        let mut recorded = lock(&self.0);
         let (at, before) = *recorded.last.get_or_insert((now, totals));
         if now - at < INTERVAL {
             return;
         }
         let rate = |of: fn(Totals) -> Option<u64>| Some(of(totals)?.checked_sub(of(before)?)? as f64 / (now - at).as_secs_f64());
-        let (request_ms, sync_ms) = (totals.requests.mean_ms_since(before.requests), totals.syncs.mean_ms_since(before.syncs));
+        let request_ms = totals.requests.mean_ms_since(before.requests);
+        let sync_ms = totals.syncs.mean_ms_since(before.syncs);
         let values = [rate(|totals| totals.revision), rate(|totals| totals.reads), request_ms, sync_ms];
         recorded.samples.retain(|(at, _)| now - *at < WINDOW);
         recorded.samples.push_back((now, values.map(|value| Some(value? as f32))));

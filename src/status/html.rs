@@ -84,7 +84,9 @@ impl Status {
             Ok(None) => "this node".into(),
             Err(why) => escape(why),
         };
-        let (name, address, role) = (escape(server.name()), escape(server.address()), self.role_of(server));
+        let name = escape(server.name());
+        let address = escape(server.address());
+        let role = self.role_of(server);
         let zone = self.zone_of(server).map(|zone| format!(" · zone {}", escape(zone))).unwrap_or_default();
         format!(
             r#"<tr><th scope="row">{name}<br><small>{address}{zone}</small></th><td class="role {role}">{role}</td>
@@ -127,8 +129,10 @@ impl Status {
 }
 
 fn problem(problem: &Problem) -> String {
-    let (severity, title) = (problem.severity.name(), escape(&problem.title));
-    let (detail, action) = (with_code(&problem.detail), with_code(&problem.action));
+    let severity = problem.severity.name();
+    let title = escape(&problem.title);
+    let detail = with_code(&problem.detail);
+    let action = with_code(&problem.action);
     format!(
         r#"<section class="problem {severity}"><h2><span class="state">{severity}:</span> {title}</h2>
 <p>{detail}</p><p><b>What to do:</b> {action}</p></section>"#

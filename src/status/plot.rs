@@ -25,7 +25,8 @@ pub(super) fn plot(samples: &[Sample], series: usize) -> Option<String> {
         }
     }
     let now = value(samples.last()?).map_or("none".into(), |now| format!("{} {unit}", number(now)));
-    let (peak, span) = (number(peak), duration(span));
+    let peak = number(peak);
+    let span = duration(span);
     Some(format!(
         r#"<figure><figcaption>{title}<br><b>{now}</b> <small>now; peak {peak} {unit}</small></figcaption>
 <svg viewBox="0 0 100 100" preserveAspectRatio="none" aria-hidden="true"><path d="{path}"/></svg>

@@ -206,7 +206,8 @@ impl Status {
     }
 
     fn space_problem(&self) -> Option<Problem> {
-        let (revision, at) = (self.store.as_ref()?.header.as_ref()?.revision, self.endpoints());
+        let revision = self.store.as_ref()?.header.as_ref()?.revision;
+        let at = self.endpoints();
         let rest = match self.role {
             NodeRole::EtcdClient => "Then run `etcdctl defrag` on each member, and `etcdctl alarm disarm`.",
             NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.",

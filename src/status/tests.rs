@@ -70,7 +70,8 @@ fn cause_is_reported_instead_of_effects() {
 
 #[test]
 fn untrusted_text_is_escaped() {
-    let (mut status, text) = (healthy(), String::from("`\"><script>"));
+    let mut status = healthy();
+    let text = String::from("`\"><script>");
     let member = Member { name: text.clone(), client_urls: vec![text.clone()], ..Member::default() };
     status.servers[2] = ServerStatus { member, answer: Err(text.clone()) };
     status.backups = Some(BackupState { newest: None, missed: None, failure: Some(text.clone()) });

@@ -437,7 +437,8 @@ fn decode_identity(path: &Path, bytes: &[u8]) -> Result<Identity> {
 /// Checks that any text with a valid checksum is either rejected or round-trips.
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
-    let (path, text) = (Path::new(IDENTITY), with_checksum(String::from_utf8_lossy(input).into_owned()));
+    let path = Path::new(IDENTITY);
+    let text = with_checksum(String::from_utf8_lossy(input).into_owned());
     let _ = verify_checksum(path, input);
     if let Some(peers) = decode_peers(path, text.as_bytes()) {
         assert_eq!(decode_peers(path, encode_peers(&peers).as_bytes()), Some(peers));
@@ -477,7 +478,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut open = DataDir::open(dir.path(), None).unwrap();
         open.set_identity(sample()).unwrap();
-        let (member, path) = (open.member().to_owned(), open.member().join(IDENTITY));
+        let member = open.member().to_owned();
+        let path = open.member().join(IDENTITY);
         drop(open);
         let body = fs::read_to_string(&path).unwrap().replace("quorate 2", "quorate 1");
         fs::write(&path, with_checksum(body.split_once("crc32c").unwrap().0.to_owned())).unwrap();
@@ -544,7 +546,8 @@ mod tests {
 
     #[test]
     fn rejects_other_wal_dir_when_log_exists() {
-        let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
         let open = |wal: &Path| DataDir::open(dir.path(), Some(wal));
         open(elsewhere.path()).unwrap().set_identity(sample()).unwrap();
         let here = dir.path().join("member/wal");

@@ -133,7 +133,8 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     DirBuilder::new().mode(0o700).create(to).map_err(|err| Error::io("create the directory", to, err))?;
     for entry in fs::read_dir(from).map_err(|err| Error::io("list", from, err))? {
         let entry = entry.map_err(|err| Error::io("list", from, err))?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if entry.file_type().map_err(|err| Error::io("read the type of", &from, err))?.is_dir() {
             copy_dir(&from, &to)?;
         } else {

@@ -358,7 +358,8 @@ impl History {
     ///
     /// The tail's lock is held during the call, so callers should mark thousands of records at a time, not millions.
     pub fn mark_dead(&self, revs: &[Revision]) {
-        let (mut records, mut bytes) = (0, 0);
+        let mut records = 0;
+        let mut bytes = 0;
         lock(&self.tail).mark_dead(revs, |record| {
             records += 1;
             bytes += record.bytes.len() as u64 + RECORD_OVERHEAD;

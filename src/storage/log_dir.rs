@@ -91,7 +91,8 @@ pub(crate) fn lock(member: &Path, wal: &Path) -> Result<Option<DirLock>> {
 /// # Errors
 /// `Config`, `Io`.
 pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
-    let (found, shown) = (read(&wal.join(OWNER_NAME))?, wal.display());
+    let found = read(&wal.join(OWNER_NAME))?;
+    let shown = wal.display();
     let what = match (owner, found) {
         (None, _) => {
             format!("{shown} has a log already, which a new or restored member cannot use: move that log away, or set another --wal-dir")

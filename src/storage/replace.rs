@@ -136,7 +136,8 @@ pub(crate) fn check_not_interrupted(data_dir: &Path) -> Result<()> {
 
 /// Exchanges the previous member with the one in `working`. Returns the previous member's new location.
 fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
-    let (restored, member) = (working.join(MEMBER), data_dir.join(MEMBER));
+    let restored = working.join(MEMBER);
+    let member = data_dir.join(MEMBER);
     if !member.exists() {
         fs::rename(&restored, &member).map_err(|err| Error::io("rename", &restored, err))?;
         files::sync_dir(data_dir)
@@ -165,7 +166,9 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
             return Err(Error::io("exchange the restored member with", &member, err));
         }
         Err(ExchangeError::Halfway { old, new, error }) => {
-            let (old, new, member) = (old.display(), new.display(), member.display());
+            let old = old.display();
+            let new = new.display();
+            let member = member.display();
             let what = format!(
                 "renaming failed halfway: {error}. The previous member is in {old}, the restored one in {new}; rename one to {member}"
             );
@@ -256,7 +259,8 @@ mod tests {
     /// Exchanges two directories of one file each. `failing` lists the renames that fail, counted from 1.
     fn in_steps(failing: &[usize]) -> (tempfile::TempDir, std::result::Result<(), ExchangeError>) {
         let dir = tempfile::tempdir().unwrap();
-        let (made, member) = (dir.path().join("changing/member"), dir.path().join("member"));
+        let made = dir.path().join("changing/member");
+        let member = dir.path().join("member");
         for (path, text) in [(&made, "new"), (&member, "old")] {
             fs::create_dir_all(path).unwrap();
             fs::write(path.join("text"), text).unwrap();

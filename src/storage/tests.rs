@@ -19,7 +19,8 @@ use std::cell::RefCell;
 /// reopen                  after an error
 /// ```
 fn run_on<B: Backend>(folder: &str, open: impl Fn(Option<B>) -> B, fault: impl Fn(&B, &str, usize)) {
-    let (open, fault) = (&open, &fault);
+    let open = &open;
+    let fault = &fault;
     run_scripts(folder, |_| {
         let mut backend = Some(open(None));
         move |words: &[&str]| {

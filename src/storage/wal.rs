@@ -361,7 +361,8 @@ impl Wal {
         }
         let Some(repair) = repair.take() else { return Ok(()) };
         let begun = self.shared.repair(repair).and_then(|position| {
-            let (writer, space) = (self.shared.clone(), self.shared.clone());
+            let writer = self.shared.clone();
+            let space = self.shared.clone();
             self.spawn("quorate-log", move || writer::run(writer, position))?;
             self.spawn("quorate-log-space", move || space::run(space))
         });
@@ -616,7 +617,8 @@ impl Wal {
     /// Only space that is already reserved on the disk counts. Raft cannot recover from a refused write, so the caller checks here first.
     /// That way it never accepts more entries than a nearly full disk can hold.
     pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
-        let (mut state, segment_bytes) = (self.shared.lock(), self.shared.options.segment_bytes);
+        let mut state = self.shared.lock();
+        let segment_bytes = self.shared.options.segment_bytes;
         if state.is_blocked {
             return Room::Exhausted;
         }
@@ -723,7 +725,8 @@ pub fn dump(dir: impl AsRef<Path>) -> Result<(Recovered, Wal)> {
 /// As [`dump`], for a log that may be damaged: returns the part before the first corruption, together with the error that describes the
 /// corruption.
 pub(crate) fn readable_part(dir: &Path) -> (Wal, Option<Error>) {
-    let (disk, mut loaded) = (Arc::new(Directory::new(dir, true)), recover::LoadedLog::default());
+    let disk = Arc::new(Directory::new(dir, true));
+    let mut loaded = recover::LoadedLog::default();
     let damage = recover::load(&*disk, 0, false, &mut loaded).err();
     loaded.skip_missing();
     let (shared, ..) = Wal::from_loaded(disk, WalOptions { cache_bytes: 0, ..WalOptions::default() }, loaded);

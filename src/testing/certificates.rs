@@ -43,20 +43,25 @@ impl Certificates {
             let mut params = named("quorate test CA")?;
             (params.is_ca, params.key_usages) = (IsCa::Ca(BasicConstraints::Unconstrained), vec![KeyUsagePurpose::KeyCertSign]);
             let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-            let (server, client) = (KeyPair::generate()?, KeyPair::generate()?);
-            let (for_server, for_client) = (named("server")?.signed_by(&server, &ca)?, named("root")?.signed_by(&client, &ca)?);
+            let server = KeyPair::generate()?;
+            let client = KeyPair::generate()?;
+            let for_server = named("server")?.signed_by(&server, &ca)?;
+            let for_client = named("root")?.signed_by(&client, &ca)?;
             Ok::<_, rcgen::Error>([ca.pem(), for_server.pem(), server.serialize_pem(), for_client.pem(), client.serialize_pem()])
         };
-        let (mut files, mut paths) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut paths = Vec::new();
         for pem in generate().map_err(Error::failed)? {
             let (mut file, path) = crate::storage::files::in_memory("certificate")?;
             file.write_all(pem.as_bytes()).map_err(|err| Error::io("write", &path, err))?;
             files.push(file);
             paths.push(path);
         }
-        let (path, is_mutual) = (|at: usize| paths.get(at).cloned(), tls == TestTls::Mutual);
+        let path = |at: usize| paths.get(at).cloned();
+        let is_mutual = tls == TestTls::Mutual;
         let if_mutual = |at| path(at).filter(|_| is_mutual);
-        let (trusted_ca_file, client_cert_auth) = (if_mutual(0), is_mutual);
+        let trusted_ca_file = if_mutual(0);
+        let client_cert_auth = is_mutual;
         Ok(Certificates {
             server: TransportSecurity { cert_file: path(1), key_file: path(2), trusted_ca_file, client_cert_auth, ..Default::default() },
             client: TlsFiles { ca: path(0), cert: if_mutual(3), key: if_mutual(4) },

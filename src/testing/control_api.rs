@@ -173,7 +173,8 @@ impl<'a> ControlApi<'a> {
 }
 
 fn fault(fields: &mut Fields) -> Result<Fault> {
-    let (error, delay) = (fields.text("error")?.map(|text| etcd_error(&text)).transpose()?, fields.seconds("delay_seconds")?);
+    let error = fields.text("error")?.map(|text| etcd_error(&text)).transpose()?;
+    let delay = fields.seconds("delay_seconds")?;
     let ends_streams = fields.flag("end_streams")? == Some(true);
     let fault = match (fields.flag("lose_response")?, error, delay) {
         (None | Some(false), Some(error), _) if ends_streams => Fault::end_streams(error),

@@ -357,7 +357,8 @@ impl Controls {
 }
 
 pub(super) async fn until(goal: &str, mut is_reached: impl FnMut() -> bool) -> Result<()> {
-    let (deadline, began) = (Instant::now() + TIMEOUT, std::time::Instant::now());
+    let deadline = Instant::now() + TIMEOUT;
+    let began = std::time::Instant::now();
     while !is_reached() {
         if began.elapsed() < SPIN {
             std::thread::yield_now();

@@ -50,7 +50,8 @@ impl TestNodes {
         let dir = tempfile::tempdir().map_err(|err| Error::io("create a directory in", std::env::temp_dir(), err))?;
         let ports = (0..count).map(|_| Ok([Port::reserve()?, Port::reserve()?])).collect::<Result<Vec<_>>>()?;
         let join: Vec<_> = ports.iter().take(if count < 3 { 1 } else { 3 }).map(|[_, peer]| peer.address.to_string()).collect();
-        let (controls, mut slots) = (Arc::new(Controls::for_nodes()), Vec::new());
+        let controls = Arc::new(Controls::for_nodes());
+        let mut slots = Vec::new();
         for (at, ports) in ports.into_iter().enumerate() {
             let mut config = EmbedConfig {
                 join: join.clone(),

@@ -42,7 +42,8 @@ pub(super) fn names_issuer(der: &[u8], authority: &[u8]) -> bool {
 }
 
 fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let (value, bytes) = (attribute.attr_value(), attribute.as_slice());
+    let value = attribute.attr_value();
+    let bytes = attribute.as_slice();
     match value.tag() {
         Tag::Utf8String | Tag::PrintableString | Tag::Ia5String | Tag::NumericString => String::from_utf8(bytes.to_vec()).ok(),
         Tag::T61String => Some(String::from_utf8(bytes.to_vec()).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect())),
@@ -85,7 +86,8 @@ impl Hosts {
 
 /// A certificate's subject alternative names; `None` if it cannot be read.
 pub(super) fn hosts(der: &[u8]) -> Option<Hosts> {
-    let (certificate, mut hosts) = (parse(der)?, Hosts::default());
+    let certificate = parse(der)?;
+    let mut hosts = Hosts::default();
     for name in certificate.subject_alternative_name().ok()?.iter().flat_map(|names| &names.value.general_names) {
         match name {
             GeneralName::DNSName(name) => hosts.names.push((*name).to_owned()),

@@ -82,7 +82,8 @@ impl TrustedCertificates {
         if leaf.iter_extensions().any(|extension| extension.critical && !UNDERSTOOD.contains(&extension.oid)) {
             return Err(CertificateError::UnhandledCriticalExtension);
         }
-        let (refusal, signatures) = (Cell::new(None), Signatures(AtomicUsize::new(0)));
+        let refusal = Cell::new(None);
+        let signatures = Signatures(AtomicUsize::new(0));
         let trusted = self.0.iter().filter_map(|der| parse(der)).collect();
         let validator = Validator::with_policy_and_backend(trusted, GoRules { purpose, now, refusal: &refusal }, &signatures);
         let chain = validator.validate(leaf, &intermediates.iter().cloned().collect::<CertificateStore<'_>>());
@@ -166,7 +167,8 @@ impl GoRules<'_> {
 
 fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), CertificateError> {
     let time = |seconds: i64| UnixTime::since_unix_epoch(Duration::from_secs(seconds.try_into().unwrap_or(0)));
-    let (not_before, not_after) = (time(certificate.validity().not_before.timestamp()), time(certificate.validity().not_after.timestamp()));
+    let not_before = time(certificate.validity().not_before.timestamp());
+    let not_after = time(certificate.validity().not_after.timestamp());
     if now < not_before {
         return Err(CertificateError::NotValidYetContext { time: now, not_before });
     }

@@ -89,7 +89,8 @@ fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) 
 /// Whether a name is `domain`, or below it. A domain with a leading dot matches only the names below it, and an empty domain matches all
 /// names.
 fn is_in_domain(name: &str, domain: &str) -> bool {
-    let (name, domain) = (crate::dns::normalized(name), domain.to_ascii_lowercase());
+    let name = crate::dns::normalized(name);
+    let domain = domain.to_ascii_lowercase();
     name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.') || domain.is_empty() || domain.starts_with('.'))
 }
 
@@ -101,7 +102,9 @@ fn is_in_domain(name: &str, domain: &str) -> bool {
 pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
     let mut expected: BTreeSet<&[u8]> = [ANY_POLICY].into();
     // Three countdowns, in certificates: until a policy is required, until `anyPolicy` no longer counts, and until mappings are forbidden.
-    let (mut until_required, mut until_no_any, mut until_no_mapping) = (u32::MAX, u32::MAX, u32::MAX);
+    let mut until_required = u32::MAX;
+    let mut until_no_any = u32::MAX;
+    let mut until_no_mapping = u32::MAX;
     // Skip the trusted certificate, which is exempt from policy processing.
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();

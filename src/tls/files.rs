@@ -162,7 +162,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         std::fs::write(&path, "1").unwrap();
-        let (read, made) = (path.clone(), Arc::new(Mutex::new(0)));
+        let read = path.clone();
+        let made = Arc::new(Mutex::new(0));
         let count = made.clone();
         let watched = Watched::open(vec![path.clone()], move || {
             *count.lock().unwrap() += 1;
@@ -196,7 +197,8 @@ mod tests {
         let path = dir.path().join("file");
         std::fs::write(&path, "1").unwrap();
         let (answer, disk) = std::sync::mpsc::channel::<()>();
-        let (read, disk) = (path.clone(), Mutex::new(disk));
+        let read = path.clone();
+        let disk = Mutex::new(disk);
         let watched = Watched::open(vec![path.clone()], move || {
             let text = std::fs::read_to_string(&read).map_err(|err| Error::Config(err.to_string()))?;
             if text != "1" {

@@ -151,7 +151,8 @@ impl Signer for HandshakeSigner {
 
 /// The elements of a DER sequence.
 pub(crate) fn sequence(der: &[u8]) -> Option<Vec<Any<'_>>> {
-    let (mut rest, mut elements) = (Any::from_der(der).ok().filter(|(_, outer)| outer.tag() == Tag::Sequence)?.1.data, Vec::new());
+    let mut rest = Any::from_der(der).ok().filter(|(_, outer)| outer.tag() == Tag::Sequence)?.1.data;
+    let mut elements = Vec::new();
     while !rest.is_empty() {
         let (after, element) = Any::from_der(rest).ok()?;
         rest = after;

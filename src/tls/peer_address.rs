@@ -64,7 +64,8 @@ impl PeerAddresses {
             let valid: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
             return Err(format!("x509: certificate is valid for {}, not {ip}", valid.join(", ")));
         }
-        let (resolver, last) = (resolver(), lock(&self.matches).get(&ip).filter(|name| names.contains(name)).cloned());
+        let resolver = resolver();
+        let last = lock(&self.matches).get(&ip).filter(|name| names.contains(name)).cloned();
         if let Some(last) = last {
             if !matches!(timeout(REFRESH_TIMEOUT, self.find_match(&[last], ip, &resolver)).await, Ok(Ok(None))) {
                 return Ok(());
@@ -72,7 +73,8 @@ impl PeerAddresses {
             lock(&self.matches).remove(&ip);
         }
         let found = timeout(LOOKUP_TIMEOUT, self.find_match(&names, ip, &resolver)).await;
-        let (mismatch, mut matches) = (format!("tls: \"{ip}\" does not match any of DNSNames {names:?}"), lock(&self.matches));
+        let mismatch = format!("tls: \"{ip}\" does not match any of DNSNames {names:?}");
+        let mut matches = lock(&self.matches);
         match found.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(Some(name)) => {
                 if matches.len() >= MATCHES_MAX {
@@ -89,7 +91,8 @@ impl PeerAddresses {
     async fn has_address(&self, name: &str, ip: IpAddr, resolver: &Resolver) -> io::Result<bool> {
         let found = resolver.addresses_in_family(name, ip.is_ipv4()).await;
         if resolver.is_system && !found.as_ref().is_ok_and(|found| !found.is_empty()) {
-            let (turn, name) = (self.system_lookup.clone().lock_owned().await, name.to_owned());
+            let turn = self.system_lookup.clone().lock_owned().await;
+            let name = name.to_owned();
             let lookup = tokio::task::spawn_blocking(move || {
                 let _turn = turn;
                 (name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|found| found.ip() == ip))

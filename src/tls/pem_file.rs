@@ -5,7 +5,8 @@ use pem::Pem;
 
 pub(crate) fn blocks(file: &[u8]) -> Vec<Pem> {
     let text = String::from_utf8_lossy(file);
-    let (mut blocks, mut begun) = (Vec::new(), None);
+    let mut blocks = Vec::new();
+    let mut begun = None;
     for line in text.lines().map(|line| line.trim_start_matches('\u{feff}')) {
         if line.starts_with("-----BEGIN ") {
             begun = Some(String::new());

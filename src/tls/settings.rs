@@ -226,7 +226,8 @@ impl Settings {
     /// Loads a certificate chain and its key.
     fn identity(&self, cert_name: &str, key_name: &str, cert: Option<&Path>, key: Option<&Path>) -> Result<Arc<SingleCertAndKey>> {
         let missing = |name: &str| Error::Config(format!("{} is not set", self.named(name)));
-        let (cert, key) = (cert.ok_or_else(|| missing(cert_name))?, key.ok_or_else(|| missing(key_name))?);
+        let cert = cert.ok_or_else(|| missing(cert_name))?;
+        let key = key.ok_or_else(|| missing(key_name))?;
         let chain = self.certificates(cert_name, cert)?;
         if let Some((from, until)) = chain.first().and_then(|first| certificate::validity(first)) {
             let now = SystemTime::now();

@@ -50,7 +50,8 @@ fn config(dir: &Path, ca: &Ca) -> Config {
 
 #[tokio::test]
 async fn common_name_comes_from_the_client_certificate() {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("a CA");
     let mut config = config(dir.path(), &ca);
     let ca_file = dir.path().join("ca.crt");
     let acceptor = Tls::open(&config).unwrap().client.unwrap();
@@ -69,7 +70,8 @@ async fn common_name_comes_from_the_client_certificate() {
 #[tokio::test]
 async fn trusted_self_signed_certificate_is_accepted() {
     use rcgen::ExtendedKeyUsagePurpose::{Any, ClientAuth, ServerAuth};
-    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("a CA");
     let mut config = config(dir.path(), &ca);
     let server = |host| Ca::self_signed("a server", &[host], ServerAuth);
     let client = |purpose| Ca::self_signed("alice", &[], purpose);
@@ -106,8 +108,10 @@ fn trusted_certificate_is_checked_for_validity_and_purpose() {
 /// A client whose own certificate is trusted must not be able to issue other certificates.
 #[tokio::test]
 async fn only_a_ca_signs_certificates() {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
-    let (mut config, alice) = (config(dir.path(), &ca), Ca::new_with("alice", rcgen::IsCa::ExplicitNoCa));
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("a CA");
+    let mut config = config(dir.path(), &ca);
+    let alice = Ca::new_with("alice", rcgen::IsCa::ExplicitNoCa);
     let ca_file = dir.path().join("ca.crt");
     let trusted = dir.path().join("trusted.crt");
     replace(&trusted, &(ca.pem.clone() + &alice.pem));
@@ -121,7 +125,8 @@ async fn only_a_ca_signs_certificates() {
 
 #[tokio::test]
 async fn refused_client_receives_the_reason() {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("a CA"));
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("a CA");
     let mut config = config(dir.path(), &ca);
     config.client_transport_security.allowed_cn = vec!["alice".into()];
     let acceptor = Tls::open(&config).unwrap().client.unwrap();
@@ -229,7 +234,9 @@ fn oversized_key_is_refused_even_if_it_is_not_needed() {
 #[test]
 fn revocation_lists_in_all_forms() {
     let ca = Ca::new("a CA");
-    let (first, second, valid) = (ca.sign("a", &[]), ca.sign("b", &[]), ca.sign("c", &[]));
+    let first = ca.sign("a", &[]);
+    let second = ca.sign("b", &[]);
+    let valid = ca.sign("c", &[]);
     let check = |file: &[u8], signed: &Signed| {
         use rustls::pki_types::{CertificateDer, pem::PemObject};
         let der = CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap();
@@ -264,7 +271,8 @@ async fn generated_certificates() {
         tls.open_generated(&config).unwrap();
         tls
     };
-    let (a, b) = (member("a"), member("b"));
+    let a = member("a");
+    let b = member("b");
     let (stream, answer) = shake(a.peer.as_ref().unwrap(), b.connector.as_ref().unwrap()).await;
     assert!(stream.is_some() && answer.is_ok());
 

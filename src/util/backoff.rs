@@ -92,7 +92,8 @@ mod tests {
 
     #[test]
     fn sequence_restarts_after_a_run_longer_than_the_maximum() {
-        let (mut backoff, mut now) = (Backoff::new(10 * MS, 300 * MS), Instant::now());
+        let mut backoff = Backoff::new(10 * MS, 300 * MS);
+        let mut now = Instant::now();
         let delays = [0, 0, 300, 301, 0].map(|run_ms: u32| {
             now += run_ms * MS;
             let delay = backoff.next_delay_at(now);

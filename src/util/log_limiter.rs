@@ -48,7 +48,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn admits_one_line_a_second() {
-        let (limiter, began) = (LogLimiter::default(), Instant::now());
+        let limiter = LogLimiter::default();
+        let began = Instant::now();
         let mut admitted = Vec::new();
         for ms in [0, 1, 999, 1000, 1500, 5000, 6000] {
             tokio::time::sleep_until(began + Duration::from_millis(ms)).await;

@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn activity_expires_after_idle_second() {
-        let (mut activity, at) = (Activity::default(), Duration::from_millis);
+        let mut activity = Activity::default();
+        let at = Duration::from_millis;
         let samples = [(100, 7), (200, 7), (300, 8), (400, 9), (1399, 9), (1400, 9), (2000, 10)];
         assert_eq!(samples.map(|(ms, number)| activity.is_recent(at(ms), number)), [false, false, true, true, true, false, true]);
     }

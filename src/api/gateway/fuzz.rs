@@ -24,7 +24,8 @@ pub fn json_gateway(input: &[u8]) {
 }
 
 fn split(body: &[u8], chunk: usize) -> Result<Vec<Bytes>, String> {
-    let (mut values, mut found) = (Values::default(), Vec::new());
+    let mut values = Values::default();
+    let mut found = Vec::new();
     for chunk in body.chunks(chunk) {
         values.push(chunk);
         while let Some(value) = values.next()? {

@@ -22,7 +22,9 @@ async fn start(access: Access) -> TestServer {
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
     let addr = listener.local_addr().unwrap();
     let options = ServeOptions { max_concurrent_streams: 100, keepalive: None };
-    let (state, metrics, limits) = (Arc::new(State::default()), Metrics::new("3.7.4", "3.7"), Limits::new(options));
+    let state = Arc::new(State::default());
+    let metrics = Metrics::new("3.7.4", "3.7");
+    let limits = Limits::new(options);
     let grpc = app(&state, &metrics).grpc;
     let gateway = Gateway::new(pipe_server(grpc.clone().unwrap()), LIMIT - MESSAGE_OVERHEAD).unwrap();
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS).with_access(access).with_gateway(Some(gateway));
@@ -299,7 +301,8 @@ impl Checks for CertificateAuth {
 
 #[tokio::test]
 async fn client_certificate_login_is_rejected() {
-    let (state, metrics) = (Arc::new(State::default()), Metrics::new("3.7.4", "3.7"));
+    let state = Arc::new(State::default());
+    let metrics = Metrics::new("3.7.4", "3.7");
     let gateway = Gateway::new(pipe_server(app(&state, &metrics).grpc.unwrap()), LIMIT).unwrap();
     let http = Http::new(Arc::new(CertificateAuth(state)), metrics, VERSIONS).with_gateway(Some(gateway));
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });

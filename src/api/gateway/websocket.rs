@@ -92,7 +92,10 @@ pub(in crate::api) fn upgrade<B>(
     if let (Some(headers), Some(token)) = (call.headers_mut(), authorization(request.headers())) {
         headers.insert(AUTHORIZATION, token);
     }
-    let (gateway, path, usage, upgraded) = (gateway.clone(), path.to_owned(), usage.clone(), hyper::upgrade::on(request));
+    let gateway = gateway.clone();
+    let path = path.to_owned();
+    let usage = usage.clone();
+    let upgraded = hyper::upgrade::on(request);
     let session: BoxFuture<'static, ()> = Box::pin(async move {
         let Ok(upgraded) = upgraded.await else { return };
         let config = WebSocketConfig::default().read_buffer_size(READ_BUFFER_BYTES);

@@ -85,7 +85,8 @@ impl ServerCall {
         let request = Req::decode(message).map_err(undecodable)?;
         let mut admitted = self.admitted.take();
         let caller = admitted.as_mut().map(|admitted| std::mem::take(&mut admitted.caller)).unwrap_or_default();
-        let (headers, certificate) = (std::mem::take(&mut self.headers), self.open.usage.certificate().cloned());
+        let headers = std::mem::take(&mut self.headers);
+        let certificate = self.open.usage.certificate().cloned();
         let mut info = CallInfo { headers, caller, certificate, admitted };
         if self.is_late && info.admitted.is_some() {
             Box::pin(info.identify_again()).await?;

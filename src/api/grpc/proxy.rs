@@ -61,7 +61,8 @@ pub(super) fn serve(
             Err(Failure::Reset) => return,
         };
         let (head, body) = response.into_parts();
-        let (code, end) = (status_code(&head.headers), body.is_end_stream());
+        let code = status_code(&head.headers);
+        let end = body.is_end_stream();
         let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), end) else { return };
         if end {
             return in_flight.finish(code.unwrap_or(Code::Unknown));
@@ -106,7 +107,8 @@ async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFligh
 /// Adapts a streaming request body for tonic. The service buffers incomplete messages, so they are counted here.
 fn incoming(mut body: RequestBody, in_flight: Arc<InFlight>, usage: &Arc<ConnectionUsage>) -> Body {
     let mut counter = MessageCounter::default();
-    let (usage, mut partial) = (usage.clone(), usage.partial());
+    let usage = usage.clone();
+    let mut partial = usage.partial();
     Body::new(StreamBody::new(stream::poll_fn(move |cx| {
         body.poll_data(cx).map(|data| {
             let data = data?.map_err(|err| Status::cancelled(err.to_string())).and_then(|data| {

@@ -218,7 +218,8 @@ async fn a_reset_drops_the_handler() {
 #[tokio::test]
 async fn panic_closes_only_its_connection() {
     let server = TestServer::start().await;
-    let (one, other) = (server.connect().await, server.connect().await);
+    let one = server.connect().await;
+    let other = server.connect().await;
     assert!(post(&one, request("/etcdserverpb.KV/DeleteRange"), vec![Bytes::from_static(b"\0\0\0\0\0")]).await.is_err());
     assert_eq!(post(&other, request(PUT), vec![message(&put("k", ""))]).await.unwrap().status(), (0, ""));
 }

@@ -93,12 +93,14 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
             Some(0) => decoded(string(&mut fields)?)? == NAME,
             Some(index) => index == NAME_INDEX,
         };
-        let (at, value) = (end - fields.len(), string(&mut fields)?);
+        let at = end - fields.len();
+        let value = string(&mut fields)?;
         if is_authority {
             break (at, value);
         }
     };
-    let (text, is_huffman) = (decoded(value)?, value.0);
+    let text = decoded(value)?;
+    let is_huffman = value.0;
     if Authority::try_from(&text[..]).is_ok() {
         return None;
     }
@@ -167,7 +169,8 @@ pub(super) mod tests {
 
     /// A literal `:authority` that the decoder adds to its table.
     pub fn field(value: &str, is_huffman: bool) -> Vec<u8> {
-        let (mut field, mut bytes) = (vec![0x41], Vec::new());
+        let mut field = vec![0x41];
+        let mut bytes = Vec::new();
         if is_huffman {
             httlib_huffman::encode(value.as_bytes(), &mut bytes).unwrap();
         } else {
@@ -178,7 +181,8 @@ pub(super) mod tests {
     }
 
     fn filtered(input: &[u8], chunk: usize) -> (Vec<u8>, bool) {
-        let (mut filter, mut out) = (AuthorityFilter::new(), BytesMut::new());
+        let mut filter = AuthorityFilter::new();
+        let mut out = BytesMut::new();
         input.chunks(chunk).for_each(|chunk| filter.push(chunk, &mut out));
         (out.to_vec(), filter.is_done())
     }

@@ -131,7 +131,9 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_MAX)
         .max_send_buffer_size(SEND_BUFFER);
-    let (is_tls, is_pipe, meter) = (io.is_tls(), io.is_pipe(), io.meter(usage.headers()));
+    let is_tls = io.is_tls();
+    let is_pipe = io.is_pipe();
+    let meter = io.meter(usage.headers());
     let out = io.gather();
     let mut handshake = pin!(builder.handshake(io));
     let handshake = poll_fn(|cx| {

@@ -197,7 +197,8 @@ async fn large_headers_are_counted_until_the_call_finishes() {
     let server = TestServer::start().await;
     let client = server.connect().await;
     let hang = |size: usize| {
-        let (client, request) = (client.clone(), request(PUT).header("token", "x".repeat(size)));
+        let client = client.clone();
+        let request = request(PUT).header("token", "x".repeat(size));
         async move { post(&client, request, vec![put("hang")]).await }
     };
     let one = tokio::spawn(hang(1 << 20));
@@ -314,7 +315,8 @@ async fn held_streamed_responses_are_bounded() {
 /// Connections are served on every thread, and no thread outlives the listener.
 #[tokio::test]
 async fn several_threads_serve() {
-    let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
+    let state = Arc::new(State::default());
+    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -338,7 +340,8 @@ async fn several_threads_serve() {
 
 #[tokio::test]
 async fn held_responses_are_bounded_across_connections() {
-    let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
+    let state = Arc::new(State::default());
+    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
     let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
     Arc::get_mut(&mut limits).unwrap().held_max = 2 << 20;
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
@@ -466,7 +469,8 @@ async fn pings_detect_a_dead_peer() {
 
 #[tokio::test]
 async fn too_many_connections() {
-    let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
+    let state = Arc::new(State::default());
+    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
     let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     Arc::get_mut(&mut limits).unwrap().connections_max = 2;
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
@@ -538,7 +542,8 @@ async fn dropped_server_releases_everything() {
 async fn unix_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
-    let (state, metrics) = (Arc::new(State::default()), crate::metrics::Metrics::new("3.7.4", "3.7"));
+    let state = Arc::new(State::default());
+    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     // A stale socket is replaced; a socket in use or another kind of file is not.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
@@ -580,7 +585,8 @@ async fn plain_http_on_the_same_port() {
 async fn unfinished_requests_are_counted() {
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     let usage = ConnectionUsage::new(limits.clone());
-    let (mut one, mut other) = (usage.partial(), usage.partial());
+    let mut one = usage.partial();
+    let mut other = usage.partial();
     assert!(one.grow(PARTIAL_BYTES_MAX - 10).is_ok() && other.grow(10).is_ok() && other.grow(1).is_err());
     drop(one);
     assert!(usage.partial().grow(PARTIAL_BYTES_MAX - 11).is_ok() && other.grow(1).is_ok());

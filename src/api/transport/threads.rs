@@ -78,7 +78,8 @@ impl ConnectionThread {
             .thread_name(format!("{name}-long"))
             .build()
             .map_err(failed)?;
-        let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
+        let handle = runtime.handle().clone();
+        let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let serve = move || {
             environment::set_connection_runtime(Some(runtime.handle().clone()));
@@ -121,7 +122,8 @@ mod tests {
     #[test]
     fn remaining_tasks_are_dropped_with_the_threads() {
         let threads = ConnectionThreads::start("test", 2).unwrap();
-        let (_own, other) = (threads.next(), threads.next());
+        let _own = threads.next();
+        let other = threads.next();
         let (dropped, wait) = std::sync::mpsc::channel::<()>();
         other.0.unwrap().spawn(async move {
             let _dropped = dropped;

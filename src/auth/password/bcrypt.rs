@@ -50,7 +50,8 @@ fn parse(hash: &[u8]) -> Option<(u32, Salt, Digest)> {
     let [b'$', b'2', b'a' | b'b' | b'x' | b'y', b'$', tens @ b'0'..=b'3', ones @ b'0'..=b'9', b'$', rest @ ..] = hash else { return None };
     let cost = u32::from(tens - b'0') * 10 + u32::from(ones - b'0');
     let (salt, digest) = rest.split_at_checked(22)?;
-    let (salt, digest) = (BASE64.decode(salt).ok()?, BASE64.decode(digest).ok()?);
+    let salt = BASE64.decode(salt).ok()?;
+    let digest = BASE64.decode(digest).ok()?;
     BCRYPT_COSTS.contains(&cost).then_some((cost, salt.try_into().ok()?, digest.try_into().ok()?))
 }
 
@@ -65,7 +66,8 @@ fn digest(password: &[u8], cost: u32, salt: Salt) -> Digest {
     }
     let mut digest = [0; DIGEST_BYTES];
     let blocks = PLAIN.as_chunks::<8>().0.iter().flat_map(|block| {
-        let (left, right) = (u64::from_be_bytes(*block) >> 32, u64::from_be_bytes(*block) as u32);
+        let left = u64::from_be_bytes(*block) >> 32;
+        let right = u64::from_be_bytes(*block) as u32;
         let [left, right] = (0..64).fold([left as u32, right], |block, _| state.bc_encrypt(block));
         (u64::from(left) << 32 | u64::from(right)).to_be_bytes()
     });

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn digests_differ_by_key_and_by_parts() {
-        let (one, other) = (Recent::<(), u8>::new(1), Recent::<(), u8>::new(1));
+        let one = Recent::<(), u8>::new(1);
+        let other = Recent::<(), u8>::new(1);
         assert_eq!(one.digest(&[b"ab", b"c"]), one.digest(&[b"ab", b"c"]));
         assert_ne!(one.digest(&[b"ab", b"c"]), one.digest(&[b"a", b"bc"]));
         assert_ne!(one.digest(&[b"ab", b"c"]), other.digest(&[b"ab", b"c"]));

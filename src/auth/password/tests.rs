@@ -34,7 +34,8 @@ fn go_hashes_verify() {
 #[test]
 fn hashes_use_go_format() {
     for password in [&b""[..], b"secret", b"nul\0inside", &[0xff; PASSWORD_BYTES_MAX]] {
-        let (hash, other) = (hash(password, COST).unwrap(), hash(password, COST).unwrap());
+        let other = hash(password, COST).unwrap();
+        let hash = hash(password, COST).unwrap();
         assert!(hash.starts_with(b"$2a$04$") && hash.len() == 60);
         assert!(verify(password, &hash) && !verify(b"Secret", &hash));
         assert_ne!(hash, other, "a salt was used twice");
@@ -107,7 +108,8 @@ impl Gate {
 }
 
 fn pool(threads: usize) -> (Arc<Gate>, Arc<PasswordPool>) {
-    let (gate, runtime) = (Arc::new(Gate::default()), Handle::current());
+    let gate = Arc::new(Gate::default());
+    let runtime = Handle::current();
     let ours = gate.clone();
     let spawn = move |work: Work| {
         let gate = ours.clone();
@@ -156,7 +158,8 @@ async fn concurrent_logins_share_one_check() {
 async fn correct_password_is_cached_until_expiry() {
     let (gate, pool) = pool(1);
     gate.open();
-    let (old, new) = (hash(b"secret", COST).unwrap(), hash(b"changed", COST).unwrap());
+    let old = hash(b"secret", COST).unwrap();
+    let new = hash(b"changed", COST).unwrap();
     for (password, hash, is_right, begun) in [
         ("secret", &old, true, 1),
         ("secret", &old, true, 1),
@@ -179,11 +182,13 @@ async fn correct_password_is_cached_until_expiry() {
 #[tokio::test]
 async fn waiting_is_bounded() {
     let (gate, pool) = pool(1);
-    let (known, hash) = (hash(b"known", COST).unwrap(), hash(b"secret", COST).unwrap());
+    let known = hash(b"known", COST).unwrap();
+    let hash = hash(b"secret", COST).unwrap();
     let now = Instant::now();
     pool.verified.insert(pool.verified.digest(&[&known, b"known"]), (), now + CACHE_TTL, now);
     let login = || {
-        let (pool, hash) = (pool.clone(), hash.clone());
+        let pool = pool.clone();
+        let hash = hash.clone();
         tokio::spawn(async move { pool.verify(b"secret", &hash).await })
     };
     let mut logins: Vec<_> = (0..=WAITING_MAX).map(|_| login()).collect();

@@ -117,7 +117,9 @@ fn keys_are_read_and_written_as_granted() {
     assert_eq!(store.check_range(&alice, b"a", b"d"), Ok(()));
     assert_eq!(store.check_range(&alice, b"a", b"\0"), Err(ApplyError::PermissionDenied));
     let put = |key: &'static str, lease, prev_kv| PutRequest { key: key.into(), lease, prev_kv, ..Default::default() };
-    let (none, of_b, of_c) = (leases(&[]), leases(&["b"]), leases(&["b", "c"]));
+    let none = leases(&[]);
+    let of_b = leases(&["b"]);
+    let of_c = leases(&["b", "c"]);
     for (request, leases, outcome) in [
         (put("b", 0, true), &none, Ok(())),
         (put("a", 0, false), &none, Err(ApplyError::PermissionDenied)),

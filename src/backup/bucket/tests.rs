@@ -67,7 +67,8 @@ fn dropped_writer_aborts_upload() {
         let stop = CancellationToken::new();
         let options = [("aws_access_key_id", "a"), ("aws_secret_access_key", "hunter2"), ("aws_region", "r")];
         let bucket = Bucket::open("s3://bucket", &StoreOptions::new(options), &stop).unwrap();
-        let (allowed, aborted) = (Arc::new(tokio::sync::Semaphore::new(0)), CancellationToken::new());
+        let allowed = Arc::new(tokio::sync::Semaphore::new(0));
+        let aborted = CancellationToken::new();
         let upload: Box<dyn MultipartUpload> = Box::new(PendingUpload { allowed: allowed.clone(), aborted: aborted.clone() });
         let client = bucket.client.clone();
         let writer = ObjectWriter {

@@ -168,7 +168,8 @@ fn as_table(listing: &Listing) -> String {
     for backup in &listing.backups {
         let BackupInfo { name, created, revision, bytes, .. } = backup;
         let cluster = cluster(backup).unwrap_or_else(|| "unknown".into());
-        let (created, soundness) = (time(*created), soundness(&backup.soundness));
+        let created = time(*created);
+        let soundness = soundness(&backup.soundness);
         let _ = writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  {soundness}");
     }
     if listing.backups.is_empty() {
@@ -196,7 +197,8 @@ fn as_json(listing: &Listing) -> String {
         })
     });
     let last = listing.last_try.as_ref().map(|last| {
-        let (made, error) = (last.outcome.as_ref().ok(), last.outcome.as_ref().err());
+        let made = last.outcome.as_ref().ok();
+        let error = last.outcome.as_ref().err();
         serde_json::json!({ "at": time(last.at), "made": made, "error": error })
     });
     format!("{}\n", serde_json::json!({ "backups": backups.collect::<Vec<_>>(), "last_try": last }))

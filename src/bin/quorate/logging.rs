@@ -182,7 +182,9 @@ impl Visit for EventFields {
 }
 
 fn json_line(metadata: &Metadata<'_>, fields: &EventFields, now: SystemTime) -> String {
-    let (level, caller, msg) = (level_name(metadata), quoted(&caller(metadata, fields)), quoted(&fields.message));
+    let level = level_name(metadata);
+    let caller = quoted(&caller(metadata, fields));
+    let msg = quoted(&fields.message);
     format!("{{\"level\":\"{level}\",\"ts\":\"{}\",\"caller\":{caller},\"msg\":{msg}{}}}\n", timestamp(now), fields.json)
 }
 

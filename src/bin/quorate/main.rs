@@ -204,7 +204,8 @@ fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
         let _inside = runtime.enter();
         signal(kind).map_err(|error| failed("the signal handler", &error))
     };
-    let (mut term, mut int) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let mut term = listen(SignalKind::terminate())?;
+    let mut int = listen(SignalKind::interrupt())?;
     let wait = move || {
         runtime.block_on(async move {
             let (first, _) = next(&mut term, &mut int).await;

@@ -69,7 +69,8 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
     for (name, path) in [("ca_file", &tls.ca), ("cert_file", &tls.cert), ("key_file", &tls.key)] {
         path.iter().for_each(|path| ready[name] = path.to_string_lossy().into());
     }
-    let (signal, stdin_closed) = (super::watch_signals()?, watch_stdin()?);
+    let signal = super::watch_signals()?;
+    let stdin_closed = watch_stdin()?;
     print(&format!("{ready}\n"))?;
     let parent_exited = async {
         while getppid() == parent {

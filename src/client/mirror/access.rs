@@ -97,7 +97,8 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
     let mut changes = shared.changes.subscribe();
     loop {
         changes.mark_unchanged();
-        let (mut is_refused, mut is_behind) = (false, false);
+        let mut is_refused = false;
+        let mut is_behind = false;
         if let Some(copy) = shared.copy() {
             is_refused = copy.access.check(shared).await;
             is_behind = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
@@ -137,7 +138,8 @@ impl LocalCopy {
         if self.public_revision(shared) == 0 {
             return None;
         }
-        let (changed, mut updated) = (self.access.changed.load(Ordering::SeqCst), shared.updated.subscribe());
+        let changed = self.access.changed.load(Ordering::SeqCst);
+        let mut updated = shared.updated.subscribe();
         let is_refused = async {
             if shared.checks_access && self.access.is_due(changed) {
                 shared.check_requested.notify_one();

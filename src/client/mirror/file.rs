@@ -73,7 +73,9 @@ impl Frame {
     /// Consumes the next frame. Returns `None` at the end of the file, or at a torn frame.
     fn read(rest: &mut Bytes) -> Result<Option<Frame>, String> {
         let Some(mut head) = rest.get(..HEAD_BYTES) else { return Ok(None) };
-        let (len, body_crc, head_crc) = (head.get_u32_le() as usize, head.get_u32_le(), head.get_u32_le());
+        let len = head.get_u32_le() as usize;
+        let body_crc = head.get_u32_le();
+        let head_crc = head.get_u32_le();
         if head_crc != crc32c(&rest[..8]) {
             // After a crash, the file may have been extended with zeros instead of the data.
             return if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err("a frame header has a wrong checksum".into()) };
@@ -95,13 +97,16 @@ impl Frame {
 pub(super) fn load(dir: &Path, origin: &[u8]) -> Result<Option<(Replica, Stamp)>> {
     let path = dir.join(NAME);
     let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
-    let (len, mut rest) = (bytes.len(), Bytes::from(bytes));
+    let len = bytes.len();
+    let mut rest = Bytes::from(bytes);
     let damaged = |rest: &Bytes, what: String| Error::Corrupt { path: path.clone(), offset: Some((len - rest.len()) as u64), what };
     if !rest.starts_with(MAGIC) {
         return Err(damaged(&rest, "it is not a mirror in format 1".into()));
     }
     rest.advance(MAGIC.len());
-    let (mut pairs, mut loaded, mut is_first) = (Vec::new(), None::<(Replica, Stamp)>, true);
+    let mut pairs = Vec::new();
+    let mut loaded = None::<(Replica, Stamp)>;
+    let mut is_first = true;
     while let Some(frame) = Frame::read(&mut rest).map_err(|what| damaged(&rest, what))? {
         if std::mem::take(&mut is_first) && frame.origin != origin {
             tracing::warn!(path = %path.display(), "discarded the mirror on disk: it belongs to another store, or to other prefixes");
@@ -152,7 +157,8 @@ impl MirrorFile {
         let hits = RangeScan::new(&RangeRequest::prefix(""), pin.at(), usize::MAX).run(pin)?.hits;
         write_whole_with(dir, NAME, |file| {
             file.write_all(MAGIC)?;
-            let (mut frame, mut bytes) = (Frame { origin, ..Frame::default() }, 0);
+            let mut frame = Frame { origin, ..Frame::default() };
+            let mut bytes = 0;
             for hit in hits {
                 bytes += hit.len;
                 frame.pairs.push(hit.fetch(Some(pin), false).map_err(io::Error::other)?.to_bytes());

@@ -56,7 +56,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
 async fn keep_following(shared: &Shared) {
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let (member, began) = (shared.client.own_member(), Instant::now());
+        let member = shared.client.own_member();
+        let began = Instant::now();
         let outcome = tokio::select! {
             outcome = follow(shared, member.clone()) => outcome,
             () = shared.client.own_member_changed(member.as_ref()) => continue,
@@ -114,9 +115,13 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
 
 /// Lists all prefixes at one revision.
 async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
-    let (mut kvs, mut seen, mut revision, mut bytes) = (Vec::new(), Vec::new(), 0, 0);
+    let mut kvs = Vec::new();
+    let mut seen = Vec::new();
+    let mut revision = 0;
+    let mut bytes = 0;
     for prefix in &shared.prefixes {
-        let (mut pages, first) = (shared.client.pages(RangeRequest::prefix(prefix).with_revision(revision))?, kvs.len());
+        let mut pages = shared.client.pages(RangeRequest::prefix(prefix).with_revision(revision))?;
+        let first = kvs.len();
         while let Some(page) = pages.next().await? {
             bytes += page.iter().map(size_of_pair).sum::<usize>();
             shared.check_size(bytes)?;
@@ -149,7 +154,8 @@ async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
 /// the store's revision has decreased.
 async fn confirm(shared: &Shared, source: &Source, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
     shared.client.sleep(pause).await?;
-    let (began, before) = (SystemTime::now(), source.store_revision().max(shared.revision_of(&read(&shared.source))));
+    let began = SystemTime::now();
+    let before = source.store_revision().max(shared.revision_of(&read(&shared.source)));
     let key = shared.prefixes.first().map(first_key).unwrap_or_default();
     let revision = revision_of(&shared.client.range(RangeRequest::key(key).with_count_only(true)).await?.header);
     Ok((revision >= before).then_some((began, revision)))
@@ -179,9 +185,11 @@ struct Follower<'a> {
 
 impl Follower<'_> {
     async fn run(&mut self) -> Result<()> {
-        let (shared, source) = (self.shared, self.source.clone());
+        let shared = self.shared;
+        let source = self.source.clone();
         let mut confirming = pin!(confirm(shared, &source, Duration::ZERO));
-        let (mut retry_backoff, mut retry_at) = (PROGRESS_BACKOFF, None);
+        let mut retry_backoff = PROGRESS_BACKOFF;
+        let mut retry_at = None;
         loop {
             self.apply()?;
             if !self.request_progress() {
@@ -323,7 +331,8 @@ impl Shared {
 
     /// Switches reads to `source`, unless it is behind the current source and `is_forced` is not set. Returns whether it switched.
     pub(super) fn install(&self, source: Source, is_forced: bool) -> bool {
-        let (mut current, revision) = (write(&self.source), source.store_revision());
+        let mut current = write(&self.source);
+        let revision = source.store_revision();
         if !is_forced && revision < self.revision_of(&current) {
             return false;
         }

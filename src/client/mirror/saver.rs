@@ -75,7 +75,8 @@ impl MirrorSaver {
             }
             Ok(Arc::new(saver))
         });
-        let (saver, stop) = (saver.await?, CancellationToken::new());
+        let saver = saver.await?;
+        let stop = CancellationToken::new();
         Ok(MirrorSaver { task: tokio::spawn(run(saver.clone(), stop.clone())), saver, stop: stop.drop_guard() })
     }
 
@@ -92,7 +93,8 @@ impl MirrorSaver {
 }
 
 async fn run(saver: Arc<Saver>, stop: CancellationToken) {
-    let (mut updated, failures) = (saver.shared.updated.subscribe(), LogLimiter::default());
+    let mut updated = saver.shared.updated.subscribe();
+    let failures = LogLimiter::default();
     loop {
         let is_last = stop.run_until_cancelled(updated.changed()).await.is_none();
         let saving = saver.clone();
@@ -131,7 +133,8 @@ impl Saver {
 
     fn save(&self, is_last: bool) -> Result<()> {
         let confirmed = self.shared.confirmed.load(Ordering::Acquire);
-        let (source, mut saved) = (read(&self.shared.source).clone(), lock(&self.saved));
+        let source = read(&self.shared.source).clone();
+        let mut saved = lock(&self.saved);
         let copy = match source {
             Source::Copy(copy) => copy,
             Source::Loading => return Ok(()),
@@ -162,7 +165,8 @@ impl Saver {
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,
             Some(earlier) => {
-                let (first, mut changes) = (Stamp { revision: stamp.public, confirmed: 0, ..stamp }, Vec::new());
+                let first = Stamp { revision: stamp.public, confirmed: 0, ..stamp };
+                let mut changes = Vec::new();
                 earlier.changes_upto(stamp.revision, |change| changes.push(change))?;
                 let mut file = MirrorFile::create(&self.dir, self.origin(), &earlier, first)?;
                 file.append(changes, stamp).map(|()| file)?

@@ -61,7 +61,9 @@ impl MirrorWatch {
         let mut session = copy.replica.watch();
         session.create(&WatchCreateRequest { start_revision: start, watch_id: 0, fragment: false, ..request.clone() });
         let Poll::Ready(Ok(created)) = session.poll_next(&mut Context::from_waker(Waker::noop())) else { return None };
-        let (mirror, request, mut seen) = (mirror.clone(), request.clone().with_start_revision(start), SeenHistory::default());
+        let mirror = mirror.clone();
+        let request = request.clone().with_start_revision(start);
+        let mut seen = SeenHistory::default();
         seen.record_start(start, public);
         let state = State::Local(Box::new(LocalWatch { copy, session, held: None }));
         (!created.canceled).then_some(MirrorWatch { mirror, state, start, created_at: public, request, seen, client })

@@ -66,7 +66,8 @@ pub(crate) struct TokenVersion(u64);
 impl Credentials {
     pub fn new(name: &str, password: &Secret) -> Credentials {
         let user = || {
-            let (token, authenticating) = (Mutex::default(), tokio::sync::Mutex::new(()));
+            let token = Mutex::default();
+            let authenticating = tokio::sync::Mutex::new(());
             Arc::new(User { name: name.to_owned(), password: password.clone(), token, authenticating })
         };
         Credentials((!name.is_empty()).then(user))

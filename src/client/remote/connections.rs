@@ -57,7 +57,8 @@ impl Connections {
         for url in configured.borrow().iter() {
             connector.check(url).map_err(|why| Error::Config(format!("the endpoint {url}: {why}")))?;
         }
-        let (state, connecting) = (Mutex::default(), tokio::sync::Mutex::new(()));
+        let state = Mutex::default();
+        let connecting = tokio::sync::Mutex::new(());
         Ok(Connections { configured, state, connecting, connector, connect_timeout: options.connect_timeout })
     }
 

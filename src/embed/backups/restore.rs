@@ -87,7 +87,9 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     if config.backend != Backend::Embedded {
         return Err(Error::Config("KV_BACKEND is etcd; a backup can only be restored to a node with an embedded store".into()));
     }
-    let (peer_url, client_url, name) = (config.peer_url()?, config.client_url()?, config.hostname.clone());
+    let peer_url = config.peer_url()?;
+    let client_url = config.client_url()?;
+    let name = config.hostname.clone();
     let data_dir = &config.data_dir;
     let is_new = !data_dir.exists();
     let _hold = lock_dir(data_dir)?;
@@ -97,7 +99,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let working = data_dir.join(RESTORING);
     if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
 
-    let (peer, client) = (peer_url.to_string(), client_url.to_string());
+    let peer = peer_url.to_string();
+    let client = client_url.to_string();
     let cluster = rand::random();
     let made = || -> Result<(Restored, Option<PathBuf>)> {
         make_dir(&working)?;
@@ -182,7 +185,8 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
 fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Result<()> {
     for (from, to) in done.iter().rev() {
         if let Err(err) = fs::rename(to, from) {
-            let (from, to) = (from.display(), to.display());
+            let from = from.display();
+            let to = to.display();
             let what = format!("the restore has failed: {why}; and it could not be undone: {err}. Rename {to} back to {from}");
             return Err(Error::Failed(what));
         }
@@ -220,7 +224,8 @@ mod tests {
     #[test]
     fn restored_node_is_bound_to_new_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, data_dir) = (backup(dir.path()), dir.path().join("data"));
+        let file = backup(dir.path());
+        let data_dir = dir.path().join("data");
         let first = restore(&file, &config(&data_dir), 100).unwrap();
         assert_eq!((first.server.backup_revision, first.server.revision, first.server.from_cluster_id), (1, 101, 7));
         assert_eq!(first.server.aside, None);
@@ -249,7 +254,8 @@ mod tests {
     #[test]
     fn interrupted_restore_can_be_repeated() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, data_dir) = (backup(dir.path()), dir.path().join("data"));
+        let file = backup(dir.path());
+        let data_dir = dir.path().join("data");
         let aside = data_dir.join("old-before");
         for cut_off in 1..=3 {
             let _ = fs::remove_dir_all(&data_dir);
@@ -276,7 +282,8 @@ mod tests {
     #[test]
     fn failed_restore_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, data_dir) = (dir.path().join("no backup"), dir.path().join("data"));
+        let file = dir.path().join("no backup");
+        let data_dir = dir.path().join("data");
         fs::write(&file, "no backup").unwrap();
         restore(&file, &config(&data_dir), 0).unwrap_err();
         assert!(!data_dir.exists());

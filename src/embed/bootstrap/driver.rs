@@ -105,7 +105,8 @@ impl Driver {
             .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
         let (progress_sender, progress) = watch::channel(first);
         let (promoted_sender, promoted) = watch::channel(false);
-        let (me, promotion) = (paxos.me().clone(), paxos.promotion().cloned());
+        let me = paxos.me().clone();
+        let promotion = paxos.promotion().cloned();
         let names: BTreeSet<String> = join.iter().chain(&paxos.list().entries).cloned().collect();
         let (records_sender, records) = watch::channel(Records::default());
         let (seen_sender, seen) = watch::channel(SeenRecords::default());

@@ -165,7 +165,8 @@ pub(crate) fn create_id(path: &Path, with_key: bool) -> Result<NodeId> {
 }
 
 fn create(path: &Path, record: &RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
-    let (node, state) = (create_id(path, options.with_key)?, NodeState::Unbound(Unbound::default()));
+    let node = create_id(path, options.with_key)?;
+    let state = NodeState::Unbound(Unbound::default());
     record_file::write(path, record)?;
     state_file::write(path, node, &state)?;
     Ok((node, state))
@@ -274,7 +275,8 @@ mod tests {
     #[test]
     fn client_keeps_the_newest_copies_of_its_former_servers() {
         let root = tempfile::tempdir().unwrap();
-        let (path, logs) = (root.path().join("data"), root.path().join("logs"));
+        let path = root.path().join("data");
+        let logs = root.path().join("logs");
         let options = DirOptions { wal_dir: Some(logs.clone()), ..DirOptions::default() };
         for mark in ["1", "2", "3", "4", "5"] {
             leave(&path, &options, &bound(Role::Client), mark);
@@ -329,7 +331,8 @@ mod tests {
 
     #[test]
     fn failed_attempts_to_start_over_lose_no_data() {
-        let (root, options) = (tempfile::tempdir().unwrap(), DirOptions::default());
+        let root = tempfile::tempdir().unwrap();
+        let options = DirOptions::default();
         leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "old");
         let obstacle = root.path().join(format!("{FILE}.new"));
         fs::create_dir(&obstacle).unwrap();
@@ -344,7 +347,8 @@ mod tests {
     #[cfg(feature = "tls")]
     #[test]
     fn key_of_another_node_is_refused() {
-        let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let own = tempfile::tempdir().unwrap();
+        let other = tempfile::tempdir().unwrap();
         let options = DirOptions { with_key: true, ..DirOptions::default() };
         let [(dir, _), _other] = [&own, &other].map(|root| NodeDir::open(root.path(), &options).unwrap());
         assert_eq!(dir.key().unwrap().derived_id(), dir.node().0);

@@ -125,12 +125,14 @@ impl PaxosNode {
     /// been chosen. [`list`](Self::list) returns the list in effect.
     pub fn new(me: NodeInfo, list: JoinList, state: NodeState) -> PaxosNode {
         let join = list.entries.clone();
-        let (mut list, mut state) = (list, state);
+        let mut list = list;
+        let mut state = state;
         let serves = matches!(state, NodeState::Enlisted { .. });
         if let NodeState::Unbound(unbound) = &mut state {
             match &unbound.accepted {
                 Some((_, decision)) if unbound.list != list.id => {
-                    let (entries, servers) = (unbound.entries.clone(), decision.founders.len());
+                    let entries = unbound.entries.clone();
+                    let servers = decision.founders.len();
                     list = JoinList { id: unbound.list, quorum: quorum(entries.len()), entries, servers };
                 }
                 _ => (unbound.list, unbound.entries) = (list.id, list.entries.clone()),

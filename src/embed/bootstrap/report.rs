@@ -14,7 +14,8 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
         );
     }
     let list = paxos.list();
-    let (mut ready, mut missing) = (0, Vec::new());
+    let mut ready = 0;
+    let mut missing = Vec::new();
     for (at, ((entry, status), error)) in list.entries.iter().zip(paxos.standings()).zip(errors).enumerate() {
         missing.push(match status {
             EntryStatus::Silent if paxos.is_optional(at) => continue,

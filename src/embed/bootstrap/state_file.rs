@@ -210,7 +210,8 @@ fn nodes_from_json(value: &Value) -> Option<Vec<NodeInfo>> {
 #[cfg(fuzzing)]
 pub(crate) fn fuzz(input: &[u8]) {
     let [kind, at, replaced, input @ ..] = input else { return };
-    let (nodes, ballot) = (json!([{ "node": "1", "name": "a", "peer_url": "b", "client_url": "c" }]), json!({ "round": 1, "by": "2" }));
+    let nodes = json!([{ "node": "1", "name": "a", "peer_url": "b", "client_url": "c" }]);
+    let ballot = json!({ "round": 1, "by": "2" });
     let fields = json!({
         "cluster": "1", "founders": nodes, "servers": nodes, "as_of": 1, "role": "server", "member": "1", "of": "2", "since": 3,
         "list": "1", "join": ["a"], "promised": ballot, "accepted": { "ballot": ballot, "cluster": "1", "founders": [] }, "met": { "a": "1" },

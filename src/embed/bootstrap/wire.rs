@@ -128,7 +128,8 @@ pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelop
 pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &NodeResponse, extension: &Extension) -> proto::Envelope {
     let message = match response {
         NodeResponse::Unbound { who, list, listed, servers } => {
-            let (listed, servers) = (u32::try_from(*listed).unwrap_or(u32::MAX), u32::try_from(*servers).unwrap_or(u32::MAX));
+            let listed = u32::try_from(*listed).unwrap_or(u32::MAX);
+            let servers = u32::try_from(*servers).unwrap_or(u32::MAX);
             ProtoResponse::Unbound(proto::Unbound { who: Some(node_to(who)), list: id(*list), listed, servers })
         }
         NodeResponse::Promise { who, ballot, accepted } => ProtoResponse::Promise(proto::Promise {
@@ -360,7 +361,8 @@ mod tests {
     }
 
     fn responses() -> Vec<NodeResponse> {
-        let (who, ballot) = (NodeId(2), Ballot { round: 3, by: NodeId(1) });
+        let who = NodeId(2);
+        let ballot = Ballot { round: 3, by: NodeId(1) };
         let known = known();
         vec![
             NodeResponse::Unbound { who: node_info(2), list: 5, listed: 3, servers: 1 },
@@ -415,7 +417,8 @@ mod tests {
 
     #[test]
     fn unauthenticated_messages_are_refused() {
-        let (token, none) = (Token::new("secret"), Token::default());
+        let token = Token::new("secret");
+        let none = Token::default();
         let asked = NodeRequest::Decided { decision: decision() };
         let refused = |envelope: &proto::Envelope| open_request(&token, NodeId(2), envelope).unwrap_err().message().to_owned();
         assert!(refused(&request(&none, Some(NodeId(2)), &asked)).contains("and the other has none"));

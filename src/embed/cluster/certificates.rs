@@ -63,7 +63,8 @@ impl Certificates {
 /// # Errors
 /// `Unavailable` if this node lacks the CA's key; `Failed`.
 pub(in crate::embed) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration) -> Result<Vec<u8>> {
-    let (now, authority_time) = (SystemTime::now(), record.authority_time());
+    let now = SystemTime::now();
+    let authority_time = record.authority_time();
     let key =
         record.get(|record| record.signing_authority(authority_time).map(|authority| authority.key.clone())).filter(|key| !key.is_empty());
     tls::issue(
@@ -80,7 +81,8 @@ pub(in crate::embed) fn issue(record: &RecordStore, subject: &Subject, lifetime:
 /// `Failed`, `Io`.
 pub(in crate::embed) async fn add_authority(record: &RecordStore, delay: Duration) -> Result<()> {
     let (certificate, key) = tls::create_authority()?;
-    let (generation, active_ms) = (record.get(|record| record.generation()) + 1, unix_ms(record.authority_time() + delay));
+    let generation = record.get(|record| record.generation()) + 1;
+    let active_ms = unix_ms(record.authority_time() + delay);
     let authority = Authority { generation, active_ms, certificate: certificate.into(), key: key.into() };
     tracing::info!(generation, "created a CA for the cluster");
     record.update(|record| record.merge_authorities(&[authority])).await

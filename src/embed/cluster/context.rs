@@ -291,7 +291,8 @@ impl NodeContext {
     /// The nodes that are neither members nor removed, whether or not they are up. A former server that has not yet reported as a client is
     /// included only if it was heard from recently and no other node has since appeared at its address.
     pub fn non_members(&self) -> Vec<Contact> {
-        let (members, all) = (self.member_nodes(), self.roster.select(|_| true));
+        let members = self.member_nodes();
+        let all = self.roster.select(|_| true);
         let is_superseded =
             |contact: &Contact| all.iter().any(|other| other.who.peer_url == contact.who.peer_url && other.last > contact.last);
         let is_listed = |contact: &&Contact| {

@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn intervals_stretch_with_the_cluster_up_to_their_limits() {
         let seconds = |nodes| {
-            let (slowdown, poll) = (Slowdown::of_cluster(nodes), Duration::from_secs(2));
+            let slowdown = Slowdown::of_cluster(nodes);
+            let poll = Duration::from_secs(2);
             [slowdown.probe_interval(), slowdown.follow_interval(poll), slowdown.stretch(poll)].map(|interval| interval.as_secs_f64())
         };
         assert_eq!([seconds(0), seconds(32), seconds(33)], [[0.5, 2.0, 2.0], [0.5, 2.0, 2.0], [1.0, 4.0, 4.0]]);

@@ -47,7 +47,8 @@ pub(in crate::embed) struct Roster(Mutex<BTreeMap<NodeId, Contact>>);
 impl Roster {
     /// Records a message from a node.
     pub fn note(&self, who: NodeInfo, report: Report) {
-        let (mut nodes, now) = (lock(&self.0), Instant::now());
+        let mut nodes = lock(&self.0);
+        let now = Instant::now();
         let before = nodes.get(&who.node).filter(|before| before.is_recent());
         let since = before.map_or(now, |before| before.since);
         let clock_offset_ms = before.map_or(0, |before| before.clock_offset_ms);
@@ -66,7 +67,8 @@ impl Roster {
 
     /// The number of nodes that are up.
     pub fn count_recent(&self) -> usize {
-        let (nodes, now) = (lock(&self.0), Instant::now());
+        let nodes = lock(&self.0);
+        let now = Instant::now();
         nodes.values().filter(|contact| contact.is_recent_at(now)).count()
     }
 

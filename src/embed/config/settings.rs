@@ -258,7 +258,8 @@ impl EmbedConfig {
 
     #[cfg(feature = "cli")]
     fn read_text(&mut self, text: &str) -> Result<()> {
-        let (mut seen, mut given) = (std::collections::BTreeSet::new(), Vec::new());
+        let mut seen = std::collections::BTreeSet::new();
+        let mut given = Vec::new();
         for crate::cli::PlainEntry { key, typed, converted } in crate::cli::plain_entries(text)? {
             let name = key.to_ascii_uppercase().replace('-', "_");
             let Some(setting) = find(&name) else { return Err(Error::Config(format!("there is no setting {key:?}"))) };

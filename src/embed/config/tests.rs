@@ -95,8 +95,12 @@ fn errors_name_the_invalid_setting() {
 #[test]
 #[cfg(feature = "tls")]
 fn errors_name_the_invalid_tls_setting() {
-    let (join, here, etcd) = (("JOIN", "10.0.0.1"), ("ADVERTISE_IP", "10.0.0.1"), ("KV_BACKEND", "etcd"));
-    let (ca, cert, key) = (("KV_TLS_CA", "ca"), ("KV_TLS_CERT", "cert"), ("KV_TLS_KEY", "key"));
+    let join = ("JOIN", "10.0.0.1");
+    let here = ("ADVERTISE_IP", "10.0.0.1");
+    let etcd = ("KV_BACKEND", "etcd");
+    let ca = ("KV_TLS_CA", "ca");
+    let cert = ("KV_TLS_CERT", "cert");
+    let key = ("KV_TLS_KEY", "key");
     for (vars, want) in [
         (&[join, here, cert, key][..], "KV_TLS_CERT is set, and KV_TLS_CA is not; set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or none"),
         (&[join, here, ca], "KV_TLS_CA is set, and KV_TLS_CERT is not"),

@@ -54,7 +54,8 @@ pub(super) fn validate(config: &EmbedConfig) -> Result<()> {
 fn validate_etcd(config: &EmbedConfig) -> Result<()> {
     let files = &config.etcd_tls;
     check_pair(ETCD, files)?;
-    let (plain, secure) = (config.addr.iter().find(|url| !url.is_tls()), config.addr.iter().find(|url| url.is_tls()));
+    let plain = config.addr.iter().find(|url| !url.is_tls());
+    let secure = config.addr.iter().find(|url| url.is_tls());
     let ca = "set it to the file of the CA that has issued etcd's certificate";
     match (&files.ca, plain, secure) {
         (None, _, Some(url)) => return invalid(format!("KV_ADDR has {url}, and TLS_ETCD_CA is not set; {ca}")),
@@ -159,7 +160,9 @@ pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecur
         auto_tls: config.uses_own_ca() || set.auto_tls,
         ..set.clone()
     };
-    let (nodes, peers, server) = (config.tls.clone(), config.peer_tls.clone(), &config.server);
+    let nodes = config.tls.clone();
+    let peers = config.peer_tls.clone();
+    let server = &config.server;
     let pair = if peers.cert.is_some() { &peers } else { &nodes };
     let of_peers = TlsFiles { ca: peers.ca.clone().or(nodes.ca.clone()), cert: pair.cert.clone(), key: pair.key.clone() };
     (plane(nodes, &server.client_transport_security), plane(of_peers, &server.peer_transport_security))

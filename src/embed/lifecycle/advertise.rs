@@ -102,7 +102,8 @@ pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, nod
 async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> IpAddr {
     let mut is_logged = false;
     loop {
-        let (mut loopback, mut all) = (None, true);
+        let mut loopback = None;
+        let mut all = true;
         for name in names {
             let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
             let addresses: Vec<SocketAddr> = addresses.ok().and_then(|found| found.ok()).into_iter().flatten().collect();
@@ -142,7 +143,8 @@ mod tests {
 
     #[tokio::test]
     async fn resolves_address_from_join_names() {
-        let (all, some) = (["localhost:1".to_owned()], [INVALID_NAME.to_owned(), "localhost:1".to_owned()]);
+        let all = ["localhost:1".to_owned()];
+        let some = [INVALID_NAME.to_owned(), "localhost:1".to_owned()];
         assert!(resolve(&all, None, false).await.is_loopback());
         assert_eq!(resolve(&some, Some(INTERNET.ip()), true).await, INTERNET.ip());
         assert_eq!(resolve(&all, Some(INTERNET.ip()), true).await, INTERNET.ip());

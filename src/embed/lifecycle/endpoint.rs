@@ -28,7 +28,8 @@ pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {
 /// # Errors
 /// `Io` for the port; `Config` for a certificate file.
 pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, proxy: Proxy) -> Result<ProxyPorts> {
-    let (address, mut server) = (config.endpoint_address(), config.member());
+    let address = config.endpoint_address();
+    let mut server = config.member();
     if config.backend == Backend::Etcd {
         server.client_transport_security = security_of_etcd(config, &server)?;
     }

@@ -241,7 +241,8 @@ impl Outputs {
     /// Sets or clears the local server. On the first start the client uses the server at once, unless the node was just promoted. In all
     /// other cases the prober decides when the client switches to it.
     fn set_server(&self, server: Option<&Server>, is_first_start: bool) {
-        let (local, metrics) = (server.map(Server::client), self.metrics_of(server));
+        let local = server.map(Server::client);
+        let metrics = self.metrics_of(server);
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
         self.router.get().inspect(|router| router.set_member(local.as_ref(), is_used));
         metrics.counters.node.set_bootstrapping(false);
@@ -257,7 +258,8 @@ impl Outputs {
 
     /// Publishes the node's servers and its promotion as they change, until the future is dropped.
     pub async fn follow(&self, node: &NodeContext) {
-        let (mut progress, mut promoted) = (node.driver.progress(), node.driver.promoted());
+        let mut progress = node.driver.progress();
+        let mut promoted = node.driver.promoted();
         loop {
             self.update_endpoints(node);
             let is_promoted = *promoted.borrow_and_update() && !self.is_supervised;
@@ -291,7 +293,8 @@ impl Outputs {
 
     /// Probes the current targets, and publishes the availability.
     pub async fn probe_store(&self) -> Infallible {
-        let (mut targets, mut history) = (self.targets.subscribe(), None);
+        let mut targets = self.targets.subscribe();
+        let mut history = None;
         loop {
             let prober = targets.borrow_and_update().clone().filter(|targets| !targets.is_paused).map(StoreProber::new);
             let probing = async {

@@ -89,7 +89,8 @@ impl NodeParts {
         let file = record_file::read(dir.path())?;
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let file = file.unwrap_or_default();
-        let (peer_url, client_url) = (config.peer_url()?.to_string(), config.client_url()?.to_string());
+        let peer_url = config.peer_url()?.to_string();
+        let client_url = config.client_url()?.to_string();
         let mut paxos = PaxosNode::new(NodeInfo { node: dir.node(), name: config.hostname.clone(), peer_url, client_url }, list, state);
         let delay = if is_supervised { config.bootstrap_delay } else { config.bootstrap_delay.min(config.start_timeout / 2) };
         paxos.listen_for(delay.div_duration_f64(TICK).ceil() as u64);

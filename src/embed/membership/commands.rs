@@ -60,7 +60,8 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         report: Some(contact.report),
         ..ListedNode::default()
     };
-    let (mut nodes, ids) = (Vec::new(), node.member_nodes());
+    let mut nodes = Vec::new();
+    let ids = node.member_nodes();
     for (id, info) in member.membership.members().1 {
         // A member that was added by hand has no node.
         let of = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
@@ -100,7 +101,8 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
     let mut failure = ineligible(NO_CLIENT, "no eligible client is up to take this server's place");
     for client in clients.iter().take(DRAIN_ATTEMPTS) {
-        let (server, by) = (format!("{:x}", node.member_id()), host_port(&client.who.peer_url).to_owned());
+        let server = format!("{:x}", node.member_id());
+        let by = host_port(&client.who.peer_url).to_owned();
         match execute_or_forward(node, MembershipChange::Replace { server, by, even_alive: true }).await {
             Err(Error::Ineligible { reason, what }) if [UNREACHABLE, NOT_ELIGIBLE, NOT_A_CLIENT].contains(&&*reason) => {
                 failure = Error::Ineligible { reason, what };

@@ -22,7 +22,8 @@ pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut R
     node.apply_record();
     let deadline = Instant::now() + SPREAD_TIMEOUT;
     loop {
-        let (servers, digest) = (node.known().ok_or(Error::Stopped)?.servers, node.record.digest());
+        let servers = node.known().ok_or(Error::Stopped)?.servers;
+        let digest = node.record.digest();
         // A server whose release predates cluster records has nothing to store.
         let has_stored = |contact: Contact| digest.is_reported(&contact.report) || contact.report.version.is_empty();
         let stored = servers.iter().filter(|server| server.node == node.me().node || node.roster.get(server.node).is_some_and(has_stored));

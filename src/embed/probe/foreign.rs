@@ -61,8 +61,11 @@ mod tests {
     #[test]
     fn foreign_cluster_warning_is_rate_limited() {
         let one = |address: &str, cluster| ForeignCluster { address: address.into(), cluster };
-        let (a, b, c) = (one("a", 7), one("b", 7), one("a", 8));
-        let (mut log, now) = (ForeignClusterLog::default(), Instant::now());
+        let a = one("a", 7);
+        let b = one("b", 7);
+        let c = one("a", 8);
+        let mut log = ForeignClusterLog::default();
+        let now = Instant::now();
         assert_eq!(log.due(&[a.clone(), b.clone()], now), [&a, &b]);
         assert!(log.due(&[a.clone(), b.clone()], now + WARN_INTERVAL / 2).is_empty());
         assert_eq!(log.due(&[c.clone(), b.clone()], now + WARN_INTERVAL / 2), [&c], "a new cluster at the address is logged");

@@ -166,7 +166,8 @@ mod tests {
     #[test]
     fn since_tracks_last_liveness_change() {
         let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let (ms, url) = (Duration::from_millis, || "http://a:1".to_owned());
+        let ms = Duration::from_millis;
+        let url = || "http://a:1".to_owned();
         let (first, sample) = Peer::next(None, url(), Ok(ms(50)), at(1));
         assert_eq!((first.is_alive, first.since, first.latency, sample), (true, at(1), Some(ms(50)), None));
         let (second, sample) = Peer::next(Some(&first), url(), Ok(ms(1)), at(2));

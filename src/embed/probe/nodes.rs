@@ -246,7 +246,8 @@ impl NodeProber {
         let me = node.me();
         let mut clients: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
-        let (mut log, began) = (ForeignClusterLog::default(), Instant::now());
+        let mut log = ForeignClusterLog::default();
+        let began = Instant::now();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -265,7 +266,8 @@ impl NodeProber {
                 }
             }
             let Some(known) = node.known() else { continue };
-            let (cluster, now) = (known.decision.cluster, Instant::now());
+            let cluster = known.decision.cluster;
+            let now = Instant::now();
             let (foreign, due) = {
                 let mut table = lock(&self.table);
                 node.set_slowdown(table.slowdown());
@@ -347,7 +349,8 @@ mod tests {
         /// Advances the time, and returns how often each address was polled.
         fn run(&mut self, seconds: u64, answer: impl Fn(&str) -> Option<(u128, ClusterView)>) -> BTreeMap<String, u64> {
             let join: Vec<String> = [1, 2, 3, 4, 5].map(at).into_iter().chain([OWN_NAME.to_owned()]).collect();
-            let (me, mut asked) = (node_info(4), BTreeMap::new());
+            let me = node_info(4);
+            let mut asked = BTreeMap::new();
             for _ in 0..seconds {
                 self.seconds += 1;
                 let now = self.start + Duration::from_secs(self.seconds);

@@ -36,7 +36,8 @@ impl ClientStatus {
 
     /// The status of each server, and the status of the store from the most up-to-date one.
     pub async fn ask(&self) -> (Vec<ServerStatus>, Option<StatusResponse>) {
-        let (connections, until) = (lock(&self.connections).clone(), Instant::now() + SERVER_TIMEOUT);
+        let connections = lock(&self.connections).clone();
+        let until = Instant::now() + SERVER_TIMEOUT;
         let answers = join_all(connections.iter().map(|connection| connection.status(until))).await;
         let best = answers.iter().flatten().max_by_key(|(_, status, _)| (status.leader != 0, status.raft_applied_index));
         let mut members = lock(&self.members);

@@ -154,15 +154,19 @@ impl StoreProber {
         status: &ClientStatus,
     ) {
         let ProbeHistory { began, tracker, kv, kv_write } = history;
-        let (mut latencies, mut servers) = (Latencies::default(), ServerTable::default());
+        let mut latencies = Latencies::default();
+        let mut servers = ServerTable::default();
         let interval = |period| {
             let mut ticks = tokio::time::interval(period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         };
-        let (mut probes, mut measurements) = (interval(PROBE_INTERVAL), interval(MEASURE_INTERVAL));
-        let (mut probe, mut measurement) = (pin!(Fuse::terminated()), pin!(Fuse::terminated()));
-        let (mut probed_at, mut measured_at) = (Instant::now(), None::<Instant>);
+        let mut probes = interval(PROBE_INTERVAL);
+        let mut measurements = interval(MEASURE_INTERVAL);
+        let mut probe = pin!(Fuse::terminated());
+        let mut measurement = pin!(Fuse::terminated());
+        let mut probed_at = Instant::now();
+        let mut measured_at = None::<Instant>;
         loop {
             let slowdown = self.targets.node.as_ref().filter(|_| tracker.access == Access::ReadWrite).map(|node| node.slowdown());
             let slowdown = slowdown.filter(|slowdown| slowdown.is_sparse());

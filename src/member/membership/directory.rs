@@ -62,7 +62,8 @@ impl ClusterMembership {
             self.ctx.with_dir(dir::upgrade).await?;
         }
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
-        let (members, applied) = (self.members().1, Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index)));
+        let members = self.members().1;
+        let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
@@ -93,12 +94,15 @@ impl ClusterMembership {
     /// Publishes this member's name and client URLs through the log, unless it is the only member. A member that was added as a voter first
     /// waits for its promotion, because published members count as started.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
-        let (id, machine) = (self.ctx.id(), &self.ctx.machine);
+        let id = self.ctx.id();
+        let machine = &self.ctx.machine;
         // If the marker cannot be read, publish `false`. The other members then ask this member directly whether it supports users.
         let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
-        let (name, incarnation) = (self.ctx.identity.name.clone(), self.ctx.identity.incarnation);
+        let name = self.ctx.identity.name.clone();
+        let incarnation = self.ctx.identity.incarnation;
         let own = MemberAttributes { id, name, client_urls, incarnation, knows_users };
-        let (mut metrics, mut is_proposed) = (self.ctx.raft.metrics(), false);
+        let mut metrics = self.ctx.raft.metrics();
+        let mut is_proposed = false;
         loop {
             let membership = machine.applied().membership;
             let votes = membership.voter_ids().any(|voter| voter == id);

@@ -89,7 +89,8 @@ impl MembershipView {
 
     /// Plans the membership that results from applying `change` to the voters and the members.
     pub fn with(&self, change: impl FnOnce(&mut BTreeSet<u64>, &mut BTreeMap<u64, Member>)) -> Result<Plan> {
-        let (mut voters, mut members) = (self.voters(), self.nodes());
+        let mut voters = self.voters();
+        let mut members = self.nodes();
         change(&mut voters, &mut members);
         Membership::new(vec![voters], members).map(Plan::Replace).map_err(Error::failed)
     }
@@ -175,7 +176,8 @@ impl MembershipView {
 
     /// Checks that the cluster keeps its quorum if the new member is down.
     fn check_add(&self, learner: bool) -> Result<(), ApplyError> {
-        let (voters, started) = (self.count_voters(|_| true), self.count_voters(|member| member.started));
+        let voters = self.count_voters(|_| true);
+        let started = self.count_voters(|member| member.started);
         if voters == 1 {
             return if learner || started == 1 { Ok(()) } else { Err(ApplyError::NotEnoughStarted) };
         }

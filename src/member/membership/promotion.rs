@@ -186,7 +186,8 @@ impl MembershipView {
             let what = format!("there are {} servers, and there would be {after}; a cluster has one, three or five", voters.len());
             return Err(ineligible(reason::SERVER_COUNT, what));
         }
-        let (active, needed) = (self.count_active(&stay), quorum(voters.len()));
+        let active = self.count_active(&stay);
+        let needed = quorum(voters.len());
         // When a single server moves to another node, no servers stay.
         if !stay.is_empty() && active < needed {
             let what = format!("only {active} of the {} remaining servers are up, and {needed} are needed", stay.len());
@@ -236,7 +237,8 @@ impl StalledLearners {
     /// Returns the learners that have made no progress for `limit`. Each item of `all` is a learner's id, its matched index, and whether it
     /// counts as progressing anyway: it is up and has the whole log, or it is receiving a snapshot.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
-        let (mut seen, mut stalled) = (BTreeMap::new(), Vec::new());
+        let mut seen = BTreeMap::new();
+        let mut stalled = Vec::new();
         for (id, matched, progresses) in all {
             let since = match self.0.get(&id) {
                 Some(&(before, since)) if matched <= before && !progresses => since,
@@ -483,7 +485,8 @@ mod tests {
 
     #[test]
     fn learners_without_progress_are_reported() {
-        let (start, limit) = (Instant::now(), Duration::from_secs(300));
+        let start = Instant::now();
+        let limit = Duration::from_secs(300);
         let mut learners = StalledLearners::default();
         let mut find_stalled =
             |after: u64, all: &[(u64, u64, bool)]| learners.find_stalled(start + Duration::from_secs(after), limit, all.iter().copied());

@@ -28,7 +28,8 @@ impl ClusterMembership {
     /// # Errors
     /// `UnhealthyCluster` when fewer than a quorum of the voters answer.
     pub(super) async fn check_quorum_is_up(&self) -> Result<()> {
-        let (own, membership) = (self.ctx.id(), self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone());
+        let own = self.ctx.id();
+        let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
         let answers = others.map(|(&id, member)| {
             let client = self.ctx.network.client(id, member);

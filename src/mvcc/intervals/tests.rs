@@ -161,11 +161,13 @@ fn op() -> impl Strategy<Value = Op> {
 proptest! {
     #[test]
     fn map_matches_list(ops in prop::collection::vec(op(), 0..150)) {
-        let (mut spans, mut plain) = (Intervals::new(), Plain::default());
+        let mut spans = Intervals::new();
+        let mut plain = Plain::default();
         for op in ops {
             match op {
                 Op::Entry(start, end, value) => {
-                    let (ours, theirs) = (spans.entry(start.clone(), end.clone()), plain.entry(start, end));
+                    let ours = spans.entry(start.clone(), end.clone());
+                    let theirs = plain.entry(start, end);
                     prop_assert_eq!(*ours, *theirs);
                     (*ours, *theirs) = (value, value);
                 }
@@ -314,7 +316,8 @@ fn measure() {
                 })
                 .collect();
             // Take the best of small batches, since other processes use the machine as well.
-            let (mut found, mut best) = (0, std::time::Duration::MAX);
+            let mut found = 0;
+            let mut best = std::time::Duration::MAX;
             for batch in keys.chunks(BATCH).cycle().take(BATCHES) {
                 let began = std::time::Instant::now();
                 for key in batch {

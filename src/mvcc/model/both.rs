@@ -50,7 +50,10 @@ struct Stream {
 
 impl Stream {
     fn new(session: Session) -> Stream {
-        let (requested, cancels, open, parts) = (VecDeque::new(), BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        let requested = VecDeque::new();
+        let cancels = BTreeSet::new();
+        let open = BTreeMap::new();
+        let parts = BTreeMap::new();
         Stream { session, requested, cancels, progress: 0, open, parts }
     }
 }
@@ -206,7 +209,8 @@ impl Both {
             }
             15..18 => {
                 let request = source.range(&self.model);
-                let (hold, postpone) = (source.pick(&[range::HOLD_BYTES, 0, 60]), source.one_in(2));
+                let hold = source.pick(&[range::HOLD_BYTES, 0, 60]);
+                let postpone = source.one_in(2);
                 self.range(&request, hold, postpone);
             }
             18 => self.finish_long(),
@@ -494,7 +498,8 @@ impl Both {
     /// Checks a response against the stream's requests and the changes in the model.
     fn check_response(&mut self, answer: &WatchAnswer) {
         let response = on_the_wire(answer, &self.store);
-        let (id, revision) = (response.watch_id, response.header.as_ref().unwrap().revision);
+        let id = response.watch_id;
+        let revision = response.header.as_ref().unwrap().revision;
         assert!(revision <= self.model.newest());
         if response.created {
             let (request, start) = self.stream.requested.pop_front().expect("the stream has requested a watch");

@@ -109,7 +109,8 @@ impl Source<'_> {
     }
 
     pub fn compare(&mut self, model: &Model) -> Compare {
-        let (target, kind) = (self.pick(&[0, 1, 2, 3, 4, 0, 1, 2, 3, 4, 9]), self.below(7));
+        let target = self.pick(&[0, 1, 2, 3, 4, 0, 1, 2, 3, 4, 9]);
+        let kind = self.below(7);
         // Usually pick the union variant that matches the target, as real clients do.
         let target_union = match if kind < 5 { target } else { kind as i32 - 5 } {
             0 => Some(TargetUnion::Version(self.below(4) as i64)),

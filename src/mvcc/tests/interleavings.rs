@@ -41,7 +41,9 @@ impl Running {
         let store = Arc::new(Store::open(Arc::new(Mem::new()), options, &mut |_, _| {}).unwrap().0);
         let hub = Arc::new(WatchHub::with_limits(store.revision(), WatchLimits { queue_bytes: 300, catch_up_records: 5, ..LIMITS }));
         apply(&store, &hub, FIRST);
-        let (applied, published, written) = (store.clone(), hub.clone(), store.clone());
+        let applied = store.clone();
+        let published = hub.clone();
+        let written = store.clone();
         let applier = spawn(move || {
             for revision in FIRST + 1..=LAST {
                 apply(&applied, &published, revision);

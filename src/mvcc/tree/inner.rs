@@ -197,7 +197,8 @@ impl Inner {
 
     /// Adds the children of `right`, whose keys start at `between`. The two nodes together must have at most [`CHILDREN_MAX`] children.
     pub(super) fn append(&mut self, between: Box<[u8]>, right: Inner) {
-        let (len, added) = (self.len(), right.len());
+        let len = self.len();
+        let added = right.len();
         self.children[len..len + added].copy_from_slice(&right.children[..added]);
         self.live[len..len + added].copy_from_slice(&right.live[..added]);
         self.separators.push(between);

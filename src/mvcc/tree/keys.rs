@@ -79,7 +79,8 @@ impl<'a> Parts<'a> {
         if fronts < shorter {
             return fronts;
         }
-        let (a, b) = (self.skip(shorter), other.skip(shorter));
+        let a = self.skip(shorter);
+        let b = other.skip(shorter);
         // At most one of the two keys has bytes of its prefix left.
         let next = a.prefix.len().max(b.prefix.len());
         let (front, back) = if a.prefix.is_empty() { (b, a) } else { (a, b) };

@@ -201,7 +201,8 @@ proptest! {
     fn split_key_compares_like_its_bytes(
         (a, cut_a) in (prop::collection::vec(0u8..2, 0..9), 0usize..9), (b, cut_b) in (prop::collection::vec(0u8..2, 0..9), 0usize..9)
     ) {
-        let (a, b) = (&a[..], &b[..]);
+        let a = &a[..];
+        let b = &b[..];
         let in_parts = |(prefix, rest)| Parts { prefix, rest };
         let key_a = in_parts(a.split_at(cut_a.min(a.len())));
         let key_b = in_parts(b.split_at(cut_b.min(b.len())));
@@ -271,7 +272,8 @@ fn grows_and_shrinks_through_all_levels() {
             }
             keys
         };
-        let (fill, drain) = (order(fill), order(drain));
+        let fill = order(fill);
+        let drain = order(drain);
         let mut both = Both::default();
         for (i, key) in fill.iter().enumerate() {
             both.insert(key, i % 5 > 0);
@@ -320,7 +322,9 @@ fn entry_overhead_is_at_most_twenty_bytes() {
             self.0[0] > 0
         }
     }
-    let (n, mut rng, mut tree) = (60_000usize, XorShift(99), Tree::new());
+    let n = 60_000usize;
+    let mut rng = XorShift(99);
+    let mut tree = Tree::new();
     for _ in 0..n {
         let key: Vec<u8> = (0..32).map(|_| rng.below(256) as u8).collect();
         tree.insert(&key, Wide([1; 6]));
@@ -355,7 +359,9 @@ fn iteration_continues_while_the_tree_changes() {
     let mut both = Both::default();
     let name = |i: usize| format!("key-{i:05}").into_bytes();
     (0..5000).for_each(|i| both.insert(&name(i), true));
-    let (mut last, mut seen, mut next_victim) = (None::<Vec<u8>>, Vec::new(), 1);
+    let mut last = None::<Vec<u8>>;
+    let mut seen = Vec::new();
+    let mut next_victim = 1;
     loop {
         let before = seen.len();
         let next = last.as_deref().map_or_else(Vec::new, |last| [last, b"\0"].concat());

@@ -32,7 +32,8 @@ pub(super) struct BehindWatches {
 
 impl BehindWatches {
     pub(super) fn new(watches: Vec<(i64, u64)>, ranges: Vec<(KeyRange, EventFilter, bool)>) -> Self {
-        let (keys, spans) = (BTreeMap::new(), Intervals::new());
+        let keys = BTreeMap::new();
+        let spans = Intervals::new();
         let mut watches_behind = BehindWatches { watches, groups: Vec::new(), options: Vec::new(), keys, spans };
         for (range, filters, prev_kv) in ranges {
             let here = match range {
@@ -108,7 +109,10 @@ impl CatchUpStep {
         }
         let history = store.history();
         let mut matching = Vec::new();
-        let (mut records, mut read, mut matched, mut events) = (0, 0, 0, 0);
+        let mut records = 0;
+        let mut read = 0;
+        let mut matched = 0;
+        let mut events = 0;
         let mut last = from - 1;
         let mut whole = true;
         // The one group that always gets the complete revision, however large, so that each step makes progress.

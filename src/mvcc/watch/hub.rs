@@ -122,7 +122,9 @@ impl Registry {
 impl WatchHub {
     /// A hub for a store whose newest revision is `revision`. `counters` counts the events sent.
     pub fn new(revision: i64, counters: Arc<Counters>) -> Self {
-        let (keys, spans, sessions) = (BTreeMap::new(), Intervals::new(), BTreeMap::new());
+        let keys = BTreeMap::new();
+        let spans = Intervals::new();
+        let sessions = BTreeMap::new();
         let registry = Registry { keys, spans, published: revision, watches: 0, sessions, next_session: 0, store: None };
         WatchHub { registry: Mutex::new(registry), stores: AtomicU64::new(0), limits: LIMITS, counters }
     }

@@ -412,7 +412,8 @@ impl Driver<'_> {
         let mut conditions = local.condition.subscribe();
         let mut intervals = tokio::time::interval_at(local.epoch, local.ping_interval);
         intervals.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut routes, mut is_draining) = (self.link.route_changes(), false);
+        let mut routes = self.link.route_changes();
+        let mut is_draining = false;
         let is_control = self.stream.lane() == Lane::Control;
         loop {
             tokio::select! {
@@ -440,7 +441,8 @@ impl Driver<'_> {
     }
 
     fn count_silence(&self) -> io::Result<()> {
-        let (lane, mut state) = (self.stream.lane(), lock(&self.stream.state));
+        let lane = self.stream.lane();
+        let mut state = lock(&self.stream.state);
         let expects_bytes = lane == Lane::Control || !state.pending.is_empty() || state.goodbye.is_some();
         (state.quiet, state.age) = (state.quiet.saturating_add(1), state.age.saturating_add(1));
         state.waited = if expects_bytes { state.waited + 1 } else { 0 };

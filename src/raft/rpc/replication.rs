@@ -28,8 +28,10 @@ pub(super) fn pipeline<T>(
     keeps_order: bool,
     mut send: impl FnMut(AppendRequest) -> BoxFuture<'static, T>,
 ) -> impl Stream<Item = T> {
-    let (mut requests, mut appends_max) = (requests.fuse(), 1);
-    let (mut in_flight, mut bytes) = (VecDeque::new(), 0);
+    let mut requests = requests.fuse();
+    let mut appends_max = 1;
+    let mut in_flight = VecDeque::new();
+    let mut bytes = 0;
     stream::poll_fn(move |cx| {
         while bytes < WINDOW_BYTES
             && in_flight.len() < appends_max

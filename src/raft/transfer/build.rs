@@ -260,15 +260,19 @@ pub(in crate::raft) mod tests {
     /// The observable contents of a state.
     fn seen(machine: &StateMachine) -> impl PartialEq + std::fmt::Debug + use<> {
         machine.check().unwrap();
-        let (position, store) = (machine.applied(), machine.store());
+        let position = machine.applied();
+        let store = machine.store();
         let hash = store.hash(0).unwrap();
         (store.revisions(), (hash.hash, hash.compacted), position.log_id, position.membership, machine.metas())
     }
 
     #[test]
     fn snapshot_transfers_whole_state_and_survives_restart() {
-        let (from, to, file) = (tempdir(), tempdir(), tempdir());
-        let (sender, receiver) = (open(from.path()), open(to.path()));
+        let from = tempdir();
+        let to = tempdir();
+        let file = tempdir();
+        let sender = open(from.path());
+        let receiver = open(to.path());
         populate(&sender);
         apply(&receiver, [commands([put("old".into(), 0)])]);
         let file = file.path().join("incoming");
@@ -302,12 +306,16 @@ pub(in crate::raft) mod tests {
     /// Wherever a stream is truncated or modified, the error names the file and the state is unchanged.
     #[test]
     fn damaged_snapshot_is_rejected_without_changes() {
-        let (from, to, file) = (tempdir(), tempdir(), tempdir());
-        let (sender, receiver) = (open(from.path()), open(to.path()));
+        let from = tempdir();
+        let to = tempdir();
+        let file = tempdir();
+        let sender = open(from.path());
+        let receiver = open(to.path());
         populate(&sender);
         apply(&receiver, [commands([put("old".into(), 0)])]);
         receiver.store().history().sync().unwrap();
-        let (before, file) = (seen(&receiver), file.path().join("incoming"));
+        let before = seen(&receiver);
+        let file = file.path().join("incoming");
         let last = written(&sender, &file);
         let sound = fs::read(&file).unwrap();
         let refused = |bytes: &[u8]| {

@@ -181,7 +181,8 @@ impl EtcdSnapshotWriter {
     fn put_records(&mut self) -> Result<()> {
         let end = Revision { main: self.pin.at() + 1, sub: 0 };
         let EtcdSnapshotWriter { bolt, pin, compacted, next, .. } = self;
-        let (mut bytes, mut is_last) = (0, true);
+        let mut bytes = 0;
+        let mut is_last = true;
         pin.store().history().scan(*next, end, &mut |revision, record| {
             if pin.store().is_kept(*compacted, revision, record)? {
                 bolt.put(&revision_key(revision.main, revision.sub, record.tombstone), &record.bytes);
@@ -229,7 +230,9 @@ fn metadata_buckets(
     members: &[Member],
     removed: &BTreeSet<u64>,
 ) -> std::result::Result<Vec<Bucket>, String> {
-    let (mut auth, mut leases, mut alarms) = (AuthStore::default(), Vec::new(), Vec::new());
+    let mut auth = AuthStore::default();
+    let mut leases = Vec::new();
+    let mut alarms = Vec::new();
     for (name, value) in metas {
         if name.starts_with(META_LEASE) {
             let Lease { id, ttl, .. } = Lease::decode(value)?;

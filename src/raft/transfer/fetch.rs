@@ -46,7 +46,8 @@ impl MemberClient {
     ) -> Result<(SnapshotFile, LogId), FetchError> {
         let id = environment::random();
         let file = SnapshotFile::create(member_dir, id)?;
-        let (mut offset, mut failures) = (0, 0);
+        let mut offset = 0;
+        let mut failures = 0;
         loop {
             if given_up() {
                 return Err(Error::Stopped.into());

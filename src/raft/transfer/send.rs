@@ -83,7 +83,9 @@ impl MemberClient {
         }
         let counters = self.network.transport.counters().clone();
         let transfer = counters.peers.get(self.id()).map(|peer| peer.begin_sending());
-        let (peer, id, revision) = (format!("{:x}", self.id()), environment::random(), start.pin.at());
+        let peer = format!("{:x}", self.id());
+        let id = environment::random();
+        let revision = start.pin.at();
         let identity = self.network.transport.identity();
         let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start).map_err(internal)?;
         let index = snapshot.last.map_or(0, |id| id.index);
@@ -169,7 +171,9 @@ impl MemberClient {
 
     /// Requests the installation of a transferred snapshot, and waits for it.
     async fn install(&self, id: u64, vote: &Vote, snapshot: &OutgoingSnapshot) -> Result<Vote, Status> {
-        let (size, vote, last) = (snapshot.next_offset(), Some(vote_to_proto(vote)), snapshot.last.map(log_id_to_proto));
+        let size = snapshot.next_offset();
+        let vote = Some(vote_to_proto(vote));
+        let last = snapshot.last.map(log_id_to_proto);
         let mut responded = Instant::now();
         loop {
             let request = InstallSnapshotRequest { id, size, vote, last };

@@ -54,7 +54,8 @@ impl std::fmt::Debug for MemoryMember {
 
 impl MemoryMember {
     pub(super) async fn open(&self, config: &Config) -> Result<OpenMember> {
-        let (tls, tokens) = (Tls::open(config)?, Arc::new(TokenProvider::open(config)?));
+        let tls = Tls::open(config)?;
+        let tokens = Arc::new(TokenProvider::open(config)?);
         // All members lose their data together, so the same incarnation can be used for all runs.
         let identity = Identity { incarnation: 1, ..bootstrap_identity(config, &config.listen_peer_urls, IdScheme::Sha1)? };
         let started = std::time::Instant::now();

@@ -206,7 +206,8 @@ impl BlockItem {
 /// Divides items into blocks, each as full as possible. Returns the number of items of each block.
 pub(super) fn pack(items: &[BlockItem]) -> Vec<usize> {
     let mut counts = Vec::new();
-    let (mut count, mut cost) = (0, 0);
+    let mut count = 0;
+    let mut cost = 0;
     for item in items {
         if count == BLOCK_RECORDS || (count > 0 && cost + item.cost() > ITEMS_BYTES) {
             counts.push(count);
@@ -281,7 +282,8 @@ impl Block {
         }
         let payload = rest.len() - count * ENTRY;
         let block = Block { bytes };
-        let (mut before, mut start) = (None, 0);
+        let mut before = None;
+        let mut start = 0;
         for entry in block.entries() {
             if before.map_or(entry.rev != first, |before| before >= entry.rev) || entry.rev.main < 0 {
                 return Err("its revisions do not ascend from the revision in its key");
@@ -322,7 +324,8 @@ impl Block {
 
     /// The index of a revision in the table.
     pub fn find(&self, rev: Revision) -> Option<usize> {
-        let (mut low, mut high) = (0, self.count());
+        let mut low = 0;
+        let mut high = self.count();
         // Usually each revision has one record and no record was removed. The index can then be computed, and one comparison is enough.
         let guess = usize::try_from(rev.main.saturating_sub(self.rev(0).main)).unwrap_or(high);
         if guess < high && self.rev(guess) == rev {

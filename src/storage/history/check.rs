@@ -31,7 +31,8 @@ impl History {
         let mut digests: Vec<u64> = writer.metas.iter().map(|(key, crc)| block::digest_of(&Key::Meta(key).encode(), *crc)).collect();
         let (_, _, dead) = lock(&self.tail).check();
         let counted: BTreeSet<Revision> = dead.iter().filter(|dead| dead.was_in_tail).map(|dead| dead.rev).collect();
-        let (mut uncounted_records, mut uncounted_bytes) = (0, 0);
+        let mut uncounted_records = 0;
+        let mut uncounted_bytes = 0;
         for (first, meta) in &slots {
             let block = self.fetch(*first, meta, false).expect("the block can be read").expect("no other writer moves blocks");
             digests.extend([block::digest_of(&Key::Block(*first).encode(), meta.crc), block::dead_digest(*first, meta.dead)]);

@@ -120,7 +120,8 @@ impl Loader<'_> {
     /// The meta values, set by [`put_meta`](super::History::put_meta), and their checksums.
     fn meta_values(&mut self) -> Result<(Values, Checksums)> {
         let backend = self.backend;
-        let (mut values, mut crcs) = (BTreeMap::new(), BTreeMap::new());
+        let mut values = BTreeMap::new();
+        let mut crcs = BTreeMap::new();
         let (start, end) = keys::range(tag::META);
         backend.scan(&start, &end, &mut |key, value| {
             let (body, crc) = self.take(key, value)?;

@@ -258,7 +258,8 @@ impl History {
             slots.take(blocks).map(|(first, slot)| (first, slot.meta)).collect()
         };
         let Some((last, _)) = wanted.last() else { return Ok(Vec::new()) };
-        let (from, to) = (Key::Block(first).encode(), Key::Block(successor(*last)).encode());
+        let from = Key::Block(first).encode();
+        let to = Key::Block(successor(*last)).encode();
         let mut found = Vec::with_capacity(wanted.len());
         let mut wanted = wanted.into_iter().map(|(first, meta)| (Key::Block(first).encode(), first, meta)).peekable();
         self.backend.scan(&from, &to, &mut |key, value| {

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn visits_all_entries_in_order() {
-        let (backend, mut seen) = (backend(), Vec::new());
+        let backend = backend();
+        let mut seen = Vec::new();
         let mut visit = |key: &[u8], value| {
             seen.push((key.to_vec(), value));
             Ok(())
@@ -68,7 +69,8 @@ mod tests {
 
     #[test]
     fn backend_error_during_the_scan_is_returned() {
-        let (backend, mut visited) = (backend(), 0);
+        let backend = backend();
+        let mut visited = 0;
         let mut visit = |_: &[u8], _| {
             if visited == 0 {
                 let mut batch = WriteBatch::default();

@@ -230,7 +230,8 @@ impl Tail {
     pub fn check(&self) -> (u64, u64, Vec<DeadRecord>) {
         let sets = || self.sealed.iter().map(|set| &**set).chain([&self.active]);
         let mut before = None;
-        let (mut live, mut live_bytes) = (0, 0);
+        let mut live = 0;
+        let mut live_bytes = 0;
         for (rev, record) in sets().flat_map(|set| &set.records) {
             assert!(before < Some(*rev), "revision {rev:?} follows {before:?} in the tail");
             before = Some(*rev);

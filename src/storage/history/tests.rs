@@ -263,7 +263,8 @@ fn run(ops: &[Op], cache_bytes: usize) {
             assert_eq!(reader.get(*rev).unwrap().as_ref(), Some(record), "{rev:?} read sequentially after {op:?}");
         }
         assert_eq!(history.get(successor(model.now.last)).unwrap(), None);
-        let (from, to) = (rev(model.now.last.main / 3), rev(model.now.last.main / 2));
+        let from = rev(model.now.last.main / 3);
+        let to = rev(model.now.last.main / 2);
         assert!(all(&history, from, to).iter().map(|(rev, record)| (rev, record)).eq(model.now.live.range(from..to)), "{from:?} to {to:?}");
     }
 }

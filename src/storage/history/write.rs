@@ -234,7 +234,9 @@ impl History {
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
         let fits = |records: usize, cost: usize| records < BLOCK_RECORDS && cost <= ITEMS_BYTES;
-        let (mut run, mut records, mut cost) = (Vec::new(), 0, 0);
+        let mut run = Vec::new();
+        let mut records = 0;
+        let mut cost = 0;
         for (first, slot) in read(&self.map).range(..).rev() {
             let meta = match draft.blocks.get(&first) {
                 Some(BlockChange::Removed) => continue,
@@ -329,7 +331,8 @@ impl History {
                 BlockChange::Removed | BlockChange::Replaced if old.is_some() => batch.delete(key),
                 BlockChange::Removed | BlockChange::Replaced | BlockChange::Marked(_) => {}
             }
-            let (old_dead, new_dead) = (old.map_or(0, |meta| meta.dead), new.map_or(0, |meta| meta.dead));
+            let old_dead = old.map_or(0, |meta| meta.dead);
+            let new_dead = new.map_or(0, |meta| meta.dead);
             if new_dead != 0 {
                 let (key, value, _) = encode_dead(*first, new_dead);
                 batch.put(key, value);

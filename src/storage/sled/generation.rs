@@ -220,7 +220,8 @@ impl Generation {
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&db_path).map_err(|e| Error::io("open", &db_path, e))?;
         disable_copy_on_write(&file);
-        let (mut tries, mut reserve_released) = (0, false);
+        let mut tries = 0;
+        let mut reserve_released = false;
         let db = loop {
             remove_unfinished(path);
             let config = ::sled::Config::new()
@@ -351,7 +352,8 @@ impl Generation {
     fn drain(&self) -> Result<()> {
         let handle = self.handle()?;
         let (send, receive) = mpsc::sync_channel(1);
-        let (tree, path) = (handle.tree.clone(), self.path.clone());
+        let tree = handle.tree.clone();
+        let path = self.path.clone();
         let flush = move || {
             let result = guarded(&path, "write to", || tree.flush());
             drop(tree);

@@ -90,7 +90,8 @@ impl RetainedCopy {
     /// # Errors
     /// `Io`; the next start may then still restore the copy.
     pub fn release(self) -> Result<()> {
-        let (kept, unfinished) = (beside(&self.path, ".keep"), beside(&self.path, ".keep.tmp"));
+        let kept = beside(&self.path, ".keep");
+        let unfinished = beside(&self.path, ".keep.tmp");
         // Rename the copy first, because a partly removed copy must not be restored.
         rename(&kept, &unfinished)?;
         sync_beside(&self.path)?;

@@ -122,7 +122,8 @@ fn replaced_files_are_removed_in_steps_between_batches() {
         }
         backend
     };
-    let (backend, mut batches) = (switched(), vec![puts(0..3200, 1, 1000)]);
+    let backend = switched();
+    let mut batches = vec![puts(0..3200, 1, 1000)];
     let mut lens = Vec::new();
     while let Ok(meta) = fs::metadata(old.join("db")) {
         lens.push(meta.len());
@@ -180,7 +181,8 @@ fn replacement_is_current_after_activation() {
     let dir = tempdir();
     let old = Sled::open(dir.path()).unwrap();
     old.apply(&puts(0..100, 1, 2000)).unwrap();
-    let (before, after) = (replay([&puts(0..100, 1, 2000)]), replay([&puts(50..300, 2, 2000)]));
+    let before = replay([&puts(0..100, 1, 2000)]);
+    let after = replay([&puts(50..300, 2, 2000)]);
     let holds = |expected: &Map| {
         let left = crashed(dir.path());
         let opened = Sled::open(left.path()).unwrap();

@@ -207,7 +207,8 @@ impl DirectFile {
     /// Writes `buf` durably. Returns `false` if the file system does not support direct writes, in which case `buf` may be partly written.
     fn append_at(&mut self, cached: &File, buf: &[u8], offset: u64) -> io::Result<bool> {
         let end = offset + buf.len() as u64;
-        let (from, to) = (offset - offset % BLOCK as u64, end.next_multiple_of(BLOCK as u64));
+        let from = offset - offset % BLOCK as u64;
+        let to = end.next_multiple_of(BLOCK as u64);
         let before = (offset - from) as usize;
         if self.end != offset {
             self.tail.resize(before, 0);
@@ -351,7 +352,8 @@ mod tests {
             let file = disk.create("file").unwrap();
             file.reserve(len).unwrap();
             let mut expected = vec![0; len as usize];
-            let (mut at, mut seed) = (64, 1u64);
+            let mut at = 64;
+            let mut seed = 1u64;
             let sizes = [1, 40, 400, 4095, 4096, 4097, 8000, 100_000, DIRECT_BYTES_MAX + 1].into_iter().cycle();
             for (n, size) in sizes.enumerate() {
                 let bytes: Vec<u8> = (0..size)

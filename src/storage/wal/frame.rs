@@ -192,7 +192,9 @@ fn put_option<P: FnMut(&[u8]), T>(put: &mut P, value: Option<T>, put_value: impl
 
 /// Takes a log id from the front of `data`. The index `u64::MAX` is reserved, so that "the next index" always exists.
 fn take_log_id(data: &mut &[u8]) -> Option<LogId> {
-    let (term, node, index) = (data.try_get_u64_le().ok()?, data.try_get_u64_le().ok()?, data.try_get_u64_le().ok()?);
+    let term = data.try_get_u64_le().ok()?;
+    let node = data.try_get_u64_le().ok()?;
+    let index = data.try_get_u64_le().ok()?;
     (index < u64::MAX).then_some(LogId { term, node, index })
 }
 
@@ -278,7 +280,9 @@ fn frame_at(bytes: &[u8], offset: usize, salt: u64) -> Option<(FrameHeader, &[u8
     let body = bytes.get(start..end)?;
     let next = end.checked_next_multiple_of(ALIGN).filter(|next| *next <= bytes.len())?;
     let seed = seed_of(salt);
-    let (mut rest, mut digest, mut records) = (body, seed, 0u32);
+    let mut rest = body;
+    let mut digest = seed;
+    let mut records = 0u32;
     while !rest.is_empty() {
         let (_, crc, len) = decode_record(rest, seed)?;
         digest = crc32c_append(digest, &crc.to_le_bytes());
@@ -397,7 +401,8 @@ pub fn decode_segment<'a>(
     };
     let rest = bytes.get(offset..).unwrap_or_default();
     if let Some((at, later)) = later_frame(rest, salt, next) {
-        let (kind, at) = (if later.mark { "the mark of frame" } else { "frame" }, offset + at);
+        let kind = if later.mark { "the mark of frame" } else { "frame" };
+        let at = offset + at;
         let what = format!("frame {next} is not readable, but {kind} {} stands at byte {at}", later.sequence);
         return Err(SegmentError::Damaged { offset: offset as u64, what });
     }

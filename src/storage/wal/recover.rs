@@ -46,7 +46,8 @@ impl Replay {
         }
         let before = is_first.then(|| self.log.clone());
         self.log.apply(&scanned.record)?;
-        let (log, next) = (&self.log, self.log.next());
+        let log = &self.log;
+        let next = self.log.next();
         match scanned.record {
             LogRecord::Checkpoint { .. } => {
                 if log.first > next || log.purged.map(|id| id.index) > log.last.map(|id| id.index) {
@@ -85,7 +86,8 @@ impl Replay {
 
     /// Checks that every entry that the log should hold has a location.
     fn complete(&self) -> std::result::Result<(), String> {
-        let (log, locations) = (&self.log, &self.locations);
+        let log = &self.log;
+        let locations = &self.locations;
         if log.is_empty() || (locations.first() <= log.first && locations.next() == log.next()) {
             return Ok(());
         }
@@ -202,7 +204,8 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             continue;
         }
         if let Some(unused) = repair.unused.first() {
-            let (path, what) = (disk.path(&unused.name()), "the segment has no frames, but a later segment does".into());
+            let path = disk.path(&unused.name());
+            let what = "the segment has no frames, but a later segment does".into();
             return Err(Error::Corrupt { path, offset: Some(SEGMENT_HEADER_LEN as u64), what });
         }
         segments.insert(sequence, segment.clone());
@@ -262,7 +265,8 @@ impl Repair {
         unfinished.iter().try_for_each(|name| remove(name))?;
         // A prepared segment may hold the rest of a torn frame. As a spare it gets a new salt before it is used.
         for segment in unused.into_iter().rev() {
-            let (from, to) = (segment.name(), spare_name(segment.salt));
+            let from = segment.name();
+            let to = spare_name(segment.salt);
             disk.rename(&from, &to).map_err(|e| Error::io("rename", disk.path(&from), e))?;
             spare_names.push(to);
         }
@@ -304,7 +308,8 @@ impl LogEnd {
     /// next open from finding them again.
     fn clear_tail(&self, disk: &dyn Disk) -> Result<()> {
         let path = disk.path(&self.segment.name());
-        let (mut at, used) = (self.scan.end, self.scan.last_offset + self.rest.len() as u64);
+        let mut at = self.scan.end;
+        let used = self.scan.last_offset + self.rest.len() as u64;
         while at < used {
             let to = (at + 1).next_multiple_of(BLOCK).min(used);
             if self.rest(at, to).iter().any(|byte| *byte != 0) {
@@ -318,7 +323,8 @@ impl LogEnd {
     /// Rewrites the last frame and its mark, to make sure that they are on disk. A killed process may have left the last frame only in the
     /// page cache, and after a failed sync the kernel wrongly considers the frame written. Earlier frames were already synced.
     fn rewrite_last_frame(&self, disk: &dyn Disk, log: &LogState) -> Result<()> {
-        let (segment, scan) = (&self.segment, &self.scan);
+        let segment = &self.segment;
+        let scan = &self.scan;
         let path = disk.path(&segment.name());
         let fail = |operation| {
             let path = &path;

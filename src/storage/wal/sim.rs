@@ -378,7 +378,8 @@ impl DiskFile for SimFile {
         let fails = inner.fail_write_in == Some(0);
         inner.fail_write_in = inner.fail_write_in.and_then(|left| left.checked_sub(1));
         let part = if fails { inner.rng.below(buf.len() + 1) } else { buf.len() };
-        let (buf, start) = (&buf[..part], offset as usize);
+        let buf = &buf[..part];
+        let start = offset as usize;
         let file = inner.inodes.get_mut(&self.inode).expect("open");
         let end = start + buf.len();
         assert!(end <= file.live.len() || offset == 0, "write beyond the reserved length: {end} > {}", file.live.len());
@@ -430,7 +431,8 @@ impl DiskFile for SimFile {
         }
         file.durable.resize(file.live.len(), 0);
         for sector in dirty.into_keys() {
-            let (start, end) = (sector * SECTOR, ((sector + 1) * SECTOR).min(file.live.len()));
+            let start = sector * SECTOR;
+            let end = ((sector + 1) * SECTOR).min(file.live.len());
             file.durable[start..end].copy_from_slice(&file.live[start..end]);
         }
         Ok(())

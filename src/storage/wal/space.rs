@@ -131,7 +131,8 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     // Withdraw a segment that is too small, so that the writer cannot start using it. It is then replaced under the same name.
     state.next = None;
     let (_, last) = state.segments.last_key_value()?;
-    let (sequence, grown) = (last.sequence + 1, usual.min(last.capacity * SEGMENT_GROWTH));
+    let sequence = last.sequence + 1;
+    let grown = usual.min(last.capacity * SEGMENT_GROWTH);
     let capacity = if state.wanted > grown { usual.max(state.wanted.next_multiple_of(OVERSIZE_STEP)) } else { grown };
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
     Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP), spare })

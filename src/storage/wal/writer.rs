@@ -217,7 +217,8 @@ impl LogWriter {
             }
             self.buf.push(&LogRecord::checkpoint(&self.position.written));
         }
-        let (mut count, mut any) = (0, false);
+        let mut count = 0;
+        let mut any = false;
         for queued in &self.taken {
             if let Some(record) = queued.request.record() {
                 // The first record is known to fit; it may be larger than the usual limit of a frame.
@@ -284,7 +285,9 @@ impl LogWriter {
     fn publish(&mut self, count: usize) {
         let mut state = self.shared.lock();
         let current = self.position.segment.sequence;
-        let (mut cost, mut durable, mut locations) = (0, None, self.locations.drain(..));
+        let mut cost = 0;
+        let mut durable = None;
+        let mut locations = self.locations.drain(..);
         for queued in self.taken.iter().take(count) {
             cost += queued.request.cost();
             match &queued.request {

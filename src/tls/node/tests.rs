@@ -41,7 +41,8 @@ impl Cluster {
 
 #[test]
 fn certificate_grants_only_its_own_rights() {
-    let (cluster, key) = (Cluster::new(), NodeKey::generate().unwrap());
+    let cluster = Cluster::new();
+    let key = NodeKey::generate().unwrap();
     let id = key.derived_id();
     assert_eq!(cluster.accepts(&key.self_signed(id).unwrap()), [true, false, false, false]);
     assert_eq!(cluster.accepts(&Cluster::new().issue(id, &key, Some(7))), [true, false, false, false]);
@@ -54,7 +55,9 @@ fn certificate_grants_only_its_own_rights() {
 
 #[test]
 fn even_the_ca_cannot_give_a_node_another_identity() {
-    let (cluster, key, other) = (Cluster::new(), NodeKey::generate().unwrap(), NodeKey::generate().unwrap());
+    let cluster = Cluster::new();
+    let key = NodeKey::generate().unwrap();
+    let other = NodeKey::generate().unwrap();
     assert_eq!(cluster.accepts(&key.self_signed(other.derived_id()).unwrap()), [false; 4]);
     assert_eq!(cluster.accepts(&cluster.issue(other.derived_id(), &key, None)), [false; 4]);
     cluster.tls.set_members([(7, other.derived_id())].into());
@@ -67,7 +70,8 @@ fn even_the_ca_cannot_give_a_node_another_identity() {
 
 #[test]
 fn removal_invalidates_certificate_and_connections() {
-    let (cluster, key) = (Cluster::new(), NodeKey::generate().unwrap());
+    let cluster = Cluster::new();
+    let key = NodeKey::generate().unwrap();
     let certificate = cluster.issue(key.derived_id(), &key, Some(7));
     let is_closed = cluster.tls.admit(&certificate).unwrap().1.unwrap();
     assert!(!is_closed.is_set());
@@ -93,8 +97,10 @@ fn connections_end_with_their_ca_unless_their_node_knows_the_token() {
 
 #[test]
 fn node_presents_only_its_own_valid_certificate() {
-    let (cluster, other) = (Cluster::new(), NodeKey::generate().unwrap());
-    let (tls, id) = (&cluster.tls, cluster.tls.key().derived_id());
+    let cluster = Cluster::new();
+    let other = NodeKey::generate().unwrap();
+    let tls = &cluster.tls;
+    let id = cluster.tls.key().derived_id();
     assert!(tls.set_certificate(cluster.issue(other.derived_id(), &other, None)).is_err());
     assert!(tls.set_certificate(Cluster::new().issue(id, tls.key(), None)).is_err());
     assert_eq!(tls.expiry(&cluster.authority), None);

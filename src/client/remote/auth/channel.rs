@@ -102,7 +102,8 @@ impl AuthConnector {
 
     /// As [`ChannelConnector::connect`]. The caller performs the first login: see [`AuthChannel::authenticate`].
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<AuthChannel, String>> {
-        let (connecting, this) = (self.connector.connect(url), self.clone());
+        let connecting = self.connector.connect(url);
+        let this = self.clone();
         async move { connecting.await.map(|channel| this.authenticated(channel)) }.boxed()
     }
 

@@ -51,7 +51,8 @@ impl PaxosNode {
     }
 
     fn present_unbound(&self) -> Effect {
-        let (listed, servers) = (self.list.entries.len(), self.list.servers);
+        let listed = self.list.entries.len();
+        let servers = self.list.servers;
         Effect::Answer(NodeResponse::Unbound { who: self.me.clone(), list: self.list.id, listed, servers })
     }
 

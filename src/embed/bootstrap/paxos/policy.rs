@@ -85,7 +85,8 @@ impl PaxosNode {
     pub(super) fn pick_founders(&self, mut candidates: Vec<(usize, &NodeInfo)>) -> Option<Vec<NodeInfo>> {
         let placement = |at: usize| self.policy.placements.get(&at).cloned().unwrap_or_default();
         candidates.retain(|(at, _)| self.is_eligible(*at));
-        let (mut founders, mut placements) = (Vec::new(), Vec::new());
+        let mut founders = Vec::new();
+        let mut placements = Vec::new();
         while founders.len() < self.servers() {
             let (at, who) = *candidates.iter().min_by_key(|(at, _)| placement(*at).rank(&placements))?;
             // Two nodes with the same address cannot both be servers.

@@ -65,7 +65,8 @@ impl PaxosNode {
     /// Returns the effects that resend the proposal's current request to the nodes that have not answered it.
     pub(super) fn unanswered(&self) -> Vec<Effect> {
         let Some(proposal) = &self.proposal else { return Vec::new() };
-        let (list, ballot) = (self.list.id, proposal.ballot);
+        let list = self.list.id;
+        let ballot = proposal.ballot;
         let (answered, ask): (Vec<usize>, NodeRequest) = match &proposal.phase {
             Phase::Prepare(promises) => (promises.keys().copied().collect(), NodeRequest::Prepare { list, ballot }),
             Phase::Accept(decision, accepted) => {
@@ -91,7 +92,9 @@ impl PaxosNode {
 
     /// Starts a proposal. [`tick`](Self::tick) does so when enough nodes are ready; calling it at any other time is harmless.
     pub fn propose(&mut self) -> Vec<Effect> {
-        let (me, round, began) = (self.me.clone(), self.round, self.now);
+        let me = self.me.clone();
+        let round = self.round;
+        let began = self.now;
         let Some(own) = self.own.filter(|_| !self.is_twice() && self.may_bootstrap()) else { return Vec::new() };
         let Some(unbound) = self.unbound() else { return Vec::new() };
         let round = unbound.promised.map_or(0, |promised| promised.round).max(round).saturating_add(1);
@@ -129,7 +132,8 @@ impl PaxosNode {
     /// Proceeds to the second phase once a quorum has promised.
     fn check_promises(&mut self) -> Vec<Effect> {
         let Some(ClusterProposal { ballot, phase: Phase::Prepare(promises), .. }) = &self.proposal else { return Vec::new() };
-        let (ballot, me) = (*ballot, self.me.node);
+        let ballot = *ballot;
+        let me = self.me.node;
         if !self.is_quorum(&promises.iter().map(|(at, (who, _))| (*at, who.node)).collect()) {
             return Vec::new();
         }

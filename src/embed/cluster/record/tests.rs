@@ -127,7 +127,8 @@ fn damaged_and_newer_files_are_refused() {
     };
     write(dir.path(), &file).unwrap();
     assert_eq!(read(dir.path()).unwrap(), Some(file));
-    let (path, mut newer) = (dir.path().join(FILE), RecordFile { format: FORMAT + 1, ..RecordFile::default() }.encode_to_vec());
+    let path = dir.path().join(FILE);
+    let mut newer = RecordFile { format: FORMAT + 1, ..RecordFile::default() }.encode_to_vec();
     let good = std::fs::read(&path).unwrap();
     for position in 0..good.len() {
         let mut bad = good.clone();

@@ -48,7 +48,8 @@ fn measure_on(backend: Arc<dyn Backend>) {
     };
     let (history, _) = open(64 << 20);
     let payload = Bytes::from(vec![7u8; 300]);
-    let (mut appending, mut writing) = (Duration::ZERO, Duration::ZERO);
+    let mut appending = Duration::ZERO;
+    let mut writing = Duration::ZERO;
     for batch in 0..RECORDS / BATCH_RECORDS {
         let start = Instant::now();
         for index in 0..BATCH_RECORDS {
@@ -111,7 +112,8 @@ fn measure_on(backend: Arc<dyn Backend>) {
     let start = Instant::now();
     history.write_out().unwrap();
     println!("mark_dead {} a record, write_out {}", per(marking, dead.len()), per(start.elapsed(), dead.len()));
-    let (start, mut steps) = (Instant::now(), 1);
+    let start = Instant::now();
+    let mut steps = 1;
     while history.collect(1 << 20).unwrap() {
         steps += 1;
     }

@@ -139,7 +139,10 @@ fn readers_miss_nothing_while_records_move() {
     let backend = memory(Content::new());
     backend.yield_around_applies();
     let (history, ..) = open(&backend, 20_000).unwrap();
-    let (history, backend, newest, stop) = (&history, &backend, &AtomicI64::new(1), &AtomicBool::new(false));
+    let history = &history;
+    let backend = &backend;
+    let newest = &AtomicI64::new(1);
+    let stop = &AtomicBool::new(false);
     let length = |main: i64| if main % 60 == 0 { CHUNK_BYTES + 9 } else { 40 };
     thread::scope(|scope| {
         for seed in 1..4u64 {
@@ -210,7 +213,8 @@ fn readers_miss_nothing_while_records_move() {
 
 #[test]
 fn cache_grows_only_for_blocks_that_are_read() {
-    let (backend, initial) = (memory(Content::new()), SMALL.initial_cache_bytes as u64);
+    let backend = memory(Content::new());
+    let initial = SMALL.initial_cache_bytes as u64;
     let read_all = |history: &History| {
         (2..1000).for_each(|main| assert_eq!(history.get(rev(main)).unwrap(), Some(record(rev(main), 300))));
         history.check_invariants();

@@ -187,7 +187,10 @@ fn closed_database(dir: &Path) -> Map {
 /// Flips bytes in every file. The backend never returns a value that was not written under that key.
 #[test]
 fn flipped_byte_never_yields_wrong_value() {
-    let (mut refused, mut intact, mut missing, mut stale) = (0, 0, 0, 0);
+    let mut refused = 0;
+    let mut intact = 0;
+    let mut missing = 0;
+    let mut stale = 0;
     for reopened in [false, true] {
         let dir = tempdir();
         let expected = closed_database(dir.path());
@@ -345,7 +348,8 @@ fn kill_without_fsync_preserves_synced_batches_atomically() {
 
 fn kill_repeatedly(fsync: bool) {
     use std::io::{BufRead, BufReader};
-    let (dir, step) = (tempdir(), if fsync { 1 } else { UNSYNCED_BATCHES });
+    let dir = tempdir();
+    let step = if fsync { 1 } else { UNSYNCED_BATCHES };
     for round in 1..=6 {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "storage::sled::tests::failures::victim", "--ignored", "--nocapture"])

@@ -16,7 +16,8 @@ fn measure() {
     let disk = |backend: &Sled| backend.disk_bytes() >> 20;
     println!("empty: {} MB on disk", disk(&backend));
     let total = 32768u64;
-    let (mut apply, mut sync) = (Duration::ZERO, Duration::ZERO);
+    let mut apply = Duration::ZERO;
+    let mut sync = Duration::ZERO;
     let batches: Vec<WriteBatch> = (0..64).map(|n| puts(n * 64..(n + 1) * 64, n, 8192)).collect();
     let begin = Instant::now();
     for n in 0..total / 64 {

@@ -136,7 +136,8 @@ impl Harness {
 
     /// A callback that acknowledges all steps so far and the next `more` steps.
     fn done(&self, more: usize) -> WriteCallback {
-        let (acked, count) = (self.acked.clone(), self.steps.len() + more);
+        let acked = self.acked.clone();
+        let count = self.steps.len() + more;
         Box::new(move |result| {
             if result.is_ok() {
                 assert!(acked.fetch_max(count, Relaxed) <= count, "callbacks in order");

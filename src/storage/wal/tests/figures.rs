@@ -33,7 +33,10 @@ fn prints_figures() {
         let (wal, _) = Wal::open(dir.path().join(batch.to_string()), WalOptions::default()).unwrap();
         settle(&wal);
         let (sender, receiver) = channel();
-        let (mut ours, mut plain, mut index, mut at) = (Duration::ZERO, Duration::ZERO, 5, 0);
+        let mut ours = Duration::ZERO;
+        let mut plain = Duration::ZERO;
+        let mut index = 5;
+        let mut at = 0;
         let bytes = vec![0xab; batch as usize * 333 + 48];
         for _ in 0..10 {
             let start = Instant::now();
@@ -68,9 +71,12 @@ fn prints_figures() {
         let (wal, _) = Wal::open(dir.path().join(format!("flight{in_flight}")), WalOptions::default()).unwrap();
         settle(&wal);
         let (sender, receiver) = channel();
-        let (syncs, start, total) = (wal.metrics().fsyncs, Instant::now(), 200_000);
+        let syncs = wal.metrics().fsyncs;
+        let start = Instant::now();
+        let total = 200_000;
         // One thread that keeps this many single appends in flight, as a server's runtime does.
-        let (mut done, mut index) = (5, 5);
+        let mut done = 5;
+        let mut index = 5;
         while done < total {
             while index < total && index - done < in_flight {
                 let sender = sender.clone();

@@ -35,7 +35,8 @@ fn show_bytes(bytes: Option<&[u8]>) -> String {
 }
 
 fn show_state(state: &LogState) -> String {
-    let (vote, committed) = (show_bytes(state.vote.as_deref()), show_bytes(state.committed.as_deref()));
+    let vote = show_bytes(state.vote.as_deref());
+    let committed = show_bytes(state.committed.as_deref());
     format!("first={} last={} purged={} vote={vote} committed={committed}\n", state.first, show_id(state.last), show_id(state.purged))
 }
 
@@ -79,7 +80,8 @@ impl Runner {
                 return Ok(show_state(&recovered.state) + &torn.unwrap_or_default());
             }
             "append" => {
-                let (term, size) = (option(args, "term").expect("term"), option(args, "size").unwrap_or(10));
+                let term = option(args, "term").expect("term");
+                let size = option(args, "size").unwrap_or(10);
                 let entries = range(args[0]).map(|index| entry(term, index, vec![b'x'; size as usize])).collect();
                 durable(|done| self.wal().append(entries, done))?;
             }
@@ -192,7 +194,8 @@ impl Runner {
     fn tear(&self, frame: u64) {
         for name in self.segments() {
             let bytes = self.disk.content(&name);
-            let (mut start, mut end) = (None, 0);
+            let mut start = None;
+            let mut end = 0;
             let mut visit = |scanned: ScannedRecord<'_>| {
                 if scanned.frame == frame {
                     start.get_or_insert(scanned.offset as usize - frame::FRAME_HEADER_LEN);
