@@ -123,36 +123,37 @@ pub struct Listing {
     pub last_try: Option<LastTry>,
 }
 
-/// Lists the backups in a directory or at an object store URL, reading only their headers. Blocks on disk or network I/O.
+/// [`list_with`] without options.
 ///
 /// # Errors
-/// `Io`; `Config` for an invalid URL.
+/// As [`list_with`].
 pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
     list_with(dir, &StoreOptions::default())
 }
 
-/// Like [`list`], with object store [options](BackupConfig::store_options), which override the store's environment variables. They are
-/// ignored for a directory.
+/// Lists the backups in a directory or at an object store URL, reading only their headers. Blocks on disk or network I/O.
+///
+/// The [options](BackupConfig::store_options) override the object store's environment variables, and are ignored for a directory.
 ///
 /// # Errors
-/// The errors of [`list`], and `Config` for an unknown option.
+/// `Io`; `Config` for an invalid URL or an unknown option.
 pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
     let store = location::store_to_read(dir.as_ref(), options)?;
     Ok(Listing { backups: store.list()?, last_try: store.read_last_try() })
 }
 
-/// Like [`list`], but reads and verifies each backup in full. Blocks until done.
+/// [`list_verified_with`] without options.
 ///
 /// # Errors
-/// `Io` if the directory cannot be read. A damaged or unreadable backup is reported in its [`soundness`](BackupInfo::soundness).
+/// As [`list_with`].
 pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
     list_verified_with(dir, &StoreOptions::default())
 }
 
-/// Like [`list_verified`], with object store options as in [`list_with`].
+/// Like [`list_with`], but reads and verifies each backup in full, and reports the result in its [`soundness`](BackupInfo::soundness).
 ///
 /// # Errors
-/// The errors of [`list_verified`], and `Config` for an unknown option.
+/// As [`list_with`].
 pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
     let store = location::store_to_read(dir.as_ref(), options)?;
     let mut listing = Listing { backups: store.list()?, last_try: store.read_last_try() };

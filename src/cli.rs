@@ -140,7 +140,7 @@ impl Note {
     }
 }
 
-/// Like [`parse_invocation`], for the commands that are an [`Action`].
+/// Like [`parse_invocation`], for the commands that are an [`Action`]. Prefer [`parse_invocation`], which knows all commands.
 ///
 /// # Errors
 /// As [`parse_invocation`], and for the commands `embed`, `node`, `grpc-proxy` and `test-server`.

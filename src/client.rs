@@ -330,7 +330,7 @@ impl Client {
 
     // ---- Keys
 
-    /// Puts a key.
+    /// Puts a key. For borrowed data, use [`key`](Self::key).
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`]. After an error of the kind [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) the key may have

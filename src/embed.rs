@@ -91,6 +91,7 @@ mod security;
 
 pub use self::availability::{Access, Availability};
 pub use self::backups::restore::{RestoredNode, restore, restore_with};
+#[doc(inline)]
 pub use self::bootstrap::paxos::Role;
 pub use self::bootstrap::token::Token;
 pub use self::config::{Backend, EmbedConfig, Servers, TlsMode};
@@ -101,11 +102,14 @@ pub use self::probe::Peer;
 pub use crate::client::{Secret, TlsFiles};
 pub use crate::config::{BackupConfig, StoreOptions};
 
+#[doc(hidden)]
 #[deprecated(note = "use quorate::embed::bootstrap")]
 pub mod founding;
 
 /// The former name of [`membership`].
+#[doc(hidden)]
 #[deprecated(note = "use quorate::embed::membership")]
+#[allow(deprecated)]
 pub mod members {
     pub use super::membership::{MembershipChange as Order, change_servers as give};
 }

@@ -27,21 +27,43 @@ pub enum Error {
     #[error("invalid configuration: {0}")]
     Config(String),
 
-    /// An operating system call failed. `what` is the operation, such as "read", and `path` the file or directory.
+    /// An operating system call failed.
     #[error("failed to {what} {}: {source}", path.display())]
-    Io { what: &'static str, path: PathBuf, source: std::sync::Arc<io::Error> },
+    Io {
+        /// The operation, such as "read".
+        what: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::sync::Arc<io::Error>,
+    },
 
-    /// Data on disk is corrupt. Nothing was modified. `what` describes the defect, and `offset` is its position, if known.
+    /// Data on disk is corrupt. Nothing was modified.
     #[error("{} is damaged{}: {what}", path.display(), offset.map_or(String::new(), |offset| format!(" at byte {offset}")))]
-    Corrupt { path: PathBuf, offset: Option<u64>, what: String },
+    Corrupt {
+        /// The damaged file.
+        path: PathBuf,
+        /// The defect's position in it, if known.
+        offset: Option<u64>,
+        /// The defect.
+        what: String,
+    },
 
     /// A file or directory was written by a newer release, or by another program.
     #[error("{}: {what}", path.display())]
-    Format { path: PathBuf, what: String },
+    Format {
+        /// The file or directory.
+        path: PathBuf,
+        /// The reason that it cannot be read.
+        what: String,
+    },
 
     /// Another process, or another server in this process, holds the data directory.
     #[error("{} is in use by another server", path.display())]
-    Locked { path: PathBuf },
+    Locked {
+        /// The directory.
+        path: PathBuf,
+    },
 
     /// One of etcd's own errors.
     #[error(transparent)]
@@ -68,10 +90,14 @@ pub enum Error {
     #[error("the shutdown timed out while waiting for {0}")]
     CutOff(String),
 
-    /// A change to a cluster's servers was rejected, and nothing was changed. `reason` is a stable name (see
-    /// [`embed::membership`](crate::embed::membership)); `what` names the server and the requirement.
+    /// A change to a cluster's servers was rejected, and nothing was changed.
     #[error("{reason}: {what}")]
-    Ineligible { reason: String, what: String },
+    Ineligible {
+        /// A stable name; see [`embed::membership`](crate::embed::membership).
+        reason: String,
+        /// The server, and the requirement that it fails.
+        what: String,
+    },
 
     /// The request could not be completed in time; a write may or may not have happened.
     #[error("etcdserver: request timed out")]
@@ -85,9 +111,14 @@ pub enum Error {
     #[error("the outcome is unknown: {0}")]
     OutcomeUnknown(String),
 
-    /// The server refused with an error that is not one of [`ApplyError`]. `code` is the numeric gRPC status code.
+    /// The server refused with an error that is not one of [`ApplyError`].
     #[error("refused (gRPC code {code}): {message}")]
-    Refused { code: i32, message: String },
+    Refused {
+        /// The numeric gRPC status code.
+        code: i32,
+        /// The server's message.
+        message: String,
+    },
 
     /// The session's lease has expired, or may have expired. Another session may now hold whatever this session held.
     #[error("the session's lease is lost")]
@@ -99,15 +130,23 @@ pub enum Error {
 
     /// A key does not hold a record of the expected type, or a value cannot be encoded.
     #[error("invalid record at key {key:?}: {reason}")]
-    InvalidRecord { key: String, reason: String },
+    InvalidRecord {
+        /// The key.
+        key: String,
+        /// The error of decoding or encoding.
+        reason: String,
+    },
 
     /// This key or prefix was requested from a [mirror](crate::client::Mirror), but is outside the mirrored prefixes.
     #[error("{0:?} is not within a mirrored prefix")]
     NotMirrored(String),
 
-    /// The keys of a [mirror](crate::client::Mirror) exceed its size limit in bytes. The mirror stays empty until they fit again.
+    /// The keys of a [mirror](crate::client::Mirror) exceed its size limit. The mirror stays empty until they fit again.
     #[error("the mirrored keys exceed the limit of {limit} bytes; mirror fewer keys, or raise the limit (KV_MIRROR_MAX_BYTES)")]
-    MirrorTooLarge { limit: usize },
+    MirrorTooLarge {
+        /// The limit, in bytes.
+        limit: usize,
+    },
 }
 
 /// The category of an [`Error`]. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.

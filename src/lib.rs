@@ -9,8 +9,8 @@
 //! # let dir = tempfile::tempdir()?;
 //! let mut config = quorate::Config::default();
 //! config.data_dir = Some(dir.path().join("data"));
-//! config.listen_client_urls = vec!["http://127.0.0.1:0".parse()?]; // or none: no socket at all
-//! config.listen_peer_urls = vec![];
+//! config.listen_client_urls.clear(); // no socket at all
+//! config.listen_peer_urls.clear();
 //! let server = quorate::Server::start(config).await?;
 //! let client = server.client();
 //! client.put("volumes/a", "3 replicas").await?; // returns once the write is on disk
@@ -45,6 +45,7 @@
 // The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 mod api;
 mod auth;
@@ -100,6 +101,7 @@ mod tls;
 
 /// The old name of [`log_dump`].
 #[cfg(feature = "cli")]
+#[doc(hidden)]
 #[deprecated(note = "use quorate::log_dump")]
 pub mod listing {
     pub use super::log_dump::*;

@@ -33,11 +33,15 @@ use prometheus_client::registry::Registry;
 
 use crate::util::sync::lock;
 
+// The hidden items were public in earlier releases. Hosts need none of them.
+#[doc(hidden)]
 pub mod backups;
 mod grpc;
 mod health;
 mod instruments;
+#[doc(hidden)]
 pub mod node;
+#[doc(hidden)]
 pub mod peers;
 mod process;
 mod server;
@@ -46,11 +50,14 @@ mod tests;
 mod text;
 
 use grpc::ClientRequests;
+#[doc(hidden)]
 pub use grpc::{InFlight, MethodKind, MethodMetrics};
 use health::HealthChecks;
 pub(crate) use instruments::MillisecondLatency;
+#[doc(hidden)]
 pub use instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
 pub(crate) use server::WriteGauges;
+#[doc(hidden)]
 pub use server::{Counters, Gauges};
 use text::Page;
 
@@ -66,6 +73,7 @@ type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 /// The metrics of one server.
 pub struct Metrics {
     /// Counters and histograms that are updated as events occur.
+    #[doc(hidden)]
     pub counters: Arc<Counters>,
     catalogue: Arc<Catalogue>,
 }
@@ -84,6 +92,7 @@ struct Catalogue {
 
 impl Metrics {
     /// Creates the metrics of a server that reports the given etcd version (`3.7.4`) and cluster version (`3.7`).
+    #[doc(hidden)]
     pub fn new(etcd_version: &'static str, cluster_version: &'static str) -> Arc<Self> {
         Metrics::with_versions(Some((etcd_version, cluster_version)))
     }
@@ -109,6 +118,7 @@ impl Metrics {
     }
 
     /// Returns the counters of a gRPC method, which its handler should keep. Calls with the same names return the same counters.
+    #[doc(hidden)]
     pub fn method(&self, service: &'static str, method: &'static str, kind: MethodKind) -> Arc<MethodMetrics> {
         let mut methods = lock(&self.catalogue.methods);
         if let Some(known) = methods.iter().find(|known| known.service == service && known.method == method) {
@@ -136,6 +146,7 @@ impl Metrics {
 
     /// Sets or removes the source of the gauges. The source is called on each scrape, on the scraper's thread, and must not block. Anything
     /// that it captures lives as long as these metrics, or until the source is removed.
+    #[doc(hidden)]
     pub fn set_source(&self, source: Option<GaugeSource>) {
         // The old source may own arbitrary values, so drop it outside the lock.
         let old = std::mem::replace(&mut *lock(&self.catalogue.source), source);

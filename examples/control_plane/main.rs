@@ -96,7 +96,7 @@ impl ControlPlane {
             *count += 1;
             let placed = &Volume { node: Some(node.clone()), ..volume.value.clone() };
             let written = self.node.client().transact(|transaction| async move {
-                transaction.require(tenure.is_held());
+                transaction.require(tenure.held_condition());
                 transaction.require(self.volumes.unchanged(volume));
                 self.volumes.put_in(&transaction, &volume.name, placed)
             });

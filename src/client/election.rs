@@ -81,8 +81,14 @@ impl Leadership {
     }
 
     /// A transaction condition that holds only while this is the leader.
+    pub fn held_condition(&self) -> Compare {
+        self.0.own.held_condition()
+    }
+
+    /// The former name of [`held_condition`](Self::held_condition).
+    #[deprecated(note = "use held_condition")]
     pub fn is_held(&self) -> Compare {
-        self.0.own.is_held()
+        self.held_condition()
     }
 
     /// The leader's session. Leadership is lost when the session is [lost](Session::lost).

@@ -36,7 +36,7 @@ impl Session {
     /// let lock = mine.lock("maintenance").await?;
     /// assert!(yours.try_lock("maintenance").await?.is_none());
     /// // This is written only if the lock is still held.
-    /// let response = client.txn(TxnRequest::new().when(lock.is_held()).then(PutRequest::new("state", "in progress"))).await?;
+    /// let response = client.txn(TxnRequest::new().when(lock.held_condition()).then(PutRequest::new("state", "in progress"))).await?;
     /// assert!(response.succeeded);
     /// lock.unlock().await?;
     /// assert!(yours.try_lock("maintenance").await?.is_some());
@@ -76,8 +76,14 @@ impl Lock {
     }
 
     /// A transaction condition that holds only while the lock is held.
+    pub fn held_condition(&self) -> Compare {
+        self.0.own.held_condition()
+    }
+
+    /// The former name of [`held_condition`](Self::held_condition).
+    #[deprecated(note = "use held_condition")]
     pub fn is_held(&self) -> Compare {
-        self.0.own.is_held()
+        self.held_condition()
     }
 
     /// The session that holds the lock. The lock is lost when the session is [lost](Session::lost).

@@ -182,7 +182,7 @@ impl SessionQueue {
 
 impl QueueKey {
     /// The condition that the key exists.
-    pub fn is_held(&self) -> Compare {
+    pub fn held_condition(&self) -> Compare {
         Compare::create_revision_is(self.key.clone(), self.revision)
     }
 
@@ -192,7 +192,7 @@ impl QueueKey {
     /// `SessionLost` if the key does not exist any more; else as [`Client::txn`].
     pub async fn put(&self, value: Bytes) -> Result<i64> {
         let put = PutRequest { key: self.key.clone(), value, lease: self.session.lease(), ..PutRequest::default() };
-        let txn = TxnRequest { compare: vec![self.is_held()], success: vec![put.into()], failure: Vec::new() };
+        let txn = TxnRequest { compare: vec![self.held_condition()], success: vec![put.into()], failure: Vec::new() };
         let response = self.session.retry(|| self.session.client().txn(txn.clone())).await?;
         if response.succeeded { Ok(revision_of(&response.header)) } else { Err(Error::SessionLost) }
     }
@@ -207,7 +207,7 @@ impl QueueKey {
 
     async fn delete_with(&self, client: &Client) -> Result<(i64, bool)> {
         let delete = DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() };
-        let txn = TxnRequest { compare: vec![self.is_held()], success: vec![delete.into()], failure: Vec::new() };
+        let txn = TxnRequest { compare: vec![self.held_condition()], success: vec![delete.into()], failure: Vec::new() };
         // If the outcome of an earlier attempt is unknown, it may have deleted the key.
         let may_be_done = AtomicBool::new(false);
         let attempt = async || {

@@ -20,7 +20,7 @@
 //! # Caveat
 //! A process that does not run (suspended, swapped out, stopped) is not notified in time. To be certain, pass the
 //! [fencing token](super::Lock::revision) to the systems that are written to, or write in a transaction with the
-//! [lock's condition](super::Lock::is_held).
+//! [lock's condition](super::Lock::held_condition).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -26,7 +26,7 @@ pub struct Tenure {
     session: Session,
     revision: i64,
     began_at: i64,
-    is_held: Compare,
+    held_condition: Compare,
     ended: CancellationToken,
 }
 
@@ -43,8 +43,14 @@ impl Tenure {
     }
 
     /// A transaction condition that holds only while the store has this tenure's key.
+    pub fn held_condition(&self) -> Compare {
+        self.held_condition.clone()
+    }
+
+    /// The former name of [`held_condition`](Self::held_condition).
+    #[deprecated(note = "use held_condition")]
     pub fn is_held(&self) -> Compare {
-        self.is_held.clone()
+        self.held_condition()
     }
 
     /// The fencing token: every later tenure of the same key or election has a higher revision.
@@ -211,7 +217,7 @@ impl KeeperTask {
             None => self.client.session(self.ttl).await?,
         };
         self.session = Some(session.clone());
-        let (_leadership, revision, began_at, is_held) = match &self.claim {
+        let (_leadership, revision, began_at, held_condition) = match &self.claim {
             Claim::Key(put) => {
                 if let Some(held_with) = self.held_with {
                     // Do not take the key back from another session, or the two would keep overwriting each other.
@@ -227,16 +233,16 @@ impl KeeperTask {
                 let leadership = session.election(election.clone()).campaign(value.clone()).await?;
                 let revision = leadership.revision();
                 let began_at = leadership.elected_at();
-                let is_held = leadership.is_held();
-                (Some(leadership), revision, began_at, is_held)
+                let held_condition = leadership.held_condition();
+                (Some(leadership), revision, began_at, held_condition)
             }
         };
-        let tenure = Tenure { session, revision, began_at, is_held, ended: self.stop.child_token() };
+        let tenure = Tenure { session, revision, began_at, held_condition, ended: self.stop.child_token() };
         let _end = tenure.ended.clone().drop_guard();
         (self.backoff, self.held_with) = (RETRY_BACKOFF, Some(tenure.session.lease()));
         self.state.send_replace(Some(Ok(tenure.clone())));
         let session = &tenure.session;
-        let key = &tenure.is_held.key;
+        let key = &tenure.held_condition.key;
         session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())).await?
     }
 

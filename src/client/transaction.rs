@@ -284,7 +284,7 @@ impl Transaction {
         self.write(copied(key), None);
     }
 
-    /// Adds a condition for the commit, such as [`Lock::is_held`](super::Lock::is_held). If it is false, the transaction fails with
+    /// Adds a condition for the commit, such as [`Lock::held_condition`](super::Lock::held_condition). If it is false, the transaction fails with
     /// [`Error::ConditionFailed`], and is not retried.
     pub fn require(&self, condition: Compare) {
         lock(&self.0.changes).conditions.push(condition);

@@ -27,11 +27,13 @@ pub struct Discovery {
     pub tls: TlsFiles,
     /// Whether to accept endpoints whose certificates cannot be verified. For tests only.
     pub insecure_skip_tls_verify: bool,
-    /// The user to log in as, and the password. Default: none.
+    /// The user to log in as. Default: none.
     pub user: String,
+    /// That user's password.
     pub password: String,
-    /// Connection and request timeouts. Default: 2 s and 5 s.
+    /// The timeout of a connection attempt. Default: 2 s.
     pub dial_timeout: Duration,
+    /// The timeout of a request. Default: 5 s.
     pub request_timeout: Duration,
     /// The domain whose SRV records list the members: `_etcd-server-ssl._tcp` for `https`, and `_etcd-server._tcp`. Default: none.
     pub srv: String,

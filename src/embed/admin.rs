@@ -156,7 +156,7 @@ impl Admin {
         Admin { dialer, addresses, local: None, cluster, peer_port: PEER_PORT, drain_timeout: PROMOTE_TIMEOUT }
     }
 
-    /// Changes the servers, or removes a node.
+    /// Changes the servers, or removes a node. A running [`Node`](super::Node) has a method for each change.
     ///
     /// # Errors
     /// As [`Node::grow`](super::Node::grow).

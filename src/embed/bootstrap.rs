@@ -66,6 +66,8 @@ pub(crate) mod client;
 pub(crate) mod driver;
 mod entries;
 pub(crate) mod node_dir;
+// Public in earlier releases. Hosts need only `Role`, which `embed` re-exports.
+#[doc(hidden)]
 pub mod paxos;
 pub(crate) mod record_file;
 pub(crate) mod records;

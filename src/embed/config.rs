@@ -155,9 +155,9 @@ pub struct EmbedConfig {
     pub addr: Vec<Url>,
     /// The nodes that may bootstrap the cluster, `host[:port]`.
     pub join: Vec<String>,
-    /// How many servers the cluster should have.
+    /// How many servers the cluster should have, unless `server_count` is set. Prefer that field, which also allows five.
     pub servers: Servers,
-    /// The number of servers: 1, 3 or 5. If set, it overrides `servers`.
+    /// The number of servers: 1, 3 or 5. By default three if `join` names three machines or more, and otherwise one.
     pub server_count: Option<usize>,
     /// Whether the node may take part in bootstrapping a cluster. Otherwise it waits for an existing one.
     pub bootstrap: bool,

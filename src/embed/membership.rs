@@ -120,11 +120,11 @@ async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Res
     Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await
 }
 
-/// Changes the servers without running a node, as `quorate node` does. The servers are located by asking the nodes in the configuration's
-/// `JOIN`.
+/// Changes the servers without running a node.
 ///
 /// # Errors
 /// As [`Node::grow`](super::Node::grow).
+#[deprecated(note = "use Admin::new(config)?.change(change)")]
 pub async fn change_servers(config: &EmbedConfig, change: &MembershipChange) -> Result<()> {
     Admin::new(config)?.change(change).await
 }

@@ -64,7 +64,7 @@ async fn deposed_leader_is_notified_and_campaigns_again() {
     let new = within(second.elected()).await.unwrap();
     assert!(new.began_at() > new.revision());
     assert!(new.revision() > old.revision() && first.current().is_none());
-    assert!(!client.txn(TxnRequest::new().when(old.is_held())).await.unwrap().succeeded);
+    assert!(!client.txn(TxnRequest::new().when(old.held_condition())).await.unwrap().succeeded);
     drop(second);
     assert!(within(first.elected()).await.unwrap().revision() > new.revision() && new.is_lost());
 }

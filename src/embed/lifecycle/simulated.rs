@@ -47,14 +47,17 @@ pub(crate) trait Machine {
 pub struct SimulatedNode(Arc<NodeContext>);
 
 impl SimulatedNode {
+    /// The node's id.
     pub fn id(&self) -> u128 {
         self.0.me().node.0
     }
 
+    /// The id of its cluster, once it has one.
     pub fn cluster(&self) -> Option<u128> {
         self.0.known().map(|known| known.decision.cluster)
     }
 
+    /// Whether it is a server or a client.
     pub fn role(&self) -> Role {
         self.0.role()
     }
@@ -67,6 +70,7 @@ impl SimulatedNode {
         self.0.check_redundancy()
     }
 
+    /// The warnings in its health.
     pub fn warnings(&self) -> Vec<String> {
         self.0.warnings().iter().map(|warning| format!("{warning:?}")).collect()
     }

@@ -440,7 +440,7 @@ pub async fn locks_are_mutually_exclusive(store: &Store) {
         for _ in 0..5 {
             client.put("step", number.to_string()).await.unwrap();
         }
-        let write = TxnRequest::new().when(lock.is_held()).then(put("fenced", "x"));
+        let write = TxnRequest::new().when(lock.held_condition()).then(put("fenced", "x"));
         assert!(client.txn(write).await.unwrap().succeeded);
         inside.set(false);
         let revision = lock.revision();
@@ -448,7 +448,7 @@ pub async fn locks_are_mutually_exclusive(store: &Store) {
         revision
     };
     let first = held.revision();
-    let fence = held.is_held();
+    let fence = held.held_condition();
     let (revisions, ()) = futures_util::join!(futures_util::future::join_all([turn(1), turn(2), turn(3)]), async {
         while client.list("l/").await.unwrap().kvs.len() < 4 {}
         held.unlock().await.unwrap();

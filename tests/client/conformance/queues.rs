@@ -15,7 +15,7 @@ use crate::conformance::cases::watch;
 const SETTLE_TIME: Duration = Duration::from_millis(20);
 
 async fn is_held(client: &Client, lock: &Lock) -> bool {
-    client.txn(TxnRequest { compare: vec![lock.is_held()], ..Default::default() }).await.unwrap().succeeded
+    client.txn(TxnRequest { compare: vec![lock.held_condition()], ..Default::default() }).await.unwrap().succeeded
 }
 
 async fn waiting(client: &Client, name: &str) -> usize {
