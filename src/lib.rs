@@ -26,6 +26,7 @@
 //! | for | see | in the repository |
 //! |---|---|---|
 //! | a member in your program | [`Server`], [`Config`] | `docs/getting-started.md` |
+//! | the guarantees: durability, consistency, effects on the host | | `docs/getting-started.md` |
 //! | calls to a member, or to an etcd | [`client`] | `docs/client.md` |
 //! | keys that stay readable without a server | [`client::Mirror`], [`proxy`] | `docs/mirror.md` |
 //! | one store in all nodes of a platform | [`embed`] | `docs/embedding.md` |
@@ -34,14 +35,7 @@
 //! | differences from etcd | | `docs/compatibility.md` |
 //! | the design: layers, terms, the path of a request | the module docs | `docs/architecture.md` |
 //!
-//! # Guarantees
-//! - An acknowledged write is on disk. After a failed write to the log the member stops with an error.
-//! - Every file is checksummed. Damaged data is never served; the error names the file.
-//! - Reads are linearizable unless they ask to be `serializable`. A watch gets every event once, in order.
-//! - No request makes a member panic. The library never exits the process, installs no logger and no signal handler, and leaves no task
-//!   behind after [`Server::shutdown`]; the storage engine, sled, keeps some idle threads for the whole process. Log lines go to
-//!   [`tracing`].
-//! - The host must be built with `panic = "unwind"`, the default. sled may panic on a damaged store, and quorate turns that into an error.
+//! Build the host with `panic = "unwind"`, the default: with `panic = "abort"`, a damaged store can abort it.
 // The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
 #![forbid(unsafe_code)]
