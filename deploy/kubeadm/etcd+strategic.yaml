@@ -1,4 +1,4 @@
-# Makes kubeadm's static pod for etcd run quorate: pass this directory as --patches. See docs/kubernetes-store.md.
+# Makes kubeadm's static pod for etcd run quorate: pass this directory as --patches. See docs/migration.md.
 spec:
   containers:
     - name: etcd

@@ -169,7 +169,7 @@ impl Node {
     /// | `route` | `local` while the [client](Self::client) uses the server in this process, otherwise `remote` |
     /// | `mirror` | null if there is no mirror; otherwise its `source` (`copy`, `server` or `none`), `revision`, the local endpoint's `servedRevision`, `confirmedAt` in milliseconds since 1970, `fetches` (the number of full fetches), `bytes`, `maxBytes`, and the `error` that keeps it from being updated |
     /// | `certificateExpiresAt` | in milliseconds since 1970, for a certificate from the cluster's own CA |
-    /// | `warnings` | each with `id` and `message`; `docs/status-page.md` lists the ids |
+    /// | `warnings` | each with `id` and `message`; `docs/monitoring.md` lists the ids |
     /// | `promoted` | whether this client becomes a server at its next start; formerly `enlisted` |
     /// | `bootstrap` | before there is a cluster: which nodes are missing, and why; formerly `founding` |
     /// | `servers` | as [`peers`](Self::peers) |

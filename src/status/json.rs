@@ -1,4 +1,4 @@
-//! Renders a status as JSON. `docs/status-page.md` lists the keys; keys may be added, but never removed.
+//! Renders a status as JSON. `docs/monitoring.md` lists the keys; keys may be added, but never removed.
 
 use serde_json::{Value, json};
 

@@ -77,11 +77,10 @@ pages! {
         getting_started: "docs/getting-started.md",
         migration: "docs/migration.md",
         mirror: "docs/mirror.md",
+        monitoring: "docs/monitoring.md",
         recovery: "docs/recovery.md",
-        status_page: "docs/status-page.md",
         test_server: "docs/test-server.md",
         tls: "docs/tls.md",
-        tracing: "docs/tracing.md",
     }
     without_commands {
         architecture: "docs/architecture.md",
@@ -90,10 +89,8 @@ pages! {
         contributing: "docs/CONTRIBUTING.md",
         installation: "docs/installation.md",
         kubernetes: "docs/kubernetes.md",
-        kubernetes_store: "docs/kubernetes-store.md",
         limits: "docs/limits.md",
         metrics: "docs/metrics.md",
-        monitoring: "docs/monitoring.md",
         performance: "docs/performance.md",
         production: "docs/production.md",
         security: "docs/SECURITY.md",

@@ -14,7 +14,8 @@ def check_alerts():
     tested = set(re.findall(r'alertname="(\w+)", severity="(\w+)"', (ROOT / "tests/monitoring/alerts_test.yml").read_text()))
     assert tested == ALERTS, f"the rules and their unit tests differ in {tested ^ ALERTS}"
     names = {name for name, _ in ALERTS}
-    documented = set(re.findall(r"`((?:etcd|quorate)[A-Z]\w+)`", (ROOT / "docs/monitoring.md").read_text()))
+    section = (ROOT / "docs/monitoring.md").read_text().split("\n## Alerts\n")[1].split("\n## ")[0]
+    documented = set(re.findall(r"`((?:etcd|quorate)[A-Z]\w+)`", section))
     assert documented == names, f"the rules and the manual differ in {documented ^ names}"
     print(f"{len(names)} alerts are tested and documented")
 
