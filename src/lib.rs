@@ -33,7 +33,7 @@
 //! | backups | [`backup`] | `docs/backup-and-restore.md`, `docs/recovery.md`, `docs/migration.md` |
 //! | flags and variables | [`config`], [`embed::config`] | `docs/configuration.md` |
 //! | differences from etcd | | `docs/compatibility.md` |
-//! | the design: layers, terms, the path of a request | the module docs | `docs/architecture.md` |
+//! | the design: layers, terms, the path of a request | the module docs | `docs/architecture.md`, `docs/decisions.md` |
 //!
 //! Build the host with `panic = "unwind"`, the default: with `panic = "abort"`, a damaged store can abort it.
 // The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.

@@ -87,6 +87,7 @@ pages! {
         client: "docs/client.md",
         compatibility: "docs/compatibility.md",
         contributing: "docs/CONTRIBUTING.md",
+        decisions: "docs/decisions.md",
         installation: "docs/installation.md",
         kubernetes: "docs/kubernetes.md",
         limits: "docs/limits.md",
