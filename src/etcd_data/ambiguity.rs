@@ -11,7 +11,8 @@
 //! | a password in plain text | 3.5: each member hashed it with its own salt |
 //!
 //! The first kind is applied if the member is alone and nothing else is written afterwards. That keeps a write that may have been
-//! acknowledged, and breaks no promise: etcd also applies writes that it answers with `database space exceeded`.
+//! acknowledged, and breaks no promise: etcd also applies writes that it answers with `database space exceeded`. It is not
+//! applied from 3.7 on, where only one release accepted it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -39,6 +40,9 @@ pub(super) const STOP_CLEANLY: &str = "start etcd, and stop it with SIGTERM once
 /// The first minor version in which all patch releases check permissions alike.
 const STRICT_PERMISSIONS: (u32, u32) = (3, 7);
 
+/// The first minor version in which all but the first release reject a nested put under a NOSPACE alarm.
+const STRICT_QUOTA: (u32, u32) = (3, 7);
+
 #[derive(Default)]
 pub(super) struct Ambiguity {
     pub refusal: Option<String>,
@@ -54,6 +58,7 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
     let mut permissions = Permissions::load(dir, log, is_strict)?;
     let mut alarms = Alarms(log.alarms().to_vec());
     let mut over_quota = None;
+    let may_apply_over_quota = is_alone && version.is_none_or(|version| version < STRICT_QUOTA);
     for entry in commands(log) {
         let (index, command) = entry?;
         let is_over_quota = command.op.as_ref().is_some_and(|op| alarms.may_reject(op));
@@ -66,7 +71,9 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
         let depends_on_keys =
             matches!(command.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Compaction(_)));
         let found = match over_quota {
-            Some(first) if !is_alone || (depends_on_keys && !is_over_quota) => Some((first, "a nested put under a NOSPACE alarm")),
+            Some(first) if !may_apply_over_quota || (depends_on_keys && !is_over_quota) => {
+                Some((first, "a nested put under a NOSPACE alarm"))
+            }
             _ => permissions.apply(&command).map(|kind| (index, kind)),
         };
         if let Some((index, kind)) = found {

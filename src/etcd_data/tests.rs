@@ -203,6 +203,7 @@ fn nested_put_without_space_is_applied_only_if_nothing_depends_on_it() {
     let cluster = |applied| Sample { members: &[1, 2], stored_members: &[1, 2], applied, ..full(vec![nested.clone()]) };
     assert!(cluster(0).refusals().contains("nested put"));
     assert_eq!(cluster(1).refusals(), "");
+    assert!(Sample { version: "3.7.0", ..full(vec![nested.clone()]) }.refusals().contains("nested put"));
 }
 
 #[test]
