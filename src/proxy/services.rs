@@ -15,10 +15,10 @@ use super::watch::WatchService;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
-use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
+use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, status};
 use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Metrics;
 use crate::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
@@ -33,6 +33,7 @@ const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";
 const CLUSTER: &str = "etcdserverpb.Cluster";
 const MAINTENANCE: &str = "etcdserverpb.Maintenance";
+const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy.
@@ -104,12 +105,23 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
     // All other methods are unary, and are forwarded unchanged.
     for &method in methods::ALL {
         if !router.has_method(method.path) {
-            let forward =
-                move |proxy: Arc<Proxy>, call: CallInfo, request| async move { proxy.caller(&call).forward(method, request).await };
+            let forward = move |proxy: Arc<Proxy>, call: CallInfo, request| async move {
+                proxy.caller(&call).forward(method, request).await.map_err(|err| as_answered(method.service, err))
+            };
             router = router.unary(method.service, method.name, proxy, forward);
         }
     }
     router
+}
+
+/// Restores the code `Unknown`, with which the Lock and Election services return the store's errors.
+fn as_answered(service: &str, err: Error) -> Error {
+    match err {
+        Error::Apply(refusal) if [LOCK, ELECTION].contains(&service) && refusal != ApplyError::NoLeader => {
+            Error::Refused { code: Code::Unknown as i32, message: status(refusal.into()).message().into() }
+        }
+        err => err,
+    }
 }
 
 fn revision(response: &RangeResponse) -> i64 {

@@ -250,6 +250,7 @@ async fn every_entrance_applies_the_rule() {
 
     let methods = methods();
     let mut calls = 0;
+    let mut differences = Vec::new();
     for &(name, needs, path, template) in RULES {
         let method = methods.iter().find(|method| method.name() == name).unwrap();
         for (user, target) in ["", "narrow", "root"].into_iter().flat_map(|user| TARGETS.map(|target| (user, target))) {
@@ -283,9 +284,10 @@ async fn every_entrance_applies_the_rule() {
                     calls += 1;
                 }
             }
-            assert_eq!(codes.len(), 1, "{name} {json} by {user:?}: {codes:?}");
+            differences.extend((codes.len() > 1).then(|| format!("{name} {json} by {user:?}: {codes:?}")));
         }
     }
+    assert!(differences.is_empty(), "{differences:#?}");
     println!("{} methods, {calls} calls", methods.len());
     proxy.shutdown().await;
     server.shutdown().await.unwrap();

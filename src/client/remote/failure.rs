@@ -66,6 +66,10 @@ pub(super) fn classify(status: &Status) -> CallFailure {
         return CallFailure::Final(ApplyError::RequestTooLarge.into());
     }
     match status.code() {
+        // These are answers of the Lock and Election services, which have no codes.
+        Code::Unknown if text.starts_with("election: ") || text.starts_with("mutex: ") || text.ends_with("field must be provided") => {
+            CallFailure::Final(Error::Refused { code: Code::Unknown as i32, message: text.into() })
+        }
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal | Code::Aborted | Code::DataLoss => {
             CallFailure::Unknown(Error::OutcomeUnknown(format!("{:?}: {text}", status.code())))
         }
