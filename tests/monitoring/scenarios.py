@@ -189,10 +189,9 @@ def fragmentation(cluster):
     obstacles = [node.directory / f"member/state/gen-{number:07}" for number in range(2, 10)]
     for obstacle in obstacles:
         obstacle.touch(exist_ok=False)
-    # Only a rewrite frees the space in sled's directory.
-    node.kill()
-    (node.directory / "member/state/gen-0000001/waste").write_bytes(bytes(120 * MIB))
-    node.start()
+    # Only a rewrite frees the unused end of sled's file.
+    with (node.directory / "member/state/gen-0000001/db").open("ab") as file:
+        file.write(bytes(120 * MIB))
     cluster.fires("etcdDatabaseHighFragmentationRatio", node)
     own = f'{{cluster="{cluster.name}"}}'
     assert cluster.prometheus.promtool(f"etcd_mvcc_db_total_size_in_use_in_bytes{own} / etcd_mvcc_db_total_size_in_bytes{own} < 0.5")
