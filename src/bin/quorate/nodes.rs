@@ -115,7 +115,7 @@ fn node_row(node: &NodeSummary) -> [String; 8] {
 }
 
 fn describe_written(dir: &Path, id: &str) -> String {
-    format!("wrote ca.crt, client.crt and client.key to {}\n`quorate node remove {id}` revokes them", dir.display())
+    format!("wrote ca.crt, client.crt and client.key to {}\n`quorate node revoke {id}` revokes them", dir.display())
 }
 
 fn credentials_to_json(credentials: &CredentialsSummary) -> serde_json::Value {
