@@ -1,7 +1,10 @@
 //! Executes membership changes on a server, for its own host and for other nodes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
+use tokio::time::{sleep, timeout};
 
 use super::{MembershipChange, credentials, promote};
 use crate::embed::bootstrap::client::{REQUEST_TIMEOUT, host_port};
@@ -13,11 +16,15 @@ use crate::embed::cluster::refusal::{
 use crate::embed::cluster::roster::Contact;
 use crate::embed::config::address;
 use crate::embed::probe::nodes::PeerAnswer;
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::server::Server;
+
+/// How long a removal may take to be applied on this server, and how often that is checked.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const APPLY_POLL: Duration = Duration::from_millis(20);
 
 /// Executes changes until the future is dropped. `port` is the default port for addresses.
 pub(in crate::embed) async fn serve(server: &Server, node: &NodeContext, port: u16) {
@@ -90,7 +97,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     }
     let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
     let was_alive = id == server.member_id() || server.member().transport().get(id).is_some_and(|link| link.is_connected());
-    match server.member().membership.remove(id).await {
+    match remove_member(server, id).await {
         Err(Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted)) => {
             return Err(ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left")));
         }
@@ -113,6 +120,22 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         Some(removed) => ban(removed).await,
         None => Ok(()),
     }
+}
+
+/// Removes a member, and waits until this server has applied that. The removal of the leader often succeeds without a response, and its
+/// consequences must still be recorded.
+async fn remove_member(server: &Server, id: u64) -> Result<()> {
+    let membership = &server.member().membership;
+    let outcome = membership.remove(id).await;
+    if outcome.as_ref().is_err_and(|err| err.kind() != ErrorKind::OutcomeUnknown) {
+        return outcome;
+    }
+    let applied = async {
+        while membership.members().1.contains_key(&id) {
+            sleep(APPLY_POLL).await;
+        }
+    };
+    timeout(APPLY_TIMEOUT, applied).await.or(outcome)
 }
 
 /// Finds the client with this name, address or id, or the credentials with this id.
