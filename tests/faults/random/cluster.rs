@@ -208,7 +208,7 @@ impl Cluster {
             Fault::PowerLoss => {
                 self.cut_power(&[leader]).await?;
                 pause().await;
-                self.power_on(leader).await?;
+                self.power_on(leader)?;
                 self.restart_with_crash(leader, rng).await;
             }
             Fault::PowerLossOfAll => {
@@ -217,7 +217,7 @@ impl Cluster {
                 self.cut_power(&order).await?;
                 order.shuffle(rng);
                 for at in order {
-                    self.power_on(at).await?;
+                    self.power_on(at)?;
                     tokio::time::sleep(Duration::from_millis(rng.random_range(0..400))).await;
                     self.restart_with_crash(at, rng).await;
                 }
@@ -442,20 +442,9 @@ impl Cluster {
         Ok(())
     }
 
-    async fn power_on(&mut self, at: usize) -> Result<(), String> {
+    fn power_on(&mut self, at: usize) -> Result<(), String> {
         self.record.note(&format!("member {at} has power again"));
-        let began = Instant::now();
-        loop {
-            self.disks[at].power_on()?;
-            // The kernel may not have released the old file system yet, in which case it mounts the old file system again.
-            let probe = self.disks[at].mount.path.join("probe");
-            match std::fs::write(&probe, "x").and_then(|()| std::fs::remove_file(&probe)) {
-                Ok(()) => return Ok(()),
-                Err(err) if began.elapsed() > TIMEOUT => return Err(format!("{}: {err}", probe.display())),
-                Err(_) => self.disks[at].power_off()?,
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        self.disks[at].power_on()
     }
 
     /// Stalls a member's disk for `at_least`, and then until another member is the leader. Returns how long the leader change took, or

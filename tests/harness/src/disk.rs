@@ -140,7 +140,12 @@ impl PowerDisk {
 
     /// Unmounts the disk. No process may have an open file there.
     pub fn power_off(&mut self) -> Result<(), String> {
-        self.mount.unmount()
+        self.mount.unmount()?;
+        // Another test's mount namespace may hold on to the file system that has lost its power. `mount` would return that one for the
+        // same image, so continue with a copy.
+        let copy = self.image.with_extension("copy");
+        run("cp", &["--sparse=always", &self.image.to_string_lossy(), &copy.to_string_lossy()])?;
+        std::fs::rename(&copy, &self.image).map_err(|err| format!("{}: {err}", copy.display()))
     }
 }
 
