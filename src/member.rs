@@ -24,8 +24,9 @@
 //! | `login_pacer`, `request_size` | rate-limiting logins; a request's size for `max-request-bytes` |
 //! | `node_controls` | runtime settings through which an embedded node controls its member |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
+//! | [`refusals`] | stopping when peers refuse this member |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
-//! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead; handing over and stepping down; a log that was rolled back |
+//! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; handing over and stepping down; a log that was rolled back |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
@@ -65,16 +66,18 @@ use proposal_queue::ProposalQueue;
 use proposer::Proposer;
 use raft_service::RaftService;
 use read_index::ReadIndex;
+use refusals::Refusals;
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_server::SnapshotServer;
 use transfer::LeadershipTransfer;
 use users::Users;
 use write_pacer::WritePacer;
 
-pub(crate) use context::{Health, MemberOptions, UserOptions};
+pub(crate) use context::{BEHIND, Health, MemberOptions, UserOptions};
 pub(crate) use leadership::{Contact, is_learner};
 pub(crate) use membership::directory::MemberInfo;
-pub(crate) use peer_monitor::{OTHER_DATA, REMOVED, drift_ms, wall_clock_ms};
+pub(crate) use peer_monitor::{drift_ms, wall_clock_ms};
+pub(crate) use refusals::{OTHER_DATA, REMOVED};
 pub(crate) use requests::RangeAnswer;
 pub(crate) use users::Unidentified;
 
@@ -101,6 +104,7 @@ mod proposal_queue;
 mod proposer;
 mod raft_service;
 mod read_index;
+mod refusals;
 mod request_size;
 mod requests;
 mod snapshot_receiver;
@@ -134,6 +138,7 @@ pub(crate) struct Member {
     pub raft_service: RaftService,
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub snapshot_server: Arc<SnapshotServer>,
+    refusals: Refusals,
     catch_ups: CatchUpQueue,
     held_answers: Arc<Semaphore>,
 }
@@ -151,9 +156,9 @@ impl Member {
     ) -> Arc<Member> {
         let identity = network.transport.identity().clone();
         let ctx = MemberContext::new(network, options.clone(), machine.clone(), raft, wal, events.health.clone());
-        let fitness = Fitness::new(ctx.clone(), background.clone());
-        let election = Election::new(ctx.clone(), fitness.clone());
         let leader = LeaderClient::new(ctx.clone());
+        let fitness = Fitness::new(ctx.clone(), background.clone(), leader.clone());
+        let election = Election::new(ctx.clone(), fitness.clone());
         let pacer = WritePacer { ctx: ctx.clone(), background: background.clone() };
         let queue = ProposalQueue::new(ctx.clone(), pacer.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
@@ -181,6 +186,7 @@ impl Member {
             raft_service: RaftService::new(ctx.clone(), fitness.clone(), pacer.clone()),
             snapshot_receiver: SnapshotReceiver::new(ctx.clone(), fitness.clone()),
             snapshot_server: SnapshotServer::new(ctx.clone()),
+            refusals: Refusals::new(ctx.clone()),
             catch_ups,
             held_answers: Arc::new(Semaphore::new(requests::HELD_ANSWERS_MAX)),
             ctx,
@@ -248,15 +254,14 @@ impl Member {
                     ctx.network.follow(now.membership_config.membership());
                     peer_store.iter().for_each(|store| store.save(&ctx.runtime, now.membership_config.membership(), ctx.id()));
                 }
-                let members = lock(&self.machine.members);
-                if std::mem::replace(&mut removals, members.removals()) != removals {
+                let count = lock(&self.machine.members).removals();
+                if std::mem::replace(&mut removals, count) != count {
                     // Notifies a removed member that is still connected.
                     ctx.network.transport.check_admissions();
-                    if members.is_removed(ctx.id()) {
-                        ctx.spawn(peer_monitor::stop_removed(ctx.clone(), peer_monitor::REMOVED_GRACE));
+                    if lock(&self.machine.members).is_removed(ctx.id()) {
+                        self.refusals.stop_removed();
                     }
                 }
-                drop(members);
                 self.leadership.update(&now);
                 self.leases.update(&now);
             }
@@ -329,6 +334,11 @@ impl Member {
         self.ctx.is_quarantined()
     }
 
+    /// Subscribes to whether this member [sheds its clients](MemberContext::set_shedding).
+    pub fn shedding(&self) -> watch::Receiver<bool> {
+        self.ctx.shedding.subscribe()
+    }
+
     /// Whether the state disk or the log disk is too full for puts.
     pub fn is_disk_full(&self) -> bool {
         self.fitness.is_disk_full()
@@ -341,6 +351,7 @@ impl Member {
             (self.is_quarantined() || self.machine.is_all_corrupt(), "the CORRUPT alarm is raised"),
             (self.machine.has_alarm(AlarmType::Nospace), "the NOSPACE alarm is raised"),
             (self.is_disk_full(), "this member's disk is full"),
+            (self.ctx.check_not_shedding().is_err(), "this member has fallen behind"),
         ];
         causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
     }
@@ -368,9 +379,9 @@ impl Member {
         &self.ctx.network.transport
     }
 
-    /// Handles another member's refusal of a call from this member.
-    pub fn handle_refusal(&self, reason: &str) {
-        peer_monitor::handle_refusal(&self.ctx, reason);
+    /// Handles another member's refusal of a call from this member. Returns whether this member stops.
+    pub fn handle_refusal(&self, by: u64, reason: &str) -> bool {
+        self.refusals.handle(by, reason)
     }
 
     /// A header with this member's ids and the given revision.

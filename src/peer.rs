@@ -13,7 +13,7 @@
 //! |---|---|
 //! | [`method`] | the methods, and their lanes |
 //! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
-//! | [`link`] | the streams to one member, and the task that dials them |
+//! | [`link`], `link/dial` | the streams to one member; the task that dials them |
 //! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
 //! | `round_trips` | a connection's latest round-trip times |
 //! | [`unary`] | one gRPC call per message, for releases without streams |
@@ -136,7 +136,7 @@ impl Local {
     fn hello(&self, to: u64, lane: Lane) -> Hello {
         let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
         let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
-        Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into() }
+        Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into(), pings_when_idle: true }
     }
 
     fn handler(&self) -> Result<&dyn Handler, Status> {
@@ -279,7 +279,11 @@ impl Transport {
 
     /// Sets the condition that this member reports to the other members.
     pub fn announce(&self, condition: Condition) {
-        self.local.condition.send_if_modified(|before| std::mem::replace(before, condition) != *before);
+        self.local.condition.send_if_modified(|before| {
+            // A new commit alone waits for the next regular ping.
+            before.committed = condition.committed;
+            std::mem::replace(before, condition) != *before
+        });
     }
 
     /// Makes every stream check immediately whether its peer is still admitted.

@@ -1,6 +1,7 @@
 //! `grpc.health.v1`: reports whether the server is serving. The only known service is the one with the empty name.
 //!
-//! A learner rejects most requests, so it reports not serving until it is promoted, as `/readyz` does.
+//! A learner rejects most requests, so it reports not serving until it is promoted, as `/readyz` does. So does a member while it
+//! sheds its clients.
 
 use futures_util::StreamExt;
 use tonic::Code;
@@ -13,14 +14,14 @@ use crate::proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRe
 use super::Api;
 use super::grpc::Responses;
 
-fn response(health: &Health, is_learner: bool) -> HealthCheckResponse {
-    let serving = matches!(health, Health::Running) && !is_learner;
+fn response(health: &Health, is_learner: bool, is_shedding: bool) -> HealthCheckResponse {
+    let serving = matches!(health, Health::Running) && !is_learner && !is_shedding;
     HealthCheckResponse { status: if serving { ServingStatus::Serving } else { ServingStatus::NotServing } as i32 }
 }
 
 impl Api {
     fn health_now(&self) -> HealthCheckResponse {
-        response(&self.member.health().borrow(), self.member.leadership.is_learner())
+        response(&self.member.health().borrow(), self.member.leadership.is_learner(), *self.member.shedding().borrow())
     }
 
     pub(super) fn health_check(&self, request: &HealthCheckRequest) -> Result<HealthCheckResponse> {
@@ -44,13 +45,15 @@ impl Api {
         }
         let begin = (self.member.clone(), self.member.health(), self.member.leadership.is_learner(), None);
         let states = futures_util::stream::unfold(begin, |(member, mut health, mut is_learner, last)| async move {
+            let mut shedding = member.shedding();
             loop {
-                let now = response(&health.borrow_and_update(), is_learner);
+                let now = response(&health.borrow_and_update(), is_learner, *shedding.borrow_and_update());
                 if last != Some(now) {
                     return Some((Ok(now), (member, health, is_learner, Some(now))));
                 }
                 tokio::select! {
                     changed = health.changed() => changed.ok()?,
+                    changed = shedding.changed() => changed.ok()?,
                     () = member.membership.until_learner_is(!is_learner) => is_learner = !is_learner,
                 }
             }

@@ -327,23 +327,11 @@ impl Http {
         respond(StatusCode::OK, JSON, body)
     }
 
-    /// Serves the older health check, `/health`. It checks for alarms, then for a local problem, then for a leader, and finally performs a
-    /// read.
+    /// Serves the older health check, `/health`.
     async fn health(&self, query: &str) -> Response<Bytes> {
         let excluded: BTreeSet<String> = values(query, "exclude").collect();
         let serializable = values(query, "serializable").next().is_some_and(|value| value == "true");
-        let alarms = self.checks.alarms();
-        let alarm = alarms.iter().map(|alarm| alarm_name(*alarm)).find(|name| !excluded.contains(name));
-        // Ignore local problems if `serializable` is set, because liveness probes set it and a restart would not fix these problems.
-        let is_counted = |problem: &Problem| !serializable && (*problem != Problem::DiskFull || !excluded.contains("NOSPACE"));
-        let reason = match alarm {
-            Some(name) => Some(format!("ALARM {name}")),
-            None if let Some(problem) = self.checks.problem().filter(is_counted) => Some(format!("UNFIT {}", problem.label())),
-            None if !serializable && let Some(why) = self.checks.startup_delay() => Some(format!("WAITING: {why}")),
-            None if !serializable && !self.checks.has_leader() => Some("RAFT NO LEADER".into()),
-            None => self.checks.read(serializable).await.err().map(|err| format!("RANGE ERROR:{err}")),
-        };
-        match reason {
+        match health_failure(&*self.checks, serializable, &excluded).await {
             None => {
                 self.metrics.counters.health_success.inc();
                 respond(StatusCode::OK, TEXT, r#"{"health":"true","reason":""}"#)
@@ -383,6 +371,22 @@ impl Http {
         }
         let lines = if verbose { lines } else { String::new() };
         plain_text(StatusCode::OK, lines + "ok\n")
+    }
+}
+
+/// The reason why `/health` fails, if it does. It checks for alarms, then for a local problem, then for a leader, and finally performs a
+/// read.
+pub(crate) async fn health_failure(checks: &dyn Checks, serializable: bool, excluded: &BTreeSet<String>) -> Option<String> {
+    let alarms = checks.alarms();
+    let alarm = alarms.iter().map(|alarm| alarm_name(*alarm)).find(|name| !excluded.contains(name));
+    // Ignore local problems if `serializable` is set, because liveness probes set it and a restart would not fix these problems.
+    let is_counted = |problem: &Problem| !serializable && (*problem != Problem::DiskFull || !excluded.contains("NOSPACE"));
+    match alarm {
+        Some(name) => Some(format!("ALARM {name}")),
+        None if let Some(problem) = checks.problem().filter(is_counted) => Some(format!("UNFIT {}", problem.label())),
+        None if !serializable && let Some(why) = checks.startup_delay() => Some(format!("WAITING: {why}")),
+        None if !serializable && !checks.has_leader() => Some("RAFT NO LEADER".into()),
+        None => checks.read(serializable).await.err().map(|err| format!("RANGE ERROR:{err}")),
     }
 }
 

@@ -168,12 +168,13 @@ impl Handler for StreamHandler {
     }
 
     fn refused(&self, by: u64, reason: &str) {
-        if reason != REMOVED
+        let Some(member) = self.member.upgrade() else { return };
+        let stops = member.handle_refusal(by, reason);
+        if !(stops && reason == REMOVED)
             && let Some(unreported) = self.refused.admit()
         {
             tracing::warn!(peer = %format_args!("{by:x}"), error = reason, unreported, "a peer refused a call from this member");
         }
-        self.member.upgrade().inspect(|member| member.handle_refusal(reason));
     }
 }
 

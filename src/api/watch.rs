@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::error::{ApplyError, Error};
-use crate::member::Member;
+use crate::member::{BEHIND, Member};
 use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
@@ -84,13 +84,16 @@ pub(super) fn admit_with_first_leader(
 }
 
 impl Api {
-    /// Resolves to an error when a long-lived stream must be closed: the server is stopping, or the client requires a leader and there has
-    /// been none for [`LEADERLESS_CHECKS`] election timeouts.
+    /// Resolves to an error when a long-lived stream must be closed: the server is stopping, the client requires a leader and there has
+    /// been none for [`LEADERLESS_CHECKS`] election timeouts, or the stream renews leases and the member sheds its clients.
     pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> SendFuture<'static, Error> {
         let member = self.member.clone();
         let stop = self.stop.clone();
         let requires_leader = requires_leader(headers);
         let injected = self.interceptor.as_ref().map_or_else(|| std::future::pending().boxed(), |it| it.stream_end(path));
+        // Watches, and the calls that wait on them, get the same error from their session.
+        let mut shedding = (path == super::methods::LEASE_KEEP_ALIVE.path).then(|| member.shedding());
+        let shed = async move { shedding.as_mut()?.wait_for(|is_shedding| *is_shedding).await.ok().map(drop) };
         let leaderless = async move {
             if !requires_leader {
                 return std::future::pending().await;
@@ -107,6 +110,7 @@ impl Api {
                 biased;
                 () = stop.cancelled() => Error::Stopped,
                 () = leaderless => ApplyError::NoLeader.into(),
+                Some(()) = shed => Error::Unavailable(BEHIND.into()),
                 error = injected => error,
             }
         })

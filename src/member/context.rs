@@ -54,6 +54,10 @@ pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// disk is stalled, Raft queues a response to each report, and a member that lags this far gains nothing from the reports.
 const REPORTED_AHEAD_MAX: u64 = 256;
 
+/// The text of the error with which a member [sheds its clients](MemberContext::set_shedding). It is not etcd's `no leader`, on which
+/// etcd's Go client ends a watch instead of resuming it at another member.
+pub(crate) const BEHIND: &str = "this member has fallen behind the cluster; use another member";
+
 /// The part of the configuration that concerns users.
 #[derive(Clone, Debug)]
 pub(crate) struct UserOptions {
@@ -74,7 +78,7 @@ pub(crate) struct MemberOptions {
     pub election_timeout: Duration,
     /// Whether a member collects pre-votes before it stands for election.
     pub pre_vote: bool,
-    /// The term and index that the log has to reach before this member votes; see [`lost_entries`](super::lost_entries).
+    /// The term and index that the log has to reach before this member stands for election; see [`lost_entries`](super::lost_entries).
     pub lost_entries: Option<(u64, u64)>,
     pub auto_compaction: Option<AutoCompaction>,
     /// Maximum number of log entries kept below the durable state, for lagging members.
@@ -143,6 +147,9 @@ pub(super) struct MemberContext {
     ended: watch::Receiver<Health>,
     /// Whether this member's state is known to be corrupt, in which case it serves no clients.
     pub quarantined: AtomicBool,
+    /// See [`set_shedding`](Self::set_shedding). The flag mirrors the channel, so that requests take no lock.
+    pub shedding: watch::Sender<bool>,
+    is_shedding: AtomicBool,
     pub controls: NodeControls,
     /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
     reported_commit: AtomicU64,
@@ -182,6 +189,8 @@ impl MemberContext {
             health,
             ended,
             quarantined,
+            shedding: watch::Sender::new(false),
+            is_shedding: AtomicBool::new(false),
             controls: NodeControls::default(),
             reported_commit: AtomicU64::new(0),
             tasks,
@@ -272,6 +281,25 @@ impl MemberContext {
     /// Rejects reads if this member's state is corrupt.
     pub fn check_not_quarantined(&self) -> Result<()> {
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
+    }
+
+    /// Begins or ceases to shed this member's clients. Meanwhile watches and keep-alive streams end, and writes, renewals and linearizable
+    /// reads are rejected. Otherwise a client could keep its place in the queue of a lock, and never learn that its turn has come.
+    pub fn set_shedding(&self, is_shedding: bool) {
+        if self.is_shedding.swap(is_shedding, Ordering::Relaxed) == is_shedding {
+            return;
+        }
+        if is_shedding {
+            tracing::warn!("this member has fallen behind: it ends its clients' streams, and serves only serializable reads");
+        } else {
+            tracing::info!("this member serves its clients again");
+        }
+        self.machine.hub.set_error(self.check_not_shedding().err());
+        self.shedding.send_replace(is_shedding);
+    }
+
+    pub fn check_not_shedding(&self) -> Result<()> {
+        if self.is_shedding.load(Ordering::Relaxed) { Err(Error::Unavailable(BEHIND.into())) } else { Ok(()) }
     }
 
     /// Rejects writes if this member's state is corrupt, if its node is read-only, or if it is unknown which members have the correct

@@ -171,6 +171,8 @@ impl Election {
             _ if is_alone => Duration::ZERO,
             Problem::None if self.ctx.controls.avoids_leading() => timeout,
             Problem::None => Duration::ZERO,
+            // Just enough to let fit members go first. After a stall of a shared disk there are none.
+            _ if self.fitness.is_recovering() => timeout / 4,
             _ => UNFIT_TIMEOUTS * timeout,
         };
         Some(due + penalty).max(yields_until)
@@ -268,7 +270,7 @@ impl Election {
             self.abandon_round_below(rank);
         }
         let (own_vote, last) = self.position().await?;
-        let is_refused = self.fitness.lost_entries.is_missing(last)
+        let is_refused = self.fitness.lost_entries.is_missing(rpc.last_log_id)
             || (!request.transfer && prefers_another())
             || (request.ask_only && (rpc.last_log_id < last || !self.yield_to(rank, own_vote)));
         if is_refused {

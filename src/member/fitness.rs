@@ -1,8 +1,9 @@
-//! Tracks fitness to lead: this member's own [`Condition`], and the leader's assessment of the cluster.
+//! Tracks fitness to lead and to serve: this member's own [`Condition`], and the leader's assessment of the cluster.
 //!
-//! Each member polls its disks and links, and sends the result in its pings. The leader compares its own condition with the conditions of
-//! its followers ([`verdict`]), and [hands over or steps down](super::transfer) when another member would serve better. The same findings
-//! delay an unfit member's [candidacy](super::election), and appear in the log, the metrics, `/health` and the status page.
+//! Each member polls its disks, its links and the outcomes for its clients ([`service`]), and sends the result in its pings. The leader
+//! compares its own condition with the conditions of its followers ([`verdict`]), and [hands over or steps down](super::transfer) when
+//! another member would serve better. The same findings delay an unfit member's [candidacy](super::election), and appear in the log, the
+//! metrics, `/health` and the status page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +14,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
 
 use super::context::MemberContext;
+use super::leader_client::LeaderClient;
 use super::leadership::{is_quorum, matched};
 use super::lost_entries::LostEntries;
 use super::peer_monitor::ping_gap_max;
@@ -21,9 +23,13 @@ use crate::proto::stream::{Condition, Problem};
 use crate::raft::{Membership, TypeConfig};
 use crate::util::sync::lock;
 
+use service::{Findings, Service};
 use stall::StallDetector;
 pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
 
+mod lag;
+mod outcome;
+mod service;
 mod stall;
 mod verdict;
 
@@ -36,9 +42,6 @@ const STALL_TIMEOUTS: u32 = 3;
 
 /// The maximum time by which a slow disk may extend election waits, in election timeouts.
 const EXTENSION_TIMEOUTS_MAX: u32 = 10;
-
-/// The maximum number of committed but unapplied entries on a fit member, as in etcd.
-const APPLY_BACKLOG_MAX: u64 = 5000;
 
 /// The maximum number of entries by which a voter may lag and still take over leadership. Nothing is proposed until it has caught up.
 const LAG_MAX: u64 = 1000;
@@ -59,6 +62,7 @@ pub(crate) struct Fitness {
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
     pub(super) lost_entries: LostEntries,
+    service: Service,
     is_stopping: AtomicBool,
     disks: Mutex<Disks>,
     /// The members with a problem, as of the last poll.
@@ -86,13 +90,15 @@ struct Quorums {
 }
 
 impl Fitness {
-    pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>) -> Arc<Fitness> {
+    pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, leader: Arc<LeaderClient>) -> Arc<Fitness> {
+        let service = Service::new(ctx.clone(), leader);
         let lost_entries = LostEntries::new(ctx.clone());
         let is_stopping = AtomicBool::new(false);
         Arc::new(Fitness {
             ctx,
             background,
             lost_entries,
+            service,
             is_stopping,
             disks: Mutex::default(),
             problems: Mutex::default(),
@@ -116,8 +122,7 @@ impl Fitness {
     /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
     pub fn problem(&self) -> Problem {
         let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
-        let applied = self.ctx.machine.applied_log_id().map_or(0, |id| id.index);
-        let committed = self.ctx.raft.metrics().borrow_watched().local_committed.map_or(0, |id| id.index);
+        let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
         // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
         let problems = [
@@ -127,7 +132,7 @@ impl Fitness {
             (self.is_disk_full(), Problem::DiskFull),
             (log.recent() >= timeout, Problem::LogStalled),
             (state.recent() >= state_limit, Problem::StateStalled),
-            (committed > applied + APPLY_BACKLOG_MAX, Problem::ApplyBacklog),
+            (self.service.overdue_entry().is_some_and(has_entry), Problem::ApplyBacklog),
         ];
         problems.into_iter().find_map(|(holds, problem)| holds.then_some(problem)).unwrap_or(Problem::None)
     }
@@ -139,8 +144,24 @@ impl Fitness {
             problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
             _ if log.current() >= limit => Some(Problem::LogStalled),
             _ if state.current() >= limit => Some(Problem::StateStalled),
-            _ => self.problem_of(self.ctx.id()).filter(|problem| *problem == Problem::NotReplicating),
+            Problem::ApplyBacklog => Some(Problem::ApplyBacklog),
+            _ => self
+                .problem_of(self.ctx.id())
+                .filter(|problem| *problem == Problem::NotReplicating)
+                .or(outcome_problem(&self.service.condition())),
         }
+    }
+
+    /// Whether this member is unfit only because a stall is still remembered.
+    pub(super) fn is_recovering(&self) -> bool {
+        let Disks { log, state } = *lock(&self.disks);
+        matches!(self.problem(), Problem::LogStalled | Problem::StateStalled)
+            && log.current().max(state.current()) < self.ctx.options.election_timeout
+    }
+
+    /// Records a commit that the leader has announced, whether or not this member has the entry.
+    pub(super) fn record_commit(&self, index: u64) {
+        self.service.record_commit(index);
     }
 
     /// Returns the disk problem, if any, that would cause further entries or a snapshot to accumulate in memory.
@@ -151,15 +172,15 @@ impl Fitness {
         (lock(&self.disks).log.current() >= self.ctx.request_timeout()).then_some(Problem::LogStalled)
     }
 
-    /// The configured election timeout, plus the time for two syncs of this member's log.
+    /// The configured election timeout, plus the time for two syncs of this member's log at its present speed.
     pub(super) fn election_timeout(&self) -> Duration {
-        self.extend_timeout(lock(&self.disks).log.recent())
+        self.extend_timeout(lock(&self.disks).log.latency())
     }
 
-    /// The election timeout, plus the time for two syncs of member `id`'s log or of this member's log, whichever is slower.
+    /// The election timeout, plus the time for two of the slowest recent syncs of member `id`'s log or of this member's log.
     pub(super) fn election_timeout_of(&self, id: u64) -> Duration {
         let delay_ms = self.reported(id).map_or(0, |condition| condition.log_delay_ms);
-        self.election_timeout().max(self.extend_timeout(Duration::from_millis(delay_ms)))
+        self.extend_timeout(lock(&self.disks).log.recent().max(Duration::from_millis(delay_ms)))
     }
 
     fn extend_timeout(&self, log_delay: Duration) -> Duration {
@@ -185,6 +206,7 @@ impl Fitness {
             log_delay_ms: log.recent().as_millis() as u64,
             state_delay_ms: state.recent().as_millis() as u64,
             reaches: stored.voter_ids().filter(is_reached).collect(),
+            ..self.service.condition()
         }
     }
 
@@ -229,7 +251,13 @@ impl Fitness {
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
         let is_listed = |membership: &crate::raft::StoredMembership| membership.membership().get_node(&id).is_some();
+        let reports = || membership.voter_ids().filter(|voter| *voter != id).filter_map(|voter| Some((voter, self.reported(voter)?)));
+        let failures = reports()
+            .chain([(id, own.clone())])
+            .flat_map(|(voter, report)| report.failed_leaders.into_iter().map(move |failed| (voter, failed)));
         LeaderView {
+            unserved: reports().filter(|(_, report)| report.failing_leader == id).map(|(voter, _)| voter).collect(),
+            failures: failures.collect(),
             id,
             is_removed: !is_listed(&now.membership_config) && !is_listed(&now.committed_membership_config),
             has_quorum,
@@ -280,8 +308,7 @@ impl Fitness {
     /// no better than this leader. If `may_guess` is set, because this leader is blocked or has poor links, the follower is assumed to
     /// reach all voters that are not known to be unfit.
     fn assumed_condition(&self, membership: &Membership, may_guess: bool) -> Condition {
-        // If a voter is not replicating, the fault may lie with this leader.
-        let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(|problem| problem == Problem::NotReplicating);
+        let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(Problem::may_lie_with_leader);
         Condition { reaches: membership.voter_ids().filter(|voter| may_guess && may_be_fit(voter)).collect(), ..Condition::default() }
     }
 
@@ -302,7 +329,7 @@ impl Fitness {
 
     // ---- Polling
 
-    /// Polls this member's disks and links for as long as the cluster has other members.
+    /// Polls this member's disks, links and outcomes for as long as the cluster has other members.
     pub(super) async fn monitor(self: Arc<Self>) {
         let timeout = self.ctx.options.election_timeout;
         let mut links = self.ctx.network.transport.changes();
@@ -311,8 +338,10 @@ impl Fitness {
         loop {
             self.lost_entries.clear_if_caught_up().await;
             self.announce();
-            if !self.ctx.leadership.has_peers() {
+            let is_joining = self.ctx.identity.joined && !self.ctx.leadership.is_member();
+            if !self.ctx.leadership.has_peers() && !is_joining {
                 *lock(&self.disks) = Disks::default();
+                self.service.reset();
                 self.publish(BTreeMap::new());
                 self.ctx.leadership.peers().await;
             }
@@ -327,15 +356,23 @@ impl Fitness {
                 disks.log.poll(log_at, period, timeout);
                 disks.state.poll(state_at, period, timeout);
             }
+            let is_waiting = self.service.poll(self.findings(), period);
             self.publish(self.find_problems(&mut replication, period));
-            let is_busy = log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
+            let is_busy = is_waiting || log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
             period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
         }
     }
 
+    fn findings(&self) -> Findings {
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let election_timeout = stored.voter_ids().map(|id| self.election_timeout_of(id)).fold(self.election_timeout(), Duration::max);
+        let is_named = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
+        Findings { election_timeout, is_starved: is_named && self.problem() == Problem::None }
+    }
+
     /// The problems that the members report, and the followers whose replication has stalled.
     fn find_problems(&self, replication: &mut BTreeMap<u64, StallDetector>, period: Duration) -> BTreeMap<u64, Problem> {
-        let own = self.problem();
+        let own = Condition { problem: self.problem().into(), ..self.service.condition() };
         let timeout = self.ctx.options.election_timeout;
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
@@ -343,7 +380,7 @@ impl Fitness {
         replication.retain(|id, _| membership.get_node(id).is_some());
         let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
-            let reported = if id == self.ctx.id() { own } else { self.reported(id).map_or(Problem::None, |condition| condition.problem()) };
+            let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
             let is_receiving = self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot())
                 || self.ctx.network.transport.get(id).and_then(|link| link.entries_transferred()).is_some_and(|at| at.elapsed() < timeout);
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
@@ -351,7 +388,12 @@ impl Fitness {
             let stall = replication.entry(id).or_default();
             stall.poll(waits.then(|| matched(&now, id)), period, timeout);
             let is_stalled = stall.current() >= REPLICATION_TIMEOUTS * timeout || named_by_leader.contains(&id);
-            (id, if reported == Problem::None && is_stalled { Problem::NotReplicating } else { reported })
+            let problem = match reported.problem() {
+                Problem::None if is_stalled => Problem::NotReplicating,
+                Problem::None => outcome_problem(&reported).unwrap_or(Problem::None),
+                problem => problem,
+            };
+            (id, problem)
         });
         // A corrupt member is reported by its alarm, and stopping is not a fault.
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
@@ -372,4 +414,9 @@ impl Fitness {
         self.ctx.counters().peers.set_unfit(problems.iter().map(|(id, problem)| (*id, problem.label())).collect());
         *known = problems;
     }
+}
+
+/// The problem that a member's clients see, whichever member causes it.
+fn outcome_problem(condition: &Condition) -> Option<Problem> {
+    condition.is_lagging.then_some(Problem::Behind).or((condition.failing_leader != 0).then_some(Problem::RequestsFailing))
 }

@@ -1,7 +1,7 @@
-//! Sends requests to the leader when it is another member.
+//! Sends requests to the leader when it is another member, and records whether they are answered.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -9,8 +9,12 @@ use tokio_util::context::TokioContext;
 
 use super::context::MemberContext;
 use crate::error::ApplyError;
-use crate::peer::{CallError, Link, Request};
+use crate::peer::{CallError, Link, Method, Request};
 use crate::proto::stream::Lane;
+use crate::util::sync::lock;
+
+/// The kinds of calls whose outcomes are recorded separately: writes, and reads with renewals. They take different lanes.
+pub(super) const CALL_KINDS: usize = 2;
 
 /// The outcome of a request to the leader.
 pub(super) enum Sent<T> {
@@ -21,13 +25,75 @@ pub(super) enum Sent<T> {
     Unknown,
 }
 
+/// The calls of one kind since the previous poll.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Activity {
+    /// Whether a call is in flight, or the last one has failed.
+    pub is_waiting: bool,
+    pub has_answer: bool,
+}
+
+#[derive(Default)]
+struct Calls {
+    /// Counts the times that the calls were [forgotten](LeaderClient::forget_calls).
+    generation: u64,
+    in_flight: usize,
+    ended: Activity,
+}
+
+/// Counts a call as in flight. It has failed if it is dropped without an answer.
+struct RecordedCall<'a> {
+    calls: &'a Mutex<Calls>,
+    generation: u64,
+    is_answered: bool,
+}
+
+impl Drop for RecordedCall<'_> {
+    fn drop(&mut self) {
+        let mut calls = lock(self.calls);
+        if calls.generation == self.generation {
+            calls.in_flight -= 1;
+            calls.ended = Activity { is_waiting: !self.is_answered, has_answer: self.is_answered || calls.ended.has_answer };
+        }
+    }
+}
+
 pub(super) struct LeaderClient {
     ctx: Arc<MemberContext>,
+    calls: [Mutex<Calls>; CALL_KINDS],
 }
 
 impl LeaderClient {
     pub fn new(ctx: Arc<MemberContext>) -> Arc<LeaderClient> {
-        Arc::new(LeaderClient { ctx })
+        Arc::new(LeaderClient { ctx, calls: Default::default() })
+    }
+
+    /// The activity of each kind of call since this was last called.
+    pub fn take_activity(&self) -> [Activity; CALL_KINDS] {
+        self.calls.each_ref().map(|calls| {
+            let mut calls = lock(calls);
+            let ended = std::mem::take(&mut calls.ended);
+            Activity { is_waiting: ended.is_waiting || calls.in_flight > 0, ..ended }
+        })
+    }
+
+    /// Leaves all calls so far out of the activity, including those in flight.
+    pub fn forget_calls(&self) {
+        for mut calls in self.calls.iter().map(lock) {
+            *calls = Calls { generation: calls.generation + 1, ..Calls::default() };
+        }
+    }
+
+    fn record(&self, method: Method) -> Option<RecordedCall<'_>> {
+        let calls = match method {
+            Method::Propose => &self.calls[0],
+            Method::ReadIndex | Method::Renew => &self.calls[1],
+            // A membership change may wait for seconds by design.
+            _ => return None,
+        };
+        let mut counts = lock(calls);
+        counts.in_flight += 1;
+        Some(RecordedCall { calls, generation: counts.generation, is_answered: false })
     }
 
     /// The link to the leader; `None` if no leader is known or this member is the leader.
@@ -55,8 +121,13 @@ impl LeaderClient {
                 }
             }
         };
+        let recorded = self.record(R::METHOD);
         // Enter the server's runtime, because the future uses timers and the caller may be on another executor.
-        TokioContext::new(sending, self.ctx.runtime.clone()).await
+        let sent = TokioContext::new(sending, self.ctx.runtime.clone()).await;
+        if let Some(mut recorded) = recorded {
+            recorded.is_answered = matches!(sent, Sent::Done(_));
+        }
+        sent
     }
 
     /// Waits until new requests on `lane` would take a different route, because the leader or the stream has changed.

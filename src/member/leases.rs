@@ -152,6 +152,7 @@ impl LeaseKeeper {
     pub async fn renew(&self, id: i64) -> Result<i64> {
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
+        self.ctx.check_not_shedding()?;
         let asked = Instant::now();
         let deadline = self.ctx.deadline();
         let mut backoff = LEADER_BACKOFF;

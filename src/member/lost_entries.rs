@@ -1,8 +1,8 @@
 //! Handles a member that has lost entries it had acknowledged, for example because its directory was replaced with an older copy.
 //!
 //! Each heartbeat names the last entry that the member has acknowledged to that leader. If the log lacks that entry, the member records the
-//! loss in its data directory. It then neither votes nor stands for election until its log has caught up, because its vote could elect a
-//! leader that lacks acknowledged writes. The leader sends the entries again.
+//! loss in its data directory. Until its log has caught up, it does not stand for election, and votes only for a candidate whose log
+//! reaches that entry, as it would have without the loss. The leader sends the entries again.
 //!
 //! # Caveats
 //! - Only the leader that received the acknowledgements can reveal the loss, and only once its first heartbeat has arrived.
@@ -50,7 +50,7 @@ impl LostEntries {
                 tracing::error!(
                     index = acknowledged.index,
                     "this member has lost log entries that it had acknowledged; its data directory may be an older copy. \
-                     It does not vote until it has caught up"
+                     Until it has caught up, it votes only for members that have them"
                 );
             }
             *required = (*required).max(Some(acknowledged));
@@ -70,7 +70,7 @@ impl LostEntries {
             return;
         }
         *lock(&self.required) = None;
-        tracing::info!("this member has caught up with the entries that it had lost, and votes again");
+        tracing::info!("this member has caught up with the entries that it had lost");
         if let Err(err) = self.store(None).await {
             tracing::warn!(error = %err, "failed to remove the record of lost entries");
         }

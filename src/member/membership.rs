@@ -5,14 +5,15 @@
 //!
 //! ```text
 //! add d (learner)     ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
-//! add d               ->  Raft: learner, promoted automatically once it has the log; clients see a voter from the start
+//! add d to 2 or 4     ->  Raft: voter, because the quorum stays the same
+//! add d to 1 or 3     ->  Raft: learner, promoted automatically once it has the log; clients see a voter from the start
 //! remove d            ->  Raft: removed, and its id is never reused; d learns this from the others, and stops
 //! add servers d, e    ->  Raft: learners, promoted automatically in one change: see `promotion`
 //! ```
 //!
 //! # Invariants
-//! - A voter counts towards the quorum only once it has (nearly) the whole log, so a member that never starts or has wrong URLs does no
-//!   harm. etcd counts a new voter immediately. etcd's checks still apply here, to the member list that clients see.
+//! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. Apart from that, it
+//!   counts as early as in etcd: a majority of the listed voters can serve. etcd's checks apply to the member list that clients see.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.

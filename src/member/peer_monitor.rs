@@ -6,17 +6,15 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::context::MemberContext;
 use super::leadership::peer_count;
 use crate::error::Error;
-use crate::peer::DUPLICATE;
 use crate::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 use crate::raft::Membership;
-use crate::util::sync::lock;
 
 /// How often a member pings a peer. The ping also checks that the sender still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,24 +27,6 @@ const DRIFT_REMINDER: Duration = Duration::from_secs(60);
 
 /// How often the leader polls for silent members.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// How long a member keeps running after applying its own removal, so that the other members learn of the removal and the client gets a
-/// response. The value is the same as in etcd.
-pub(super) const REMOVED_GRACE: Duration = Duration::from_secs(1);
-
-/// The grace period of a member that learns of its removal from the others.
-const NOTIFIED_GRACE: Duration = Duration::from_millis(200);
-
-/// The message with which the peer port refuses a removed member.
-pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
-
-/// Part of the message with which the peer port refuses a member whose data directory does not match the incarnation that it published.
-pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
-
-/// Whether a refusal gives this cause for member `id`. The id is checked because the refusal may instead be about the refusing member.
-fn has_cause(id: u64, cause: &str, refusal: &str) -> bool {
-    refusal.contains(cause) && refusal.starts_with(&format!("member {id:x} "))
-}
 
 /// The wall clock, as Unix time in milliseconds. `None` in a simulation, which must depend only on its seed.
 pub(crate) fn wall_clock_ms() -> Option<i64> {
@@ -87,26 +67,6 @@ impl DriftWarnings {
             let seconds_ahead = drift_ms as f64 / 1000.0;
             tracing::warn!(%member, seconds_ahead, "prober found high clock drift: the members disagree on when certificates and JWTs expire");
         }
-    }
-}
-
-/// Stops this member after `grace`, because it was removed.
-pub(super) async fn stop_removed(ctx: Arc<MemberContext>, grace: Duration) {
-    sleep(grace).await;
-    ctx.fail(Error::Removed);
-}
-
-/// Stops this member if a peer's refusal says that this member was removed, has lost its data, or is a copy.
-pub(super) fn handle_refusal(ctx: &Arc<MemberContext>, reason: &str) {
-    if reason == REMOVED {
-        let has_applied = lock(&ctx.machine.members).is_removed(ctx.id());
-        ctx.spawn(stop_removed(ctx.clone(), if has_applied { REMOVED_GRACE } else { NOTIFIED_GRACE }));
-    } else if has_cause(ctx.id(), OTHER_DATA, reason) {
-        // Stop immediately, because this member could otherwise vote, or be elected by members that lack the same entries.
-        ctx.fail(Error::Failed(reason.to_owned()));
-    } else if has_cause(ctx.id(), DUPLICATE, reason) && !ctx.leadership.has_leader() {
-        // The process that a leader talks to is the original, even if a restarted peer has met the copy first.
-        ctx.fail(Error::Failed(reason.to_owned()));
     }
 }
 
@@ -206,14 +166,9 @@ pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use tokio::time::sleep;
 
-    #[test]
-    fn data_loss_refusal_stops_only_the_named_member() {
-        let refusal = format!("member 1f (\"c\") {OTHER_DATA}, so it has lost the entries that it acknowledged");
-        assert_eq!([0x1f, 0x1, 0x2a].map(|id| has_cause(id, OTHER_DATA, &refusal)), [true, false, false]);
-        assert!(!has_cause(0x1f, OTHER_DATA, REMOVED));
-    }
+    use super::*;
 
     #[test]
     fn slow_response_is_not_drift() {

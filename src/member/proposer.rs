@@ -76,18 +76,18 @@ impl Proposer {
         self.finish(self.begin_as(caller, op))
     }
 
-    /// Like [`propose`](Self::propose), but also allowed on a learner.
+    /// Like [`propose`](Self::propose), but also allowed on a learner, and on a member that sheds its clients.
     pub(super) fn propose_command(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
         self.finish(self.begin_command(command))
     }
 
     fn begin(&self, op: Op) -> Result<Pending<'_>> {
-        self.ctx.leadership.check_voter()?;
+        self.check_serving()?;
         self.begin_command(Command { id: 0, op: Some(op), ..Command::default() })
     }
 
     pub(super) fn begin_as(&self, caller: Caller, op: Op) -> Result<Pending<'_>> {
-        self.ctx.leadership.check_voter()?;
+        self.check_serving()?;
         caller.check_token()?;
         // An anonymous caller is encoded as `None`.
         let caller = (caller != Caller::default()).then_some(caller);
@@ -96,9 +96,14 @@ impl Proposer {
 
     /// Proposes a login or a change to users and roles, and waits until this member has applied it.
     pub(super) async fn propose_users(&self, caller: Caller, users: Users) -> Result<()> {
-        self.ctx.leadership.check_voter()?;
+        self.check_serving()?;
         let command = Command { caller: Some(caller), users: Some(users), ..Command::default() };
         self.finish(self.begin_command(command)).await.map(drop)
+    }
+
+    fn check_serving(&self) -> Result<()> {
+        self.ctx.leadership.check_voter()?;
+        self.ctx.check_not_shedding()
     }
 
     fn begin_command(&self, command: Command) -> Result<Pending<'_>> {

@@ -47,8 +47,15 @@ impl RaftService {
     /// Fails if a disk is full or has stalled, because accepting the entries would stop this member or exhaust its memory. The leader
     /// retries.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse> {
+        self.record_commit(&request);
         let _appending = self.admit(&request).await?;
         self.pass_to_raft(request).await
+    }
+
+    fn record_commit(&self, request: &AppendRequest) {
+        if let Some(committed) = request.committed {
+            self.fitness.record_commit(committed.index);
+        }
     }
 
     /// Waits until the request's entries are due, and the log has room for them.
@@ -96,6 +103,7 @@ impl RaftService {
             self.ctx.leadership.hear_leader();
             return Ok(rpc::append_answer(Ok(None)));
         }
+        self.record_commit(&request);
         let answer = self.pass_to_raft(request).await?;
         if let (Some(Outcome::Conflict(_)), Some(acknowledged)) = (&answer.outcome, previous) {
             self.fitness.lost_entries.record(acknowledged).await?;

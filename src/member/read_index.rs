@@ -59,6 +59,7 @@ impl ReadIndex {
         if self.ctx.leadership.is_sole_voter() {
             return Ok(());
         }
+        self.ctx.check_not_shedding()?;
         if environment::has_fault(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
             return Ok(());
         }

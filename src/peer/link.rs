@@ -1,4 +1,4 @@
-//! The link to one member: its streams, and the task that dials the missing streams.
+//! The link to one member: its streams, which the [`dial`] task keeps open.
 //!
 //! A lane has at most two streams, one dialed by each side, and calls use the newer stream. If the member accepts connections but not
 //! streams, the link falls back to [unary] calls, and periodically retries opening streams.
@@ -9,15 +9,15 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::address::Addresses;
-use super::handshake::{self, DialError, Opened};
+use super::handshake::Opened;
 use super::resolver::Resolver;
 use super::round_trips::RoundTrips;
 use super::{CallError, DUPLICATE, Local, Method, Request, stopping, unary};
@@ -30,18 +30,12 @@ use crate::util::environment::{Fault, has_fault};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
+mod dial;
 mod stream;
 
 use stream::Stream;
 
 const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
-
-/// Minimum time between two dials, regardless of how many calls are waiting for a connection.
-const DIAL_PAUSE: Duration = Duration::from_millis(20);
-
-/// How often to retry opening streams to a member that accepts only unary calls. A member that is upgraded to a release with streams dials
-/// by itself, so it does not wait for the retry.
-const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
 /// The number of consecutive probes that must be slow before a link without streams counts as slow.
 const PROBE_SAMPLES: usize = 3;
@@ -242,6 +236,11 @@ impl Link {
         lock(&self.state).streams.iter().filter(|stream| stream.lane() == Lane::Log).filter_map(|stream| stream.transferred()).max()
     }
 
+    /// Whether a large frame to or from the member has made progress within `limit`, on any lane.
+    pub fn has_transferred_within(&self, limit: Duration) -> bool {
+        lock(&self.state).streams.iter().filter_map(|stream| stream.transferred()).any(|at| at.elapsed() < limit)
+    }
+
     fn report_refusal(&self, status: &Status) {
         if let (Code::FailedPrecondition, Ok(handler)) = (status.code(), self.local.handler()) {
             handler.refused(self.id, status.message());
@@ -357,8 +356,8 @@ impl Link {
                     tracing::warn!(%peer, unreported, "refused a second process of a member: its data directory was copied");
                 }
                 return Err(Status::failed_precondition(format!(
-                    "member {:x} {DUPLICATE}, so this data directory is a copy: delete it, and add a new member (etcdctl member add). \
-                     To move the member, stop the other process first",
+                    "member {:x} {DUPLICATE}, so this data directory is a copy, or the original of one: keep only one of the two running. \
+                     To move the member, stop the other process first. A further member needs `etcdctl member add` and an empty directory",
                     self.id
                 )));
             }
@@ -409,8 +408,8 @@ impl Link {
         lock(&self.state).missing_lanes()
     }
 
-    /// Replaces the streams of these lanes that have received nothing recently. An idle stream cannot detect that its network path has
-    /// failed or that the member has closed it, so both are detected through the control lane.
+    /// Replaces the streams of these lanes that have received nothing recently. The control lane shows sooner than an idle stream
+    /// that the network path has failed, or that the member has closed that stream.
     fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
@@ -451,128 +450,6 @@ impl Link {
             self.demand.notify_one();
         }
         self.changed.send_replace(());
-    }
-
-    // ---- Dialing
-
-    fn url(&self) -> Result<String, Status> {
-        lock(&self.state).addresses.current().cloned().ok_or_else(|| Status::unavailable("the member has no peer URL"))
-    }
-
-    async fn keep_connected(self: &Arc<Self>) {
-        self.local.started.cancelled().await;
-        let mut changed = self.changed.subscribe();
-        let mut due = Instant::now();
-        let mut has_dialed = false;
-        loop {
-            changed.mark_unchanged();
-            let (is_complete, is_listed, accepted) = {
-                let state = lock(&self.state);
-                (state.missing_lanes().is_empty(), state.addresses.is_listed(), state.accepted)
-            };
-            if is_complete && is_listed && !std::mem::replace(&mut has_dialed, true) {
-                self.local.spawn(self.clone().check_outbound());
-            }
-            // A member that has just dialed one lane is about to dial the others.
-            let is_being_dialed = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
-            tokio::select! {
-                biased;
-                _ = changed.changed() => continue,
-                () = self.demand.notified(), if !is_complete && is_being_dialed.is_none() => {}
-                () = sleep_until(is_being_dialed.unwrap_or(due)), if !is_complete && (is_listed || is_being_dialed.is_some()) => {}
-            }
-            let dialed = self.dial().await;
-            has_dialed |= dialed.is_ok();
-            due = Instant::now()
-                + match dialed {
-                    Err(error) => {
-                        self.record_failure(error);
-                        self.local.ping_interval
-                    }
-                    Ok(()) if lock(&self.state).unary.is_some() => UPGRADE_RETRY,
-                    Ok(()) => Duration::ZERO,
-                };
-            self.changed.send_replace(());
-            sleep(DIAL_PAUSE).await;
-        }
-    }
-
-    fn record_failure(&self, error: Status) {
-        self.report_refusal(&error);
-        let mut state = lock(&self.state);
-        (state.failures, state.error, state.unary) = (state.failures + 1, Some(error), None);
-        state.failed = Some(Instant::now());
-        state.addresses.advance();
-        if std::mem::take(&mut state.is_suspect) {
-            state.lost = Some(Instant::now());
-            self.local.changes.send_replace(());
-        }
-    }
-
-    /// Dials the missing lanes. One lane is dialed before the rest, so that a member that is down costs only one connection attempt.
-    async fn dial(self: &Arc<Self>) -> Result<(), Status> {
-        let Some(&first) = lock(&self.state).missing_lanes().first() else { return Ok(()) };
-        let url = self.url()?;
-        let open = async |lane| {
-            let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
-            // Report `Unavailable`, because the local member refused the remote member, not the reverse.
-            let refused = |refusal: Status| DialError::Failed(Status::unavailable(refusal.message()));
-            let hello = opened.hello;
-            self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
-            self.check_session(&hello).await.map_err(refused)?;
-            self.local.spawn(self.attach(opened, true));
-            Ok(())
-        };
-        let mut opened = open(first).await;
-        if opened.is_ok() {
-            let rest = lock(&self.state).missing_lanes();
-            opened = join_all(rest.into_iter().map(&open)).await.into_iter().collect();
-        }
-        match opened {
-            Ok(()) => Ok(()),
-            Err(DialError::Failed(status)) => Err(status),
-            Err(DialError::NoUpgrade) => self.probe_unary(url).await,
-        }
-    }
-
-    /// Checks that a member is reachable from here when that member has dialed all lanes itself. Otherwise a wrong URL, certificate or
-    /// firewall rule would go unnoticed.
-    async fn check_outbound(self: Arc<Self>) {
-        let Ok(url) = self.url() else { return };
-        if let Some(Err(status)) = self.unused.run_until_cancelled(self.probe(url)).await
-            && self.is_connected()
-        {
-            let peer = format!("{:x}", self.id);
-            tracing::warn!(%peer, error = status.message(), "failed to dial a member; using its inbound connections instead");
-        }
-    }
-
-    fn channel(&self) -> PeerChannel {
-        PeerChannel::new(self.local.connector.to_member(self.id))
-    }
-
-    /// Makes one unary call on a new connection.
-    async fn probe(&self, url: String) -> Result<PeerChannel, Status> {
-        let mut channel = self.channel();
-        channel.connect(|| Ok(url)).await?;
-        let hello = self.local.hello(self.id, Lane::Control);
-        let limit = self.local.connector.connect_timeout;
-        unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
-        Ok(channel)
-    }
-
-    /// Probes the member with a unary call, and falls back to unary calls if the probe succeeds.
-    async fn probe_unary(&self, url: String) -> Result<(), Status> {
-        let channel = self.probe(url).await?;
-        let mut state = lock(&self.state);
-        (state.is_suspect, state.lost, state.failed) = (false, None, None);
-        if state.unary.is_none() {
-            tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
-            state.unary = Some([channel, self.channel(), self.channel()]);
-            state.called = Some(Instant::now());
-            self.local.changes.send_replace(());
-        }
-        Ok(())
     }
 }
 

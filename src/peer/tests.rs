@@ -151,6 +151,29 @@ async fn idle_streams_stay_open_and_silent_ones_close() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn idle_lane_that_is_dropped_silently_is_closed() {
+    let pair = pair();
+    let is_dropped = Arc::new(AtomicBool::new(false));
+    pair.open(Lane::Log, 0, &is_dropped);
+    pair.open(Lane::Bulk, 0, &is_dropped);
+    sleep(Duration::from_secs(60)).await;
+    assert!(pair.links.iter().all(|link| link.missing_lanes().is_empty()));
+    is_dropped.store(true, Ordering::Relaxed);
+    sleep(Duration::from_secs(8)).await;
+    assert!(pair.links.iter().all(|link| link.missing_lanes() == [Lane::Log, Lane::Bulk]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_lane_of_an_earlier_release_may_be_silent() {
+    let pair = pair();
+    let (socket, _silent) = duplex(100_000);
+    let hello = Hello { pings_when_idle: false, ..pair.transports[1].local.hello(0, Lane::Log) };
+    pair.transports[0].local.spawn(pair.links[0].attach(Opened { socket: Box::new(socket), decoder: Decoder::default(), hello }, false));
+    let rerouted = tokio::time::timeout(Duration::from_secs(60), pair.links[0].until_rerouted(Lane::Log)).await;
+    assert!(rerouted.is_err());
+}
+
+#[tokio::test(start_paused = true)]
 async fn half_open_idle_stream_is_closed() {
     let pair = pair();
     // The peer has closed its log lane, but the close never reached this side.

@@ -1,4 +1,4 @@
-//! Names and descriptions of the reasons why a member is unfit to lead.
+//! Names and descriptions of the reasons why a member is unfit to lead or to serve.
 
 use super::stream::Problem;
 
@@ -15,6 +15,8 @@ impl Problem {
             Problem::Corrupt => "corrupt",
             Problem::Stopping => "stopping",
             Problem::NotReplicating => "not_replicating",
+            Problem::Behind => "behind",
+            Problem::RequestsFailing => "requests_failing",
         }
     }
 
@@ -30,7 +32,14 @@ impl Problem {
             Problem::Corrupt => "its state is known to be wrong",
             Problem::Stopping => "it is stopping",
             Problem::NotReplicating => "it answers the leader but takes no entries",
+            Problem::Behind => "it has fallen behind the other members",
+            Problem::RequestsFailing => "the leader does not serve its requests",
         }
+    }
+
+    /// Whether the leader, or the link to it, may be the cause.
+    pub(crate) fn may_lie_with_leader(self) -> bool {
+        matches!(self, Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing)
     }
 
     /// Whether a member with this problem may still be the leader if no other member takes over.

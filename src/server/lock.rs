@@ -50,8 +50,8 @@ pub(super) async fn lease_or_new(client: &Client, lease: i64) -> Result<i64> {
 /// the error of an internal client. `lost` is the text for a key that is gone.
 pub(super) fn without_code(err: Error, lost: &str) -> Error {
     let message = match err {
-        // Keep this error unchanged, because etcd closes the connection in this case.
-        Error::Stopped => return err,
+        // Keep these errors unchanged, so that the client tries another member. etcd closes the connection in such cases.
+        Error::Stopped | Error::Unavailable(_) => return err,
         Error::SessionLost => lost.to_owned(),
         err => status(err).message().to_owned(),
     };
@@ -62,6 +62,7 @@ pub(super) fn without_code(err: Error, lost: &str) -> Error {
 mod tests {
     use super::*;
     use crate::error::ApplyError;
+    use crate::member::BEHIND;
 
     #[test]
     fn errors_keep_text_but_lose_code() {
@@ -73,5 +74,6 @@ mod tests {
         assert_eq!(converted(Error::Timeout), (Code::Unknown, "etcdserver: request timed out".into()));
         assert_eq!(converted(Error::SessionLost), (Code::Unknown, SESSION_EXPIRED.into()));
         assert_eq!(converted(Error::Stopped), (Code::Unavailable, "etcdserver: server stopped".into()));
+        assert_eq!(converted(Error::Unavailable(BEHIND.into())), (Code::Unavailable, BEHIND.into()));
     }
 }

@@ -74,7 +74,8 @@ pub(super) fn explain_lost_log(err: Error, peers: &[String], identity: &Identity
             let id = identity.member_id;
             let remedy = format!(
                 "a member's log cannot be restored from the others, because this member may have voted and acknowledged entries that no other has: \
-                 remove it (etcdctl member remove {id:x}), delete its data directory, and add it again (etcdctl member add)"
+                 remove it (etcdctl member remove {id:x}), and add it again (etcdctl member add) with an empty data directory. If the others \
+                 have no quorum, keep this directory: `quorate inspect` can save its data"
             );
             Error::Corrupt { path, offset, what: format!("{what}; {remedy}") }
         }

@@ -41,6 +41,12 @@ pub enum Fault {
     NoHandoverOnFullDisk,
     /// Replies to heartbeats are dropped after a heartbeat interval, and replies to votes after a fraction of an election timeout.
     LateRepliesDropped,
+    /// An added voter never counts towards the quorum before it has caught up.
+    HiddenVoters,
+    /// A member that has fallen behind keeps its clients.
+    NoShedding,
+    /// Members do not report that their requests fail.
+    OutcomesIgnored,
     /// The space of deleted values is never reclaimed.
     WasteIsKept,
     /// The log is kept for a lagging follower, however large it grows.

@@ -9,7 +9,9 @@
 //! that lacks acknowledged writes. Each caller therefore sends the [incarnation](crate::storage::dir) of its directory, and is refused if
 //! the incarnation differs from the one that the caller published earlier. The caller also sends the incarnation that it expects of the
 //! callee, so that a member that lost its data refuses calls itself. An older copy of the same directory is handled by
-//! `member::lost_entries`. A loss goes undetected if it happens before all other members have applied the entry with the incarnation, which
+//! `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
+//!
+//! A loss goes undetected if it happens before all other members have applied the entry with the incarnation, which
 //! is among a cluster's first entries.
 
 use http::HeaderMap;
@@ -56,23 +58,25 @@ pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result
         format!("member {:x} belongs to cluster {:x}, not to {cluster:x}", ours.member_id, ours.cluster_id)
     } else if to != ours.member_id {
         format!("this is member {:x}, not {to:x}", ours.member_id)
+    } else if differs(to_incarnation, ours.incarnation) {
+        // Checked before anything that this member's history says about the caller, because the caller has another history.
+        other_data_message(ours.member_id, &ours.name)
     } else if members.is_removed(from) {
         REMOVED.to_owned()
     } else if differs(from_incarnation, members.incarnation(from).unwrap_or(0)) {
-        lost_data_message(from, members.attributes(from).map_or("", |attributes| &attributes.name))
-    } else if differs(to_incarnation, ours.incarnation) {
-        lost_data_message(ours.member_id, &ours.name)
+        other_data_message(from, members.attributes(from).map_or("", |attributes| &attributes.name))
     } else {
         return Ok(());
     };
     Err(Status::failed_precondition(refusal))
 }
 
-/// The error message for a member that has lost its data directory, whether caller or callee.
-fn lost_data_message(id: u64, name: &str) -> String {
+/// The error message for a member whose data directory is not the expected one, whether caller or callee. Either side may have the data
+/// that counts, so the message does not say which to replace.
+fn other_data_message(id: u64, name: &str) -> String {
     format!(
-        "member {id:x} ({name:?}) {OTHER_DATA}, so it has lost the entries that it acknowledged: \
-         remove it (etcdctl member remove {id:x}), delete its data directory, and add it again (etcdctl member add)"
+        "member {id:x} ({name:?}) {OTHER_DATA}: it has lost its data, or only one of the two members was restored from a backup. \
+         Keep both directories, and replace the member that is not part of the serving majority (etcdctl member remove, member add)"
     )
 }
 
@@ -115,10 +119,14 @@ mod tests {
         assert_eq!(incarnations(Some("99"), Some("77")), Ok(()));
         assert_eq!(incarnations(None, None), Ok(()));
         let refusal = incarnations(Some("98"), Some("77")).unwrap_err();
-        assert!(refusal.contains("member b (\"other\") has come back") && refusal.contains("etcdctl member remove b"), "{refusal}");
+        assert!(refusal.contains("member b (\"other\") has come back"), "{refusal}");
+        assert!(!refusal.contains("delete"), "{refusal}");
         let refusal = incarnations(Some("99"), Some("76")).unwrap_err();
         assert!(refusal.contains("member a (\"ours\") has come back"), "{refusal}");
         assert!(incarnations(Some("x"), None).is_err());
+        // A caller from another history is not told that it was removed in this one.
+        let stranger = Hello { cluster: 0xc, from: 0xd, to: 0xa, to_incarnation: 0x76, ..Hello::default() };
+        assert!(check(&ours, &stranger, &removed).unwrap_err().message().contains(OTHER_DATA));
         // A node that is about to join sends no ids.
         assert!(check_headers(&ours, MEMBERS, &HeaderMap::new(), &removed).is_ok());
         assert!(

@@ -11,11 +11,17 @@ const DECAY: u32 = 4;
 /// recovers.
 const REMEMBERED_TIMEOUTS_MAX: u32 = 5;
 
+/// The number of election timeouts for which a wait counts as the disk's present latency.
+const LATENCY_TIMEOUTS: u32 = 2;
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StallDetector {
     position: Option<u64>,
     current: Duration,
     remembered: Duration,
+    /// The longest wait of the last [`LATENCY_TIMEOUTS`], and the time since it ended.
+    latency: Duration,
+    latency_age: Duration,
 }
 
 impl StallDetector {
@@ -24,11 +30,21 @@ impl StallDetector {
         self.current = if position.is_some() && position == self.position { self.current + period } else { Duration::ZERO };
         self.remembered = self.remembered.saturating_sub(period / DECAY).max(self.current).min(REMEMBERED_TIMEOUTS_MAX * election_timeout);
         self.position = position;
+        self.latency_age += period;
+        if self.current >= self.latency || self.latency_age > LATENCY_TIMEOUTS * election_timeout {
+            self.latency = self.current;
+            self.latency_age = Duration::ZERO;
+        }
     }
 
     /// How long the work has been waiting at its position.
     pub fn current(&self) -> Duration {
         self.current
+    }
+
+    /// The duration of the current wait, or of one that has just ended.
+    pub fn latency(&self) -> Duration {
+        self.latency
     }
 
     /// The duration of the current stall or of a remembered earlier stall, whichever is longer.
@@ -54,6 +70,16 @@ mod tests {
         let mut disk = StallDetector::default();
         assert_eq!(poll_all(&mut disk, (0..100).map(Some)), (0, 0));
         assert_eq!(poll_all(&mut disk, [None; 100]), (0, 0));
+    }
+
+    #[test]
+    fn past_stall_is_soon_no_latency() {
+        let mut disk = StallDetector::default();
+        poll_all(&mut disk, [Some(7); 61]);
+        poll_all(&mut disk, [None; 20]);
+        assert_eq!(disk.latency(), 6 * TIMEOUT);
+        assert_eq!(poll_all(&mut disk, [None]), (0, 4475));
+        assert_eq!(disk.latency(), Duration::ZERO);
     }
 
     #[test]

@@ -37,6 +37,10 @@ pub(in crate::member) struct LeaderView {
     pub state_wait: Duration,
     pub condition: Condition,
     pub followers: Vec<Follower>,
+    /// The other voters that this leader currently fails to serve.
+    pub unserved: BTreeSet<u64>,
+    /// Pairs of a voter and a leader, present or past, that has recently failed to serve it.
+    pub failures: BTreeSet<(u64, u64)>,
     pub voter_sets: Vec<BTreeSet<u64>>,
 }
 
@@ -47,6 +51,8 @@ pub(in crate::member) enum Reason {
     /// A quorum answers heartbeats but accepts no entries, as when large packets are dropped.
     NoCommit,
     Unfit(Problem),
+    /// The requests of some voter fail at the leader, but are not known to fail at the successor.
+    Unserved,
     /// Some voter is cut off from the leader, but not from the successor.
     FewerReached,
 }
@@ -58,6 +64,7 @@ impl Reason {
             Reason::NoQuorum => "it has no contact with a quorum",
             Reason::NoCommit => "its entries reach no quorum",
             Reason::Unfit(problem) => problem.description(),
+            Reason::Unserved => "it fails to serve the requests of its followers",
             Reason::FewerReached => "another member reaches more voters",
         }
     }
@@ -91,7 +98,7 @@ impl LeaderView {
         }
         let problem = self.condition.problem();
         let successor = self.best(|follower| match problem {
-            Problem::None | Problem::NotReplicating => false,
+            Problem::None | Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
@@ -102,9 +109,21 @@ impl LeaderView {
         if successor.is_some() {
             return Some(Verdict { reason: Reason::Unfit(problem), successor });
         }
-        let others = |condition: &Condition| condition.reaches.iter().filter(|id| **id != self.id).count();
-        let successor = self.best(|follower| others(&follower.condition) > others(&self.condition) && self.can_replace(follower));
-        successor.map(|_| Verdict { reason: Reason::FewerReached, successor })
+        let served = self.condition.reaches.iter().filter(|id| **id != self.id && !self.unserved.contains(id)).count();
+        let successor = self.best(|follower| {
+            let voters = self.served_by(follower);
+            voters.iter().filter(|id| **id != self.id).count() > served
+                && is_quorum(&voters, &self.voter_sets)
+                && self.can_replace(follower)
+        });
+        let reason = if self.unserved.is_empty() { Reason::FewerReached } else { Reason::Unserved };
+        successor.map(|_| Verdict { reason, successor })
+    }
+
+    /// The voters that a follower can be expected to serve. A failure between two members is assumed to recur whichever of them leads.
+    fn served_by(&self, follower: &Follower) -> BTreeSet<u64> {
+        let has_failed = |voter: u64| self.failures.contains(&(voter, follower.id)) || self.failures.contains(&(follower.id, voter));
+        follower.condition.reaches.iter().copied().filter(|voter| !has_failed(*voter)).collect()
     }
 
     /// Whether a follower would take over if the stall of this leader's state disk continued.
@@ -124,11 +143,19 @@ impl LeaderView {
         follower.condition.problem() == Problem::None && is_quorum(&reached, &self.voter_sets)
     }
 
-    /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the number of voters reached, then by log length.
+    /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the voters reached and served, then by log length.
     fn best(&self, is_eligible: impl Fn(&Follower) -> bool) -> Option<u64> {
         let eligible = self.followers.iter().filter(|follower| follower.condition.problem().may_lead() && is_eligible(follower));
         let rank = |follower: &&Follower| {
-            (follower.condition.problem() == Problem::None, follower.condition.reaches.len(), follower.matched, follower.id)
+            let Follower { id, matched, condition } = follower;
+            (
+                condition.problem() == Problem::None,
+                !condition.is_lagging,
+                condition.reaches.len(),
+                self.served_by(follower).len(),
+                *matched,
+                *id,
+            )
         };
         eligible.max_by_key(rank).map(|follower| follower.id)
     }
@@ -153,6 +180,8 @@ mod tests {
             state_wait: Duration::ZERO,
             condition: condition(problem, reaches),
             followers: [2, 3].map(|id| Follower { id, matched: id, condition: condition(Problem::None, &[1, 2, 3]) }).into(),
+            unserved: BTreeSet::new(),
+            failures: BTreeSet::new(),
             voter_sets: vec![[1, 2, 3].into()],
         }
     }
@@ -173,6 +202,30 @@ mod tests {
         // Neither the leader nor the follower reaches the third member.
         cut.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(cut.verdict(), None);
+    }
+
+    fn failing(unserved: &[u64], failures: &[(u64, u64)]) -> LeaderView {
+        let failures = unserved.iter().map(|voter| (*voter, 1)).chain(failures.iter().copied()).collect();
+        LeaderView { unserved: unserved.iter().copied().collect(), failures, ..view(Problem::None, &[1, 2, 3]) }
+    }
+
+    #[test]
+    fn leader_that_fails_followers_hands_over_to_one_that_serves_more() {
+        assert_eq!(failing(&[2, 3], &[]).verdict(), Some(Verdict { reason: Reason::Unserved, successor: Some(3) }));
+        // The fault may lie with member 3.
+        assert_eq!(successor(&failing(&[3], &[])), Some(2));
+    }
+
+    #[test]
+    fn leader_stays_if_the_others_have_failed_too() {
+        assert_eq!(failing(&[3], &[(3, 2)]).verdict(), None);
+        assert_eq!(failing(&[2, 3], &[(2, 3)]).verdict(), None);
+        // The only other member that runs would fail this one in turn.
+        let mut pair = failing(&[2], &[]);
+        pair.followers.pop();
+        pair.followers[0].condition.reaches = vec![1, 2];
+        pair.condition.reaches = vec![1, 2];
+        assert_eq!(pair.verdict(), None);
     }
 
     #[test]

@@ -66,6 +66,8 @@ impl ClusterMembership {
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
+            // A joining process refuses to be a voter, which may have run before. An added voter may count before its first start.
+            let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
         });

@@ -9,6 +9,7 @@ use crate::proto::internal::Member;
 use crate::proto::peer::change_request::Change;
 use crate::raft::members::can_be_stored;
 use crate::raft::{LogId, Membership};
+use crate::util::environment::{Fault, has_fault};
 
 /// Maximum lag of a learner at promotion, in addition to etcd's limit of a tenth of the log. The limit exists because the quorum may have
 /// to wait for the missing entries.
@@ -87,6 +88,12 @@ impl MembershipView {
         self.members.get(&id).is_some_and(|member| member.active)
     }
 
+    /// Whether one more voter would leave the quorum as it is, and so can only add to the fault tolerance.
+    pub fn has_room_for_voter(&self) -> bool {
+        let voters = self.membership.voter_ids().count();
+        quorum(voters + 1) == quorum(voters) && !has_fault(Fault::HiddenVoters)
+    }
+
     /// Plans the membership that results from applying `change` to the voters and the members.
     pub fn with(&self, change: impl FnOnce(&mut BTreeSet<u64>, &mut BTreeMap<u64, Member>)) -> Result<Plan> {
         let mut voters = self.voters();
@@ -111,7 +118,12 @@ impl MembershipView {
                 }
                 let member = Member { peer_urls: add.peer_urls.clone(), voter_to_be: !add.learner, ..Member::default() };
                 self.check_size(id, &member)?;
-                Ok((id, self.with(|_, members| drop(members.insert(id, member)))?))
+                let votes = !add.learner && self.has_room_for_voter();
+                let plan = self.with(|voters, members| {
+                    voters.extend(votes.then_some(id));
+                    members.insert(id, member);
+                });
+                Ok((id, plan?))
             }
             Change::Remove(id) => {
                 if strict {
@@ -349,7 +361,18 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn added_voter_does_not_vote_yet() {
+    fn added_voter_counts_at_once_if_the_quorum_stays() {
+        for (n, learner, voters) in [(1, false, 1), (2, false, 3), (2, true, 2), (3, false, 3), (4, false, 5), (5, false, 5)] {
+            let add = Change::Add(AddMember { peer_urls: url(9), learner });
+            let (9, Plan::Replace(membership)) = view(n, &[]).plan(&add, &mut || 9, true).unwrap() else {
+                panic!("expected a new membership")
+            };
+            assert_eq!(membership.voter_ids().count(), voters, "{n} members, learner: {learner}");
+        }
+    }
+
+    #[test]
+    fn voter_that_would_raise_the_quorum_does_not_vote_yet() {
         let add = Change::Add(AddMember { peer_urls: url(9), learner: false });
         let (9, Plan::Replace(membership)) = view(3, &[]).plan(&add, &mut || 9, true).unwrap() else { panic!("expected a new membership") };
         assert!(membership.voter_ids().eq([1, 2, 3]) && membership.get_node(&9).unwrap().voter_to_be);

@@ -20,7 +20,7 @@
 //! | if the membership | the leader appends |
 //! |---|---|
 //! | is joint | its second set: [`leave_joint`](ClusterMembership::leave_joint) |
-//! | has a caught-up learner that was added as a voter | its promotion: [`ready_voter`](MembershipView::ready_voter) |
+//! | has a learner that was added as a voter, and may count | its promotion: [`ready_voter`](MembershipView::ready_voter) |
 //! | has learners added as servers | their promotion or removal: [`added_servers_step`](MembershipView::added_servers_step) |
 //!
 //! # Leader failure between the two entries
@@ -221,11 +221,16 @@ impl MembershipView {
         Some(Membership::new(vec![voters, goal], self.nodes()).map_or(Step::Wait, Step::Promote))
     }
 
-    /// A member that was added as a voter and is ready for promotion. It must be up: promoting it while down would reduce fault tolerance.
+    /// A member that was added as a voter and is ready for promotion. If it raises the quorum, it must be up, and either have the log or be
+    /// followed by a second one that is up, because the two together let the cluster survive one more failure.
     fn ready_voter(&self) -> Option<u64> {
         let voters = self.voters();
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
-        learners.map(|(&id, _)| id).find(|id| self.is_in_sync(*id) && self.is_active(*id))
+        let (up, down): (Vec<u64>, Vec<u64>) = learners.map(|(&id, _)| id).partition(|id| self.is_active(*id));
+        if self.has_room_for_voter() {
+            return up.first().or(down.first()).copied();
+        }
+        up.iter().find(|id| self.is_in_sync(**id)).or(up.get(1)).copied()
     }
 }
 
@@ -295,7 +300,7 @@ impl ClusterMembership {
         let Some(view) = self.view() else { return Ok(()) };
         if let Some(id) = view.ready_voter() {
             if self.append_within_timeout(view.with(|voters, _| voters.extend([id]))?, view.at).await? {
-                tracing::info!(member = %format_args!("{id:x}"), "an added member has caught up and is now a voter");
+                tracing::info!(member = %format_args!("{id:x}"), "an added member is now a voter");
             }
             return Ok(());
         }
@@ -481,6 +486,28 @@ mod tests {
         two_down.members.insert(2, UP);
         assert!(matches!(two_down.added_servers_step(), Some(Step::Promote(_))));
         assert_eq!(view(3, &[]).added_servers_step(), None);
+    }
+
+    #[test]
+    fn pending_voter_is_promoted_early_if_that_adds_fault_tolerance() {
+        let behind = MemberStatus { matched: 0, ..LEARNER };
+        let down = MemberStatus { active: false, ..behind };
+        for (voters, pending, ready) in [
+            (3, vec![LEARNER], Some(4)),
+            (3, vec![behind.clone()], None),
+            (3, vec![behind.clone(), down.clone()], None),
+            (3, vec![behind.clone(), behind.clone()], Some(5)),
+            // A voter was removed after its replacement had been added.
+            (2, vec![down.clone()], Some(3)),
+            (4, vec![down, behind], Some(6)),
+        ] {
+            let pending: Vec<_> = (voters + 1..).zip(pending).collect();
+            let mut view = view(voters + pending.len() as u64, &pending);
+            let mut members = view.nodes();
+            members.values_mut().for_each(|member| member.voter_to_be = true);
+            view.membership = Membership::new(vec![view.voters()], members).unwrap();
+            assert_eq!(view.ready_voter(), ready, "{voters} voters, {pending:?}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
@@ -16,6 +16,7 @@ use prost::Message;
 use super::events::{BATCH_OVERHEAD, Batch};
 use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
+use crate::error::{Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};
@@ -50,6 +51,8 @@ pub(crate) struct WatchHub {
     pub(super) registry: Mutex<Registry>,
     /// The number of store replacements. Incremented under the lock; a session that sees a new value fetches the new store.
     pub(super) stores: AtomicU64,
+    /// Whether the registry has an error. Sessions check this at each poll, without the lock.
+    has_error: AtomicBool,
     pub(super) limits: WatchLimits,
     pub(super) counters: Arc<Counters>,
 }
@@ -75,6 +78,7 @@ pub(super) struct Registry {
     pub(super) next_session: u64,
     /// The newest store, once the original store has been replaced.
     store: Option<Arc<Store>>,
+    error: Option<Error>,
 }
 
 impl Registry {
@@ -125,8 +129,8 @@ impl WatchHub {
         let keys = BTreeMap::new();
         let spans = Intervals::new();
         let sessions = BTreeMap::new();
-        let registry = Registry { keys, spans, published: revision, watches: 0, sessions, next_session: 0, store: None };
-        WatchHub { registry: Mutex::new(registry), stores: AtomicU64::new(0), limits: LIMITS, counters }
+        let registry = Registry { keys, spans, published: revision, watches: 0, sessions, next_session: 0, store: None, error: None };
+        WatchHub { registry: Mutex::new(registry), stores: AtomicU64::new(0), has_error: AtomicBool::new(false), limits: LIMITS, counters }
     }
 
     /// A hub with bounds that a test can reach.
@@ -221,6 +225,18 @@ impl WatchHub {
     /// Wakes all sessions, including those with nothing queued.
     pub fn wake_all(&self) {
         lock(&self.registry).sessions.values().for_each(|queue| queue.waker.wake());
+    }
+
+    /// Makes all sessions, including new ones, fail with an error, until this is called with `None`.
+    pub fn set_error(&self, error: Option<Error>) {
+        let has_error = error.is_some();
+        lock(&self.registry).error = error;
+        self.has_error.store(has_error, Ordering::Release);
+        self.wake_all();
+    }
+
+    pub(super) fn check_error(&self) -> Result<()> {
+        if self.has_error.load(Ordering::Acquire) { lock(&self.registry).error.clone().map_or(Ok(()), Err) } else { Ok(()) }
     }
 
     /// The number of replaced stores, and the newest store if any was replaced.

@@ -333,6 +333,7 @@ impl Session {
     /// Fails if the history cannot be read. This is a fault of the member, and closes the stream.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchAnswer>> {
         self.queue.waker.register(cx.waker());
+        self.hub.check_error()?;
         self.refresh();
         if let Some(answer) = self.answers.pop_front() {
             return Poll::Ready(Ok(answer));

@@ -3,9 +3,9 @@
 //! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
 //!
 //! # Liveness
-//! The control lane always pings. The other lanes ping only while they serve a call or receive a large frame. A side that expects bytes and
-//! receives nothing for several ping intervals closes the stream. Silence is measured in timer ticks rather than elapsed time, so a process
-//! that was paused does not conclude that its peers were silent.
+//! The control lane pings at every interval. So do the other lanes while they serve a call or receive a large frame; otherwise they ping
+//! less often, which keeps a firewall from forgetting them. A side that receives nothing for several ping intervals closes the stream.
+//! Silence is measured in timer ticks rather than elapsed time, so a process that was paused does not conclude that its peers were silent.
 //!
 //! A firewall may block the streams that one side dialed, but pass the streams that the other side dialed. A silent stream is therefore
 //! replaced sooner if a stream dialed in the opposite direction is working.
@@ -42,7 +42,7 @@ use crate::util::sync::lock;
 /// Ping intervals of silence after which the control lane is closed. The member's other lanes are then replaced if they are quiet too.
 const SILENCE_INTERVALS: u32 = 4;
 
-/// Ping intervals of silence after which a log lane that awaits a reply is closed. The limit is higher because this lane carries much more
+/// Ping intervals of silence after which a log lane is closed. The limit is higher because this lane carries much more
 /// data, and so loses more packets.
 const LOG_SILENCE_INTERVALS: u32 = 8;
 
@@ -50,7 +50,11 @@ const LOG_SILENCE_INTERVALS: u32 = 8;
 /// limit is as long as a client's request timeout.
 const BULK_SILENCE_INTERVALS: u32 = 14;
 
-/// Ping intervals without a received byte after which a stream counts as quiet. A working stream that pings never reaches this limit.
+/// Ping intervals between the pings of an idle log or bulk lane. Releases up to 0.1.2 send none, so their idle lanes may be silent.
+const IDLE_PING_INTERVALS: u32 = 4;
+
+/// Ping intervals without a received byte after which a stream counts as quiet. A working stream that pings at every interval never reaches
+/// this limit.
 const QUIET_INTERVALS: u32 = 2;
 
 /// The number of ping round trips that are remembered.
@@ -416,6 +420,7 @@ impl Driver<'_> {
         let mut is_draining = false;
         let is_control = self.stream.lane() == Lane::Control;
         loop {
+            let mut is_due = false;
             tokio::select! {
                 biased;
                 () = local.draining.cancelled(), if !is_draining => {
@@ -425,14 +430,17 @@ impl Driver<'_> {
                 _ = conditions.changed() => {}
                 // Report missing lanes immediately, because the peer may be the only side that can dial them.
                 _ = routes.changed(), if is_control => {}
-                _ = intervals.tick() => self.count_silence()?,
+                _ = intervals.tick() => {
+                    self.count_silence()?;
+                    is_due = lock(&self.stream.state).age.is_multiple_of(IDLE_PING_INTERVALS);
+                }
             }
             self.check_admission();
             let condition = is_control.then(|| conditions.borrow_and_update().clone());
             let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
             let receiving = std::mem::take(&mut state.is_receiving);
-            if (condition.is_some() || receiving || state.served > 0) && !state.is_drained() {
+            if (condition.is_some() || is_due || receiving || state.served > 0) && !state.is_drained() {
                 let clock_us = local.epoch.elapsed().as_micros() as u64;
                 let echo_us = state.last_ping.map(|(clock_us, arrived)| clock_us.saturating_add(arrived.elapsed().as_micros() as u64));
                 Header::of(kind::PING).put(&Ping { condition, receiving, missing, clock_us, echo_us }, state.output());
@@ -451,7 +459,8 @@ impl Driver<'_> {
             Lane::Log => LOG_SILENCE_INTERVALS,
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
-        if state.waited > limit {
+        let silence = if self.stream.hello.pings_when_idle { state.quiet } else { state.waited };
+        if silence > limit {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));
         }
         let overdue = if state.goodbye.is_none() { state.waited.saturating_sub(QUIET_INTERVALS) } else { 0 };

@@ -1,0 +1,146 @@
+//! Tracks whether this member can serve its clients, by two outcomes: whether it applies the cluster's commits, and whether its requests
+//! to the leader are answered.
+//!
+//! ```text
+//! commits wait for half a request timeout    lagging: the health check fails
+//! commits wait for a request timeout         the member sheds its clients, if another voter is current
+//! requests to the leader get no answer       the health check fails, and the leader hands over if another member would serve more voters
+//! ```
+//!
+//! # Invariants
+//! - A member that misses no commit keeps its clients, whatever its other problems.
+//! - Requests are not held against a leader that this member does not hear, because elections handle that case.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::super::context::MemberContext;
+use super::super::leader_client::{Activity, CALL_KINDS, LeaderClient};
+use super::lag::LagDetector;
+use super::outcome::{FailureDetector, Suspects, WaitLimits};
+use crate::proto::stream::Condition;
+use crate::util::environment::{Fault, has_fault};
+use crate::util::sync::lock;
+
+/// Requests count as failing after this many election timeouts without an answer or a transfer, but not before [`STALL_MIN`].
+const STALL_TIMEOUTS: u32 = 2;
+const STALL_MIN: Duration = Duration::from_secs(2);
+
+pub(super) struct Service {
+    ctx: Arc<MemberContext>,
+    leader: Arc<LeaderClient>,
+    /// The newest commit that a leader has announced since the term last changed.
+    announced_commit: AtomicU64,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    term: u64,
+    lag: LagDetector,
+    /// A follower's kinds of forwarded calls. A leader uses the first detector for the entries of its log.
+    requests: [FailureDetector; CALL_KINDS],
+    /// The index that this member had committed at the last poll.
+    committed: u64,
+    failing_leader: Option<u64>,
+    suspects: Suspects,
+}
+
+/// The inputs of a poll that [`Fitness`](super::Fitness) has determined.
+pub(super) struct Findings {
+    /// The election timeout, extended for the slowest voter's disk.
+    pub election_timeout: Duration,
+    /// Whether the leader's entries do not arrive, although this member has no problem of its own.
+    pub is_starved: bool,
+}
+
+impl Service {
+    pub fn new(ctx: Arc<MemberContext>, leader: Arc<LeaderClient>) -> Service {
+        Service { ctx, leader, announced_commit: AtomicU64::new(0), state: Mutex::default() }
+    }
+
+    pub fn record_commit(&self, index: u64) {
+        self.announced_commit.fetch_max(index, Ordering::Relaxed);
+    }
+
+    /// The committed index that this member has failed to apply for half a request timeout, if any.
+    pub fn overdue_entry(&self) -> Option<u64> {
+        let lag = lock(&self.state).lag;
+        (lag.lag() >= self.ctx.request_timeout() / 2).then_some(lag.target())
+    }
+
+    /// The fields of this member's condition that concern its clients.
+    pub fn condition(&self) -> Condition {
+        let is_lagging = self.overdue_entry().is_some();
+        let state = lock(&self.state);
+        Condition {
+            committed: state.committed,
+            is_lagging,
+            failing_leader: state.failing_leader.unwrap_or(0),
+            failed_leaders: state.suspects.ids(self.ctx.options.election_timeout),
+            ..Condition::default()
+        }
+    }
+
+    /// Forgets everything, because this member has no peers any more.
+    pub fn reset(&self) {
+        *lock(&self.state) = State::default();
+        self.ctx.set_shedding(false);
+    }
+
+    /// Returns whether entries or requests are waiting, so that the next poll should come soon.
+    pub fn poll(&self, findings: Findings, period: Duration) -> bool {
+        let ctx = &self.ctx;
+        let leadership = &ctx.leadership;
+        let (committed, last, membership) = {
+            let metrics = ctx.raft.metrics();
+            let now = metrics.borrow_watched();
+            (now.local_committed.map_or(0, |id| id.index), now.last_log_index.unwrap_or(0), now.membership_config.clone())
+        };
+        let leader = leadership.leader();
+        let term = leadership.term();
+        // A member that is joining may know no voter but the leader.
+        let links: Vec<_> = membership.voter_ids().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
+        let peers: Vec<Condition> =
+            links.iter().filter(|link| link.is_connected()).map(|link| link.condition().unwrap_or_default()).collect();
+        let is_leader = leadership.is_leader();
+        let timeout = ctx.options.election_timeout;
+        let is_transferring = links.iter().filter(|link| is_leader || link.id() == leader).any(|link| link.has_transferred_within(timeout));
+        let hears_leader =
+            leader != 0 && (is_leader || leadership.heard().is_some_and(|heard| heard.elapsed() < findings.election_timeout));
+        let applied = ctx.machine.applied_log_id().map_or(0, |id| id.index);
+
+        let mut state = lock(&self.state);
+        let is_new_term = std::mem::replace(&mut state.term, term) != term;
+        if is_new_term {
+            self.announced_commit.store(0, Ordering::Relaxed);
+        }
+        if is_new_term || !hears_leader {
+            self.leader.forget_calls();
+            state.requests = Default::default();
+        }
+        let known = peers.iter().map(|peer| peer.committed).fold(committed.max(self.announced_commit.load(Ordering::Relaxed)), u64::max);
+        state.lag.poll(applied, known, period);
+
+        let own_log =
+            Activity { is_waiting: last > committed, has_answer: std::mem::replace(&mut state.committed, committed) != committed };
+        let activities = if is_leader { [own_log, Activity::default()] } else { self.leader.take_activity() };
+        let limits =
+            WaitLimits { stalled: STALL_MIN.max(STALL_TIMEOUTS * findings.election_timeout), total: ctx.request_timeout() - timeout };
+        for (detector, activity) in state.requests.iter_mut().zip(activities) {
+            detector.poll(activity, is_transferring, period, limits);
+        }
+        let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
+        state.failing_leader = (fails && !has_fault(Fault::OutcomesIgnored)).then_some(leader);
+        let suspect = state.failing_leader.filter(|_| !is_leader).map(|leader| (leader, term));
+        state.suspects.poll(suspect, period, timeout);
+
+        let is_behind = state.lag.lag() >= ctx.request_timeout();
+        drop(state);
+        ctx.set_shedding(is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding));
+        applied < known || activities.iter().any(|activity| activity.is_waiting)
+    }
+}

@@ -1,0 +1,117 @@
+//! Decides whether this member stops when a peer refuses it: as removed, as having another data directory, or as a copy.
+//!
+//! The refusing peer may be the one that is wrong. If a backup is restored on two of three machines, and the third returns with its old
+//! directory, then it has the same cluster id as the others, and another history. So a refusal stops a member only if:
+//!
+//! | refusal | stops this member if |
+//! |---|---|
+//! | removed | this member knows the peer's incarnation, which the peer has checked first, so they share a history; or as in the next row |
+//! | another data directory | this member holds no data, or the voters that do not refuse it are no quorum |
+//! | a copy | this member has no leader. The peer has just had a response from the other process |
+//!
+//! # Invariants
+//! - One member from another history never stops a majority. It is refused in turn, so it takes no part in their elections or their log.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::context::MemberContext;
+use super::leadership::is_quorum;
+use crate::error::Error;
+use crate::peer::DUPLICATE;
+use crate::util::sync::lock;
+
+/// How long a member keeps running after applying its own removal, so that the other members learn of the removal and the client gets a
+/// response. The value is the same as in etcd.
+const REMOVED_GRACE: Duration = Duration::from_secs(1);
+
+/// The grace period of a member that learns of its removal from the others.
+const NOTIFIED_GRACE: Duration = Duration::from_millis(200);
+
+/// The message with which the peer port refuses a removed member.
+pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
+
+/// Part of the message with which the peer port refuses a member whose data directory does not match the incarnation that it published.
+pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
+
+pub(super) struct Refusals {
+    ctx: Arc<MemberContext>,
+    /// The members that have refused this member, and have not been connected since.
+    refusers: Mutex<BTreeSet<u64>>,
+}
+
+impl Refusals {
+    pub fn new(ctx: Arc<MemberContext>) -> Refusals {
+        Refusals { ctx, refusers: Mutex::default() }
+    }
+
+    /// Handles a refusal by member `by`. Returns whether this member stops.
+    pub fn handle(&self, by: u64, reason: &str) -> bool {
+        let ctx = &self.ctx;
+        let id = ctx.id();
+        if reason == REMOVED {
+            let members = lock(&ctx.machine.members);
+            let is_certain = members.is_removed(id) || members.incarnation(by).is_some();
+            drop(members);
+            if !is_certain && !self.is_decisive(by) {
+                return false;
+            }
+            self.stop_removed();
+        } else if has_cause(id, OTHER_DATA, reason) && self.is_decisive(by) {
+            // Stop immediately, because this member could otherwise vote, or be elected by members that lack the same entries.
+            ctx.fail(Error::Failed(format!(
+                "member {id:x} {OTHER_DATA}, so it lacks entries that it acknowledged: remove it (etcdctl member remove {id:x}), and add \
+                 it again (etcdctl member add) with an empty data directory. Keep the present one until the cluster serves without it"
+            )));
+        } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() {
+            // The process that a leader talks to is the original, even if a restarted peer has met the copy first.
+            ctx.fail(Error::Failed(reason.to_owned()));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Stops this member after a grace period, because it was removed.
+    pub fn stop_removed(&self) {
+        let ctx = self.ctx.clone();
+        let grace = if lock(&ctx.machine.members).is_removed(ctx.id()) { REMOVED_GRACE } else { NOTIFIED_GRACE };
+        self.ctx.spawn(async move {
+            tokio::time::sleep(grace).await;
+            ctx.fail(Error::Removed);
+        });
+    }
+
+    /// Records a refusal, and returns whether this member has nothing to contribute to a majority.
+    fn is_decisive(&self, by: u64) -> bool {
+        let ctx = &self.ctx;
+        let stored = ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let membership = stored.membership();
+        let mut refusers = lock(&self.refusers);
+        refusers.retain(|id| ctx.network.transport.get(*id).is_some_and(|link| !link.is_connected()));
+        refusers.insert(by);
+        let others = membership.voter_ids().filter(|id| !refusers.contains(id)).collect();
+        let is_empty = ctx.machine.applied_log_id().is_none_or(|id| *id.leader_id == 0);
+        is_empty || membership.get_node(&ctx.id()).is_none() || !is_quorum(&others, membership.get_joint_config())
+    }
+}
+
+/// Whether a refusal gives this cause for member `id`. The id is checked because the refusal may instead be about the refusing member.
+fn has_cause(id: u64, cause: &str, refusal: &str) -> bool {
+    refusal.contains(cause) && refusal.starts_with(&format!("member {id:x} "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn data_loss_refusal_stops_only_the_named_member() {
+        let refusal = format!("member 1f (\"c\") {OTHER_DATA}, so it has lost the entries that it acknowledged");
+        assert_eq!([0x1f, 0x1, 0x2a].map(|id| has_cause(id, OTHER_DATA, &refusal)), [true, false, false]);
+        assert!(!has_cause(0x1f, OTHER_DATA, REMOVED));
+    }
+}
