@@ -48,6 +48,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::api::http::health_failure;
 use crate::api::{Api, Info};
 use crate::auth::TokenProvider;
 use crate::channel::ChannelConnector;
@@ -520,6 +521,11 @@ impl Cluster {
     {
         let (ready, process, terminated) = self.ready_member(member)?;
         run_in(&process, &terminated, call(ready.member)).await
+    }
+
+    /// A member's response to `/health`: the reason if the check fails. `None` if the member is down.
+    pub async fn health(&self, member: usize) -> Option<Result<(), String>> {
+        self.call_at(member, |running| async move { health_failure(&*running, false, &BTreeSet::new()).await.map_or(Ok(()), Err) }).await
     }
 
     /// Adds `member` through member `at`. Returns the new id; `None` if `at` is down.

@@ -1,4 +1,4 @@
-//! The network between simulated members: links with delay and bandwidth, partitions, firewalls and name lookups.
+//! The network between simulated members: links with delay, bandwidth and a size limit, partitions, firewalls and name lookups.
 //!
 //! Members talk over [streams](stream), or by [unary] calls if either side does not support streams. As with TCP, a connection is bound to
 //! one process and does not survive a restart. Bytes sent into a partition arrive some time after it has healed, like TCP retransmissions.
@@ -48,11 +48,13 @@ pub struct NetworkConditions {
     pub broken: u32,
     /// The bandwidth, which all connections in that direction share.
     pub bytes_per_ms: u64,
+    /// Larger writes do not arrive, as with a wrong MTU, and hold back the rest of their stream.
+    pub packet_bytes_max: usize,
 }
 
 impl Default for NetworkConditions {
     fn default() -> Self {
-        NetworkConditions { delay_ms: (0, 2), late: 0, late_ms: 1, broken: 0, bytes_per_ms: 100_000 }
+        NetworkConditions { delay_ms: (0, 2), late: 0, late_ms: 1, broken: 0, bytes_per_ms: 100_000, packet_bytes_max: usize::MAX }
     }
 }
 
@@ -88,6 +90,10 @@ struct NetworkState {
     /// The time until which each link is busy sending.
     busy: BTreeMap<(usize, usize), Instant>,
     calls: BTreeMap<String, u64>,
+    /// All connections that were ever dialed, by number.
+    connections: Vec<Path>,
+    /// The numbers of the connections that carry nothing any more.
+    dropped: BTreeSet<usize>,
 }
 
 /// One direction of a connection.
@@ -97,13 +103,10 @@ struct Path {
     to: usize,
     /// The member that has accepted the connection.
     listener: usize,
+    connection: usize,
 }
 
 impl Path {
-    fn dialed(from: usize, to: usize) -> Path {
-        Path { from, to, listener: to }
-    }
-
     fn back(self) -> Path {
         Path { from: self.to, to: self.from, ..self }
     }
@@ -111,8 +114,9 @@ impl Path {
 
 impl Net {
     pub(super) fn new(rng: StdRng) -> Net {
-        let (links, cut, hosts, records, busy, calls) = Default::default();
-        let inner = NetworkState { rng, conditions: NetworkConditions::default(), links, cut, hosts, records, busy, calls };
+        let (links, cut, hosts, records, busy, calls, connections, dropped) = Default::default();
+        let inner =
+            NetworkState { rng, conditions: NetworkConditions::default(), links, cut, hosts, records, busy, calls, connections, dropped };
         Net { inner: Mutex::new(inner), changed: Notify::new() }
     }
 
@@ -121,6 +125,7 @@ impl Net {
         let mut inner = lock(&self.inner);
         inner.conditions = conditions;
         inner.links.clear();
+        self.changed.notify_waiters();
     }
 
     /// Changes the conditions of one direction of one link, and ends its partition.
@@ -134,6 +139,13 @@ impl Net {
     /// Drops the bytes that one member sends to another, but not the other direction.
     pub fn cut(&self, from: usize, to: usize) {
         lock(&self.inner).cut.insert((from, to));
+    }
+
+    /// Drops about half of a member's connections for good, without a reset, as a firewall does that has forgotten them.
+    pub fn drop_connections(&self, member: usize) {
+        let NetworkState { rng, connections, dropped, .. } = &mut *lock(&self.inner);
+        let own = connections.iter().filter(|path| path.from == member || path.to == member);
+        dropped.extend(own.filter(|_| rng.random_ratio(1, 2)).map(|path| path.connection));
     }
 
     /// Ends all partitions.
@@ -169,6 +181,13 @@ impl Net {
         lock(&self.inner).calls.clone()
     }
 
+    fn dial(&self, from: usize, to: usize) -> Path {
+        let connections = &mut lock(&self.inner).connections;
+        let path = Path { from, to, listener: to, connection: connections.len() };
+        connections.push(path);
+        path
+    }
+
     fn conditions(&self, path: Path) -> NetworkConditions {
         let inner = lock(&self.inner);
         inner.links.get(&(path.from, path.to)).unwrap_or(&inner.conditions).clone()
@@ -196,10 +215,13 @@ impl Net {
     }
 
     /// Waits for the arrival of bytes that were sent.
-    async fn arrive(&self, path: Path, at: Instant) {
+    async fn arrive(&self, path: Path, at: Instant, bytes: usize) {
         reach(at).await;
+        if lock(&self.inner).dropped.contains(&path.connection) {
+            std::future::pending::<()>().await;
+        }
         let is_cut = || self.host(path.listener).is_inbound_blocked || lock(&self.inner).cut.contains(&(path.from, path.to));
-        while is_cut() {
+        while is_cut() || bytes > self.conditions(path).packet_bytes_max {
             self.changed.notified().await;
             // The retransmission delay.
             let retry_ms = lock(&self.inner).rng.random_range(1..=400);
@@ -208,14 +230,15 @@ impl Net {
     }
 
     /// Carries a whole message. It is sent in chunks, so that connections share the link as they do with TCP.
-    async fn travel(&self, path: Path, mut bytes: usize) {
+    async fn travel(&self, path: Path, total: usize) {
         let chunk = self.chunk_bytes(path);
+        let mut bytes = total;
         while bytes > chunk {
             self.send(path, chunk).await;
             bytes -= chunk;
         }
         let at = self.send(path, bytes).await;
-        self.arrive(path, at).await;
+        self.arrive(path, at, total).await;
     }
 
     /// Randomly decides whether a connection breaks. The probability is the link's per-call probability divided by `share`.
@@ -270,7 +293,7 @@ impl SimulatedNetwork for Dialer {
 async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path, u64)> {
     let address = url.parse::<Url>().ok().and_then(|url| cluster.net.resolve(from, url.host()).first().copied());
     let to = (0..cluster.slot_count()).find(|member| Some(Cluster::ip(*member)) == address);
-    let path = Path::dialed(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
+    let path = cluster.net.dial(from, to.ok_or_else(|| io::Error::other(format!("no member has the URL {url}")))?);
     cluster.net.travel(path, 0).await;
     if cluster.is_powered_off(path.to) {
         // The dialer's own timeout expires before this sleep ends.

@@ -94,7 +94,7 @@ impl Cluster {
         self.install(host, &self.image(host));
     }
 
-    /// Takes an image of a host, whose node may be running.
+    /// Takes an image of a host, whose node or member may be running.
     pub fn image(&self, host: usize) -> Image {
         let dir = self.node_dir(host);
         let mut files = BTreeMap::new();
@@ -107,7 +107,7 @@ impl Cluster {
         Image { files, log, state }
     }
 
-    /// Overwrites the disks of a host whose node is not running.
+    /// Overwrites the disks of a host on which nothing is running.
     pub fn install(&self, host: usize, image: &Image) {
         if let Some(slot) = self.state().slots.get_mut(host) {
             slot.node.directories += 1;

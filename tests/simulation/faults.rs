@@ -21,6 +21,28 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest number of members.
 const MEMBERS_MAX: usize = 5;
 
+/// The largest packet that passes a link with a wrong MTU.
+pub const PACKET_BYTES: usize = 1400;
+
+pub fn cut_both_ways(cluster: &Cluster, a: usize, b: usize) {
+    cluster.net().cut(a, b);
+    cluster.net().cut(b, a);
+}
+
+/// Makes the links between a member and others lose large packets, in both directions.
+pub fn drop_large_packets(cluster: &Cluster, member: usize, others: impl IntoIterator<Item = usize>) {
+    let conditions = NetworkConditions { packet_bytes_max: PACKET_BYTES, ..NetworkConditions::default() };
+    for other in others {
+        cluster.net().set_link(member, other, conditions.clone());
+        cluster.net().set_link(other, member, conditions.clone());
+    }
+}
+
+/// Whether all members have streams, and so can tell each other about their condition.
+pub fn has_streams(cluster: &Cluster) -> bool {
+    (0..cluster.slot_count()).all(|member| !cluster.net().host(member).is_unary_only)
+}
+
 /// Random conditions for a member's host.
 pub fn host_conditions(rng: &mut StdRng) -> HostConditions {
     let sync_ms = *[(0, 2), (0, 10), (1, 30), (5, 120)].choose_weighted(rng, |(_, most)| 1.0 / *most as f64).expect("not empty");
@@ -32,7 +54,7 @@ pub fn network_conditions(rng: &mut StdRng) -> NetworkConditions {
     match rng.random_range(0..4) {
         0 => NetworkConditions::default(),
         // A connection so slow that entries take longer than the interval between heartbeats.
-        1 => NetworkConditions { delay_ms: (1, 20), late: 20, late_ms: 200, broken: 2, bytes_per_ms: 100 },
+        1 => NetworkConditions { delay_ms: (1, 20), late: 20, late_ms: 200, broken: 2, bytes_per_ms: 100, ..NetworkConditions::default() },
         2 => NetworkConditions { delay_ms: (0, 60), late: 50, late_ms: 1500, broken: 20, ..NetworkConditions::default() },
         _ => NetworkConditions { delay_ms: (0, 5), late: 10, late_ms: 4000, broken: 60, ..NetworkConditions::default() },
     }
@@ -94,19 +116,13 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
         let (member, all) = (victim(cluster, &mut rng), cluster.slot_count());
         let other = (member + rng.random_range(1..all.max(2))) % all;
         let net = cluster.net();
-        let kind = rng.random_range(0..7);
+        let kind = rng.random_range(0..8);
         cluster.note(&format!("the network is cut: {kind}, at {member} and {other}"));
         match kind {
-            0 => (0..all).filter(|one| *one != member).for_each(|one| {
-                net.cut(one, member);
-                net.cut(member, one);
-            }),
+            0 => (0..all).filter(|one| *one != member).for_each(|one| cut_both_ways(cluster, member, one)),
             1 => (0..all).for_each(|one| net.cut(one, member)),
             2 => (0..all).for_each(|one| net.cut(member, one)),
-            3 => {
-                net.cut(member, other);
-                net.cut(other, member);
-            }
+            3 => cut_both_ways(cluster, member, other),
             4 => net.cut(member, other),
             5 => {
                 let side: BTreeSet<usize> = (0..all).filter(|_| rng.random_ratio(1, 2)).collect();
@@ -115,6 +131,11 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
                         net.cut(a, b);
                     }
                 }
+            }
+            6 => {
+                net.drop_connections(member);
+                // The members notice it only after some seconds.
+                record.is_rough.store(true, SeqCst);
             }
             _ => {
                 net.set(network_conditions(&mut rng));
@@ -131,6 +152,11 @@ pub async fn cuts(record: Arc<Record>, mut rng: StdRng, until: Duration) {
 /// Whether a built-in bug stops a healthy majority, without causing incorrect responses.
 pub fn concerns_liveness(fault: Fault) -> bool {
     matches!(fault, Fault::NoCheckQuorum | Fault::NoHandoverOnFullDisk | Fault::LateRepliesDropped)
+}
+
+/// Whether the random faults reveal a built-in bug often enough, so that none need be aimed at it.
+pub fn needs_no_aim(fault: Fault) -> bool {
+    matches!(fault, Fault::HiddenVoters | Fault::NoShedding | Fault::OutcomesIgnored)
 }
 
 /// Repeats the faults that reveal a built-in bug, so that a few seeds are enough.

@@ -79,6 +79,8 @@ pub struct Record {
     clients: AtomicU64,
     /// Signals the clients to stop.
     pub stop: AtomicBool,
+    /// Signals the clients to pause.
+    pub is_resting: AtomicBool,
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -102,7 +104,16 @@ impl Record {
             values: AtomicU64::new(1),
             clients: AtomicU64::new(0),
             stop: AtomicBool::new(false),
+            is_resting: AtomicBool::new(false),
         })
+    }
+
+    /// Waits while the clients rest. Returns whether they go on.
+    async fn goes_on(&self) -> bool {
+        while self.is_resting.load(SeqCst) {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+        }
+        !self.stop.load(SeqCst)
     }
 
     pub fn value(&self) -> u64 {
@@ -283,7 +294,7 @@ pub async fn work(record: Arc<Record>, mut rng: StdRng) {
     let mut member = rng.random_range(0..record.cluster.slot_count());
     // The newest revision of each key that the client knows, for its swaps.
     let mut known: BTreeMap<String, i64> = BTreeMap::new();
-    while !record.stop.load(SeqCst) {
+    while record.goes_on().await {
         if !record.cluster.is_running(member) || rng.random_ratio(1, 20) {
             member = rng.random_range(0..record.cluster.slot_count());
         }
@@ -306,7 +317,7 @@ pub async fn work(record: Arc<Record>, mut rng: StdRng) {
 /// A client that uses short timeouts and retries at another member, so that a late response would answer an outdated request.
 pub async fn impatient(record: Arc<Record>, mut rng: StdRng) {
     let number = record.client();
-    while !record.stop.load(SeqCst) {
+    while record.goes_on().await {
         let member = rng.random_range(0..record.cluster.slot_count());
         let request = choose(&mut rng, &BTreeMap::new(), || record.value());
         record.send(number, member, request, SHORT_TIMEOUT).await;
@@ -316,7 +327,7 @@ pub async fn impatient(record: Arc<Record>, mut rng: StdRng) {
 
 /// A client that renews one lease for a while, at any member, with short timeouts.
 pub async fn renewals(record: Arc<Record>, mut rng: StdRng) {
-    while !record.stop.load(SeqCst) {
+    while record.goes_on().await {
         let (id, ttl) = (record.value() as i64 + 1_000_000, rng.random_range(2..5));
         let pick = |rng: &mut StdRng| rng.random_range(0..record.cluster.slot_count());
         if !grant(&record, id, ttl, pick(&mut rng), pick(&mut rng)).await {
@@ -333,7 +344,7 @@ pub async fn renewals(record: Arc<Record>, mut rng: StdRng) {
 /// A client that writes many keys that no other client uses, so that lagging members need snapshots, and the log starts new segments.
 pub async fn bulk(record: Arc<Record>, mut rng: StdRng, rest_ms: u64) {
     let number = record.client();
-    while !record.stop.load(SeqCst) {
+    while record.goes_on().await {
         let member = rng.random_range(0..record.cluster.slot_count());
         let key = format!("bulk-{}", rng.random_range(0..20));
         put_padded(&record, number, member, &key, rng.random_range(0..3000), LONG_TIMEOUT).await;
@@ -360,7 +371,7 @@ pub async fn put_padded(record: &Record, client: usize, member: usize, key: &str
 /// A client that holds leases for some time, each with a key.
 pub async fn lease(record: Arc<Record>, mut rng: StdRng) {
     let pick = |rng: &mut StdRng| rng.random_range(0..record.cluster.slot_count());
-    while !record.stop.load(SeqCst) {
+    while record.goes_on().await {
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..1500))).await;
         let (id, ttl) = (record.value() as i64 + 1_000_000, rng.random_range(2..6));
         if !grant(&record, id, ttl, pick(&mut rng), pick(&mut rng)).await {

@@ -1,8 +1,8 @@
 //! Whole clusters in simulated time, from seeds: the members run the real code, and the seed decides the delay of each message and each
 //! disk write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
 //!
-//! A healthy majority then has to serve while the faults of the other members last (see `liveness.rs`).
-//! After that all faults are healed and the result is checked (see `verify.rs`). The same seed gives the same run if tokio is
+//! A healthy majority then has to serve while the faults of the other members last (see `liveness.rs`), and those must not mislead
+//! their clients (see `outsiders.rs`). After that all faults are healed and the result is checked (see `verify.rs`). The same seed gives the same run if tokio is
 //! built with `tokio_unstable`; the alias `cargo sim` makes such a build, optimised and in its own target directory.
 //!
 //! ```text
@@ -23,7 +23,11 @@ mod liveness;
 mod load;
 mod nodes;
 mod one_way;
+mod operations;
+mod outsiders;
+mod requests;
 mod scenario;
+mod service;
 mod space;
 mod verify;
 
@@ -66,6 +70,8 @@ const REQUIRED_EVENTS: &[&str] = &[
     "calls of Vote",
     "compactions",
     "earlier revisions read",
+    "faulty members that failed their health check",
+    "faulty members that served",
     "guards that held",
     "leases",
     "leases whose end was timed",
@@ -74,13 +80,17 @@ const REQUIRED_EVENTS: &[&str] = &[
     "members removed",
     "moves of the lead",
     "promotions",
+    "replacements before lasting faults",
+    "rollbacks before lasting faults",
     "spans read",
+    "turns of a lock",
+    "waiters that lost their lease",
     "writes without an answer that took effect",
 ];
 const COVERAGE_SEEDS: u64 = 200;
 
 /// The bugs that can be built in, each with a word from the error of the checker that finds it.
-const BUILT_IN_BUGS: [(Fault, &str); 7] = [
+const BUILT_IN_BUGS: [(Fault, &str); 10] = [
     (Fault::EarlyReads, "stale: "),
     (Fault::EarlyAcknowledgement, ""),
     (Fault::UnconfirmedReads, "stale: "),
@@ -88,10 +98,16 @@ const BUILT_IN_BUGS: [(Fault, &str); 7] = [
     (Fault::NoCheckQuorum, "liveness: "),
     (Fault::NoHandoverOnFullDisk, "liveness: "),
     (Fault::LateRepliesDropped, "liveness: "),
+    (Fault::HiddenVoters, "liveness: "),
+    (Fault::NoShedding, "shedding: "),
+    (Fault::OutcomesIgnored, ""),
 ];
 
 /// The number of seeds within which a bug must be found. It is several times the number that is normally needed.
 const DETECTION_SEEDS_MAX: u64 = 20;
+
+/// The same for a bug at which no faults are aimed.
+const UNAIMED_SEEDS_MAX: u64 = 300;
 
 /// How long new seeds run by default.
 const SECONDS: u64 = 20;
@@ -118,7 +134,11 @@ fn listen_for_panics() {
 
 /// Runs one seed, and checks the result.
 fn run(seed: u64, fault: Option<Fault>, record_events: bool) -> Report {
-    play(seed, fault, fault, record_events)
+    play(seed, fault, aim_at(fault), record_events)
+}
+
+fn aim_at(fault: Option<Fault>) -> Option<Fault> {
+    fault.filter(|fault| !faults::needs_no_aim(*fault))
 }
 
 /// Like `run`, with faults that reveal the bug `aim`, whether or not it is built in.
@@ -243,9 +263,10 @@ fn checkers_find_built_in_bugs() {
     for (fault, word) in BUILT_IN_BUGS {
         let began = Instant::now();
         let find = |seed: u64| run(seed, Some(fault), false).violations.into_iter().find(|violation| violation.contains(word));
-        let found = (1..=DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
-        let Some((seed, violation)) = found else { panic!("{fault:?}: not found in {DETECTION_SEEDS_MAX} seeds") };
-        let sound = play(seed, None, Some(fault), false);
+        let seeds = if faults::needs_no_aim(fault) { UNAIMED_SEEDS_MAX } else { DETECTION_SEEDS_MAX };
+        let found = (1..=seeds).find_map(|seed| Some((seed, find(seed)?)));
+        let Some((seed, violation)) = found else { panic!("{fault:?}: not found in {seeds} seeds") };
+        let sound = play(seed, None, aim_at(Some(fault)), false);
         assert!(sound.violations.is_empty(), "seed {seed} has violations although {fault:?} is not built in: {:#?}", sound.violations);
         println!("{fault:?}: found by seed {seed} after {:.1?}: {}", began.elapsed(), violation.lines().next().unwrap_or_default());
     }

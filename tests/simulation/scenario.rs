@@ -107,7 +107,7 @@ pub async fn play(cluster: Arc<Cluster>, seed: u64, aim: Option<Fault>, record_e
         }
     }
     if aim.is_none_or(faults::concerns_liveness) {
-        liveness::check(&record, rng, aim).await;
+        liveness::check(&record, &config, rng, aim).await;
     }
     heal(&cluster);
     let mut violations = Vec::new();

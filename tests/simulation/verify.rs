@@ -3,6 +3,7 @@
 //! | guarantee | check |
 //! |---|---|
 //! | liveness | `liveness.rs`: a healthy majority serves while the faults of the other members last |
+//! | health, shedding | `outsiders.rs`: a faulty member serves or fails its health check, and renews no lease while it withholds events |
 //! | progress | each member accepts a write within [`RECOVERY`] after all faults are healed; a removed member has stopped |
 //! | linearizable, nothing lost, invented or duplicated | `harness::checkers::{log, kv}`, against the log that the witnesses received |
 //! | watches | `harness::checkers::watch`: each witness received every matching event once, in order, although it switched members |

@@ -96,7 +96,7 @@ async fn forward(
     };
     let deliver = async move {
         while let Some((at, chunk)) = in_flight.recv().await {
-            net.arrive(path, at).await;
+            net.arrive(path, at, chunk.len()).await;
             if net.breaks(path, BREAK_SHARE) {
                 return Err(io::ErrorKind::ConnectionReset.into());
             }
