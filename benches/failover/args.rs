@@ -12,7 +12,7 @@ use crate::rows::{ROWS, Row};
 #[derive(clap::Parser)]
 #[command(after_help = row_list())]
 pub struct Args {
-    /// The etcd binary to compare with
+    /// The etcd binary to compare with; etcdctl and etcdutl must be beside it
     #[arg(long)]
     pub etcd: PathBuf,
     /// The quorate binary to measure

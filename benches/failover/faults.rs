@@ -1,10 +1,11 @@
 //! The faults: the cluster that each needs, its preparation, and its injection.
 
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use harness::build::txn;
-use harness::{Builder, Client, Cluster, Disk, Dns, load};
+use harness::{Builder, Client, Cluster, Disk, Dns, eventually, load};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest};
@@ -16,6 +17,9 @@ const PUTS_PER_TXN: usize = 2_000;
 
 /// The timeout for loading the keys, and for the sorted reads.
 const SORTED_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The timeout for the steps of an operator.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy)]
 pub enum Fault {
@@ -35,6 +39,13 @@ pub enum Fault {
     /// The measurement starts when the links are restored, because until then there is no majority.
     QuorumReturns,
     Rollback,
+    /// The measurement includes the restarts.
+    RollbackOfTwo,
+    KillDuringReplacement,
+    ReturnAfterRestore,
+    WrongMtu,
+    KillBehindFirewall,
+    KillAfterStall,
     Stall(Disk),
     FullDisk,
     SortedReads,
@@ -50,6 +61,10 @@ impl Fault {
         Duration::from_millis(if matches!(self, Fault::Kill) { 5 } else { 20 })
     }
 
+    pub fn probe_bytes(self) -> usize {
+        if matches!(self, Fault::WrongMtu) { 4000 } else { 0 }
+    }
+
     /// The minimum time to observe the cluster after [`Fault::inject`] has returned.
     pub fn observation(self) -> Duration {
         // Faults that run alone take effect during the injection. Other faults may show only after a timeout in the members.
@@ -58,19 +73,20 @@ impl Fault {
 
     pub fn configure(self, builder: Builder) -> Builder {
         match self {
-            Fault::None | Fault::Kill | Fault::Terminate | Fault::Rollback => builder,
+            Fault::None | Fault::Kill | Fault::Terminate | Fault::Rollback | Fault::ReturnAfterRestore => builder,
+            Fault::RollbackOfTwo | Fault::KillDuringReplacement | Fault::WrongMtu | Fault::KillBehindFirewall => builder.isolated(),
             Fault::RoundTrip(_) | Fault::PacketLoss | Fault::SlowLink => builder.isolated(),
             Fault::CutFromLeader | Fault::BlockedPeerPort | Fault::QuorumReturns => builder.isolated(),
             Fault::LeaderReachesOne => builder.isolated().size(5),
             Fault::KillWithDns(_) => builder.peer_names(),
-            Fault::KillWithSlowSyncs | Fault::Stall(_) => builder.sync_faults(),
+            Fault::KillWithSlowSyncs | Fault::KillAfterStall | Fault::Stall(_) => builder.sync_faults(),
             Fault::FullDisk => builder.volumes(),
             Fault::SortedReads => builder.flag(format!("--max-txn-ops={PUTS_PER_TXN}")),
         }
     }
 
-    /// The steps before the measurement.
-    pub async fn prepare(self, cluster: &mut Cluster) {
+    /// The steps before the measurement. `tools` is the directory of etcdctl and etcdutl.
+    pub async fn prepare(self, cluster: &mut Cluster, tools: &Path) {
         match self {
             Fault::KillWithSlowSyncs => {
                 cluster.all().into_iter().for_each(|member| cluster[member].syncs().delay(Duration::from_millis(400)))
@@ -88,10 +104,32 @@ impl Fault {
                 cluster.network().change_all(|link| link.cut = true);
                 sleep(Duration::from_secs(8)).await;
             }
-            Fault::Rollback => {
+            Fault::Rollback | Fault::RollbackOfTwo => {
                 // The target is chosen later, so save a copy of every member's directory. The writes of the readiness check then make the
                 // copies outdated.
                 cluster.all().into_iter().for_each(|member| cluster[member].save_directory());
+                if matches!(self, Fault::RollbackOfTwo) {
+                    load::write_megabytes(cluster[0].client(), 5, STEP_TIMEOUT).await;
+                }
+                cluster.wait_until_ready().await;
+            }
+            Fault::KillDuringReplacement => load::write_megabytes(cluster[0].client(), 30, STEP_TIMEOUT).await,
+            Fault::ReturnAfterRestore => {
+                cluster.restore(&[0, 1], tools).await;
+                for client in cluster.clients(&[0, 1]) {
+                    eventually("a restored member serves", STEP_TIMEOUT, async || client.put("ready", "").await).await;
+                }
+            }
+            Fault::KillBehindFirewall => {
+                cluster.network().change_all(|link| link.idle_timeout = Some(Duration::from_secs(5)));
+                cluster.wait_until_ready().await;
+                sleep(Duration::from_secs(12)).await;
+            }
+            Fault::KillAfterStall => {
+                cluster.all().into_iter().for_each(|member| cluster[member].syncs().stall(Disk::Log));
+                let _ = timeout(Duration::from_secs(6), cluster[0].client().put("stalled", "")).await;
+                cluster.all().into_iter().for_each(|member| cluster[member].syncs().heal());
+                sleep(Duration::from_secs(3)).await;
                 cluster.wait_until_ready().await;
             }
             Fault::SortedReads => {
@@ -107,7 +145,9 @@ impl Fault {
         let others = cluster.all_except(target);
         match self {
             Fault::None | Fault::RoundTrip(_) => {}
-            Fault::Kill | Fault::KillWithSlowSyncs | Fault::KillWithDns(_) => cluster[target].kill(),
+            Fault::Kill | Fault::KillWithSlowSyncs | Fault::KillWithDns(_) | Fault::KillBehindFirewall | Fault::KillAfterStall => {
+                cluster[target].kill()
+            }
             Fault::Terminate => drop(cluster[target].terminate().await),
             Fault::PacketLoss => cluster.network().change_all(|link| link.loss = 0.05),
             Fault::SlowLink => {
@@ -127,6 +167,25 @@ impl Fault {
             Fault::BlockedPeerPort => cluster.network().block_peer_port(target),
             Fault::QuorumReturns => cluster.network().heal(),
             Fault::Rollback => cluster[target].roll_back_directory(),
+            Fault::RollbackOfTwo => {
+                let (leader, followers) = cluster.roles().await;
+                for follower in followers {
+                    cluster.network().throttle(follower, 8_000_000);
+                    cluster[follower].roll_back_directory();
+                    sleep(Duration::from_secs(1)).await;
+                }
+                cluster[leader].kill();
+                cluster.network().heal();
+                cluster[leader].start();
+            }
+            Fault::KillDuringReplacement => {
+                cluster.network().throttle(others[0], 24_000_000);
+                cluster.replace(others[0]).await;
+                sleep(Duration::from_secs(3)).await;
+                cluster[target].kill();
+            }
+            Fault::ReturnAfterRestore => cluster[target].start(),
+            Fault::WrongMtu => cluster.network().limit_packets(target, 1400),
             Fault::Stall(Disk::Log) => cluster[target].syncs().stall(Disk::Log),
             Fault::Stall(Disk::State) => {
                 cluster[target].syncs().stall(Disk::State);

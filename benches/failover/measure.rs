@@ -50,17 +50,18 @@ async fn measure(args: &Args, row: &Row, binary: &Path) -> Outage {
         .flag(format!("--election-timeout={}", args.election_ms));
     let mut cluster = row.fault.configure(builder).start().await;
     sleep(SETTLE).await;
-    row.fault.prepare(&mut cluster).await;
+    row.fault.prepare(&mut cluster, args.etcd.parent().expect("the binary is in a directory")).await;
     // Inject the fault at a random moment between heartbeats.
     sleep(Duration::from_millis(rand::random_range(0..args.heartbeat_ms))).await;
 
     let target = match row.target {
         Target::Leader => Some(cluster.roles().await.0),
         Target::Follower => Some(cluster.roles().await.1[0]),
+        Target::Last => cluster.all().pop(),
         Target::All => None,
     };
     let healthy = target.map_or_else(|| cluster.all(), |target| cluster.all_except(target));
-    let probe = Probe::start(cluster.clients(&healthy), row.fault.probe_interval());
+    let probe = Probe::with_value(cluster.clients(&healthy), row.fault.probe_interval(), vec![0; row.fault.probe_bytes()].into());
     row.fault.inject(&mut cluster, target.unwrap_or_default(), args.limit).await;
     sleep(row.fault.observation()).await;
     while (RECENT..args.limit).contains(&probe.current_gap()) {

@@ -19,6 +19,8 @@ pub struct Row {
 pub enum Target {
     Leader,
     Follower,
+    /// The member with the highest index, which may be down.
+    Last,
     /// The fault hits all members alike, and the probe writes to all of them.
     All,
 }
@@ -47,6 +49,13 @@ pub static ROWS: &[Row] = &[
     row("quorum", "after 8 s without a quorum", Fault::QuorumReturns, Target::All),
     row("rollback-leader", "the leader returns with an older directory", Fault::Rollback, Target::Leader),
     row("rollback-follower", "a follower returns with an older directory", Fault::Rollback, Target::Follower),
+    row("rollback-two", "both followers return with older directories, then the leader restarts", Fault::RollbackOfTwo, Target::All),
+    row("replace", "the leader dies while a replacement fetches 30 MB at 24 Mbit/s", Fault::KillDuringReplacement, Target::Leader),
+    row("restore", "two members are restored, and the third returns with its old directory", Fault::ReturnAfterRestore, Target::Last),
+    row("mtu-leader", "the leader's links lose large packets; puts of 4 kB", Fault::WrongMtu, Target::Leader),
+    row("mtu-follower", "a follower's links lose large packets; puts of 4 kB", Fault::WrongMtu, Target::Follower),
+    row("firewall", "a firewall forgets idle connections, then the leader dies", Fault::KillBehindFirewall, Target::Leader),
+    row("past-stall", "all log disks have stalled for 6 s, then the leader dies", Fault::KillAfterStall, Target::Leader),
     row("log-stall-leader", "the log disk of the leader stalls", Fault::Stall(Disk::Log), Target::Leader),
     row("log-stall-follower", "the log disk of a follower stalls", Fault::Stall(Disk::Log), Target::Follower),
     row("state-stall-leader", "the state disk of the leader stalls", Fault::Stall(Disk::State), Target::Leader),

@@ -2,8 +2,14 @@
 
 use std::time::Duration;
 
+use harness::pb::WatchCreateRequest;
+use harness::pb::watch_client::WatchClient;
+use harness::watch::WatchStream;
 use harness::{Cluster, Disk, Probe, eventually, load};
-use tokio::time::{Instant, sleep};
+use quorate::proto::v3lockpb::LockRequest;
+use quorate::proto::v3lockpb::lock_client::LockClient;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Status};
 
 use crate::availability::common::{TIMEOUT, assert_leader_among, assert_serving, builder, write_and_read};
 
@@ -53,6 +59,42 @@ async fn leader_with_a_full_disk_hands_over_and_is_unhealthy() {
         other => Err(format!("{other:?}")),
     })
     .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for mount namespaces"]
+async fn follower_with_a_full_disk_ends_its_watches_locks_and_renewals() {
+    let cluster = builder().volumes().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let full = cluster[followers[0]].client();
+    let lock = async |member: usize| {
+        let lease = cluster[member].client().grant_lease(10 * TIMEOUT).await.unwrap();
+        let mut client = LockClient::new(cluster[member].client().channel());
+        (lease, tokio::spawn(async move { client.lock(LockRequest { name: "lock".into(), lease }).await }))
+    };
+    lock(leader).await.1.await.unwrap().unwrap();
+    let (lease, waiting) = lock(followers[0]).await;
+    let place = format!("lock/{lease:x}");
+    eventually("the waiter is queued", TIMEOUT, async || full.get(&place).await?.ok_or(Status::not_found("no key"))).await;
+    let mut watch = WatchStream::open(&WatchClient::new(full.channel())).await;
+    watch.create(WatchCreateRequest { key: "watched".into(), ..WatchCreateRequest::default() }).await;
+
+    cluster[followers[0]].fill_disk();
+    // Uses up the space that the follower has preallocated.
+    load::write_megabytes(cluster[leader].client(), 100, TIMEOUT).await;
+    watch.until(TIMEOUT, |_| false).await;
+    let errors = [
+        watch.ended.flatten().expect("the watch ends with an error"),
+        timeout(TIMEOUT, waiting).await.expect("the lock call ends").unwrap().unwrap_err(),
+        full.renew_lease(lease, TIMEOUT).await.unwrap_err(),
+        full.get("watched").await.unwrap_err(),
+    ];
+    for error in errors {
+        // etcd's Go client resumes a watch at another member on this code, unless the text is `etcdserver: no leader`.
+        assert_eq!((error.code(), error.message()), (Code::Unavailable, "this member has fallen behind the cluster; use another member"));
+    }
+    full.get_serializable("watched").await.unwrap();
+    assert!(cluster[leader].client().get(&place).await.unwrap().is_some(), "the waiter cannot resume at another member");
 }
 
 #[tokio::test]

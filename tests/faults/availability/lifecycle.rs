@@ -7,7 +7,7 @@ use std::time::Duration;
 use harness::{Client, Cluster, eventually, load};
 use tokio::task::JoinSet;
 
-use crate::availability::common::{TIMEOUT, assert_serving, builder};
+use crate::availability::common::{TIMEOUT, assert_logs, assert_serving, builder};
 
 /// The number of stops per test. A single stop might happen while no write is in flight.
 const STOPS: usize = 3;
@@ -107,8 +107,7 @@ async fn member_that_lost_entries_elects_no_leader_without_them() {
     eventually("a put succeeds", TIMEOUT, async || cluster[leader].client().put("acknowledged", "").await).await;
     throttle(&cluster, restored);
     cluster[restored].roll_back_directory();
-    let has_noticed = async || cluster[restored].log().contains("has lost log entries").then_some(()).ok_or("not logged");
-    eventually("the member notices its loss", TIMEOUT, has_noticed).await;
+    assert_logs(&cluster, restored, "has lost log entries").await;
 
     // Only the leader has the put now.
     cluster[leader].kill();
@@ -118,6 +117,65 @@ async fn member_that_lost_entries_elects_no_leader_without_them() {
     cluster[leader].start();
     let value = eventually("a read succeeds", TIMEOUT, async || cluster[restored].client().get("acknowledged").await).await;
     assert!(value.is_some(), "an acknowledged put was lost");
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn members_that_lost_entries_elect_one_that_has_them() {
+    // The long election timeout keeps the leader in place while its followers restart.
+    let mut cluster = builder().flag("--election-timeout=3000").isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    followers.iter().for_each(|follower| cluster[*follower].save_directory());
+    eventually("a put succeeds", TIMEOUT, async || cluster[leader].client().put("acknowledged", load::megabyte()).await).await;
+    cluster.wait_until_ready().await;
+    for &follower in &followers {
+        cluster.network().throttle(follower, 200_000);
+        cluster[follower].roll_back_directory();
+        assert_logs(&cluster, follower, "has lost log entries").await;
+    }
+    cluster[leader].kill();
+    cluster.network().heal();
+    cluster[leader].start();
+    let value = eventually("a read succeeds", TIMEOUT, async || cluster[followers[0]].client().get("acknowledged").await).await;
+    assert!(value.is_some(), "an acknowledged put was lost");
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn replacement_that_is_catching_up_completes_a_quorum() {
+    let mut cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let new = followers[0];
+    load::write_megabytes(cluster[leader].client(), 3, TIMEOUT).await;
+    cluster.network().throttle(new, 200_000);
+    cluster.replace(new).await;
+    eventually("the new member runs", TIMEOUT, async || cluster[new].client().status().await).await;
+    cluster[leader].kill();
+    cluster.network().heal();
+    assert_serving(&cluster, &followers).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn restored_majority_outlives_the_return_of_an_old_member() {
+    let mut cluster = builder().start().await;
+    let restored = [0, 1];
+    let old = 2;
+    // Each member has to know the others' data directories.
+    for member in cluster.all() {
+        assert_logs(&cluster, member, "published local member").await;
+    }
+    cluster.restore(&restored, harness::reference().etcdutl.parent().unwrap()).await;
+    assert_serving(&cluster, &restored).await;
+    cluster[old].start();
+    for member in restored {
+        assert_logs(&cluster, member, "a peer refused a call from this member").await;
+    }
+    // The claim does not stop them while they have no leader either.
+    restored.into_iter().for_each(|member| cluster[member].kill());
+    restored.into_iter().for_each(|member| cluster[member].start());
+    assert_serving(&cluster, &restored).await;
+    assert_eq!(cluster[old].client().health().await.unwrap(), 503);
 }
 
 #[tokio::test]

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use harness::{Dns, RenewedLease, eventually, load};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-use crate::availability::common::{LEASE_TTL, TIMEOUT, assert_leader_among, assert_lease_alive, assert_serving, builder};
+use crate::availability::common::{LEASE_TTL, TIMEOUT, assert_leader_among, assert_lease_alive, assert_logs, assert_serving, builder};
 
 #[tokio::test]
 #[ignore = "needs root for network namespaces"]
@@ -48,11 +50,13 @@ async fn follower_that_gets_heartbeats_but_no_entries_is_unhealthy() {
         })
         .await
     };
-    cluster.network().change(leader, starved, |link| link.packet_bytes_max = Some(600));
+    // With only one such link, another leader would be the remedy.
+    for member in cluster.all_except(starved) {
+        cluster.network().change(member, starved, |link| link.packet_bytes_max = Some(600));
+    }
     eventually("a put succeeds", TIMEOUT, async || cluster[leader].client().put("large", vec![b'x'; 2000]).await).await;
     for member in [leader, starved] {
-        let names_cause = async || cluster[member].log().contains("not_replicating").then_some(()).ok_or("not logged");
-        eventually(&format!("m{member} logs the cause"), TIMEOUT, names_cause).await;
+        assert_logs(&cluster, member, "not_replicating").await;
     }
     await_health(503).await;
     assert_serving(&cluster, &cluster.all_except(starved)).await;
@@ -71,6 +75,39 @@ async fn leader_whose_large_packets_are_dropped_is_replaced() {
     eventually("a put succeeds", TIMEOUT, async || cluster[followers[0]].client().put("large", vec![b'x'; 2000]).await).await;
     assert_serving(&cluster, &followers).await;
     assert_leader_among(&cluster, &followers).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
+async fn leader_that_large_forwarded_writes_do_not_reach_is_replaced() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    cluster.network().limit_packets(leader, 1400);
+    for client in cluster.clients(&followers) {
+        eventually("a put succeeds", TIMEOUT, async || client.put("large", vec![b'x'; 4000]).await).await;
+    }
+    assert_leader_among(&cluster, &followers).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn peer_behind_a_plain_http_proxy_is_logged_with_its_url() {
+    let mut cluster = builder().start().await;
+    let url = cluster[2].peer_url().to_owned();
+    cluster[2].kill();
+    let proxy = TcpListener::bind(url.trim_start_matches("http://")).await.unwrap();
+    let refuse = async {
+        while let Ok((mut socket, _)) = proxy.accept().await {
+            let _ = socket.read(&mut [0; 4096]).await;
+            let _ = socket.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;
+        }
+    };
+    let is_warning = |line: &str| ["\"warn\"", &url, "a proxy between members"].iter().all(|part| line.contains(part));
+    let has_warned = async || cluster[0].log().lines().any(is_warning).then_some(()).ok_or("not logged");
+    tokio::select! {
+        () = refuse => panic!("the listener failed"),
+        () = eventually("m0 warns of the proxy", TIMEOUT, has_warned) => {}
+    }
 }
 
 #[tokio::test]

@@ -14,8 +14,8 @@ use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberRemoveRequest, PutRequest, RangeRequest, StatusRequest,
-    StatusResponse,
+    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest,
+    StatusRequest, StatusResponse,
 };
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint};
@@ -112,6 +112,12 @@ impl Client {
             responses.message().await?.map(Response::new).ok_or_else(|| Status::unavailable("the stream ended"))
         };
         Ok(call(timeout, renewal).await?.ttl)
+    }
+
+    /// Adds a voter.
+    pub async fn add_member(&self, peer_url: &str) -> Result<(), Status> {
+        let request = MemberAddRequest { peer_urls: vec![peer_url.into()], is_learner: false };
+        call(REQUEST_TIMEOUT, ClusterClient::new(self.channel()).member_add(request)).await.map(drop)
     }
 
     pub async fn remove_member(&self, id: u64) -> Result<(), Status> {

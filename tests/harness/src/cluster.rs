@@ -3,13 +3,16 @@
 mod builder;
 
 use std::ops::{Index, IndexMut};
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
+use tonic::Status;
 
 use crate::dns::NameServer;
-use crate::{Client, Dns, Member, Network, eventually, log_tail};
+use crate::etcd_tools::restore_with;
+use crate::{Client, Dns, Member, Network, eventually, log_tail, moving};
 pub use builder::Builder;
 
 /// Timeout for a cluster without faults to elect a leader or to serve.
@@ -21,7 +24,7 @@ pub struct Cluster {
     network: Option<Network>,
     name_server: Option<NameServer>,
     /// Declared last, so that it is deleted after the members have exited.
-    _dir: TempDir,
+    dir: TempDir,
 }
 
 impl Cluster {
@@ -62,13 +65,44 @@ impl Cluster {
         (leader, self.all_except(leader))
     }
 
+    /// Kills a member, removes it, and starts a new member with its name and addresses. Does not wait until that one has caught up.
+    pub async fn replace(&mut self, member: usize) {
+        let status = eventually("a status", READY_TIMEOUT, async || self[member].client().status().await).await;
+        let id = status.header.expect("a status has a header").member_id;
+        self[member].kill();
+        let client = self[self.all_except(member)[0]].client().clone();
+        // An attempt that timed out may have succeeded.
+        let or_done = |result: Result<(), Status>, done: &str| {
+            result.or_else(|status| if status.message().contains(done) { Ok(()) } else { Err(status) })
+        };
+        eventually("the removal succeeds", READY_TIMEOUT, async || or_done(client.remove_member(id).await, "member not found")).await;
+        let url = self[member].peer_url();
+        eventually("the addition succeeds", READY_TIMEOUT, async || or_done(client.add_member(url).await, "already exists")).await;
+        std::fs::remove_dir_all(self[member].data_dir()).expect("the member has a data directory");
+        self[member].add_flag("--initial-cluster-state=existing");
+        self[member].start();
+    }
+
+    /// Stops the cluster, and starts `restored` from a snapshot. The others stay down, and keep their directories, which have later writes.
+    /// `tools` is the directory of etcdctl and etcdutl.
+    pub async fn restore(&mut self, restored: &[usize], tools: &Path) {
+        let snapshot = self.dir.path().join("snapshot.db").display().to_string();
+        moving::run(&tools.join("etcdctl"), &[&format!("--endpoints={}", self[0].client().address()), "snapshot", "save", &snapshot]);
+        self.wait_until_ready().await;
+        self.members.iter_mut().for_each(Member::kill);
+        for &member in restored {
+            restore_with(&tools.join("etcdutl"), &self[member], &snapshot, &[]);
+        }
+        restored.iter().for_each(|member| self[*member].start());
+    }
+
     /// Waits until every member has acknowledged a write.
     pub async fn wait_until_ready(&self) {
         for (index, member) in self.members.iter().enumerate() {
             eventually(&format!("m{index} is ready"), READY_TIMEOUT, async || {
                 // Check for a leader first, because a put without a leader may hang for seconds.
                 if member.client().status().await?.leader == 0 {
-                    return Err(tonic::Status::unavailable("no leader"));
+                    return Err(Status::unavailable("no leader"));
                 }
                 member.client().put("ready", "").await
             })

@@ -37,6 +37,10 @@ impl Member {
         &self.args
     }
 
+    pub fn peer_url(&self) -> &str {
+        self.args.iter().find_map(|flag| flag.strip_prefix("--initial-advertise-peer-urls=")).expect("every member has this flag")
+    }
+
     /// Adds a flag for the next start. It overrides an earlier flag of the same name.
     pub fn add_flag(&mut self, flag: impl Into<String>) {
         self.args.push(flag.into());

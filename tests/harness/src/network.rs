@@ -35,6 +35,8 @@ pub struct Link {
     pub packet_bytes_max: Option<usize>,
     /// Drops the packets to this TCP port.
     pub blocked_port: Option<u16>,
+    /// Drops the packets of a connection that has once been idle for this long, as a stateful firewall does.
+    pub idle_timeout: Option<Duration>,
     /// Drops all packets.
     pub cut: bool,
 }
@@ -87,6 +89,18 @@ impl Network {
     /// Drops all packets to the member's peer port, as a stateless firewall does. Connections that the member dials still work.
     pub fn block_peer_port(&self, member: usize) {
         self.faults.lock().unwrap().links.iter_mut().for_each(|from| from[member].blocked_port = Some(PEER_PORT));
+    }
+
+    /// Drops packets of more than `bytes` to and from a member.
+    pub fn limit_packets(&self, member: usize, bytes: usize) {
+        let links = &mut self.faults.lock().unwrap().links;
+        links[member].iter_mut().for_each(|link| link.packet_bytes_max = Some(bytes));
+        links.iter_mut().for_each(|from| from[member].packet_bytes_max = Some(bytes));
+    }
+
+    /// Limits the bandwidth of all links to a member.
+    pub fn throttle(&self, member: usize, bits_per_second: u64) {
+        self.faults.lock().unwrap().links.iter_mut().for_each(|from| from[member].bits_per_second = Some(bits_per_second));
     }
 
     /// Removes all faults.

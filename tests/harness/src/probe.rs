@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -26,8 +27,12 @@ pub struct Probe {
 impl Probe {
     /// Sends one put per `interval`, to each of `clients` in turn. The interval is the resolution of the result.
     pub fn start(clients: Vec<Client>, interval: Duration) -> Probe {
+        Probe::with_value(clients, interval, Bytes::new())
+    }
+
+    pub fn with_value(clients: Vec<Client>, interval: Duration, value: Bytes) -> Probe {
         let gaps = Arc::new(Mutex::new(Gaps { last_write: Instant::now(), longest: Duration::ZERO }));
-        Probe { gaps: gaps.clone(), task: tokio::spawn(write(clients, interval, gaps)) }
+        Probe { gaps: gaps.clone(), task: tokio::spawn(write(clients, interval, value, gaps)) }
     }
 
     /// The time since the last acknowledged write, or since the start.
@@ -48,7 +53,7 @@ impl Drop for Probe {
     }
 }
 
-async fn write(clients: Vec<Client>, interval: Duration, gaps: Arc<Mutex<Gaps>>) {
+async fn write(clients: Vec<Client>, interval: Duration, value: Bytes, gaps: Arc<Mutex<Gaps>>) {
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut puts = JoinSet::new();
@@ -56,8 +61,9 @@ async fn write(clients: Vec<Client>, interval: Duration, gaps: Arc<Mutex<Gaps>>)
         ticks.tick().await;
         while puts.try_join_next().is_some() {}
         let gaps = gaps.clone();
+        let value = value.clone();
         puts.spawn(async move {
-            if client.put("probe", "").await.is_ok() {
+            if client.put("probe", value).await.is_ok() {
                 let mut gaps = gaps.lock().unwrap();
                 *gaps = Gaps { last_write: Instant::now(), longest: gaps.longest.max(gaps.last_write.elapsed()) };
             }

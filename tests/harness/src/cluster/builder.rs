@@ -92,7 +92,7 @@ impl Builder {
 
         let addresses = self.addresses();
         let members = hosts.into_iter().enumerate().map(|(index, host)| self.start_member(index, host, dir.path(), &addresses));
-        let cluster = Cluster { members: members.collect(), network, name_server, _dir: dir };
+        let cluster = Cluster { members: members.collect(), network, name_server, dir };
         cluster.wait_until_ready().await;
         cluster
     }

@@ -27,12 +27,14 @@ struct Router {
     /// Destination and packet, by arrival time and sequence number. TCP's windows bound the size.
     in_flight: BTreeMap<(Instant, u64), (usize, Vec<u8>)>,
     sequence: u64,
+    /// When each TCP connection last carried a packet, by the member and the port of its two ends.
+    connections: BTreeMap<[(usize, u16); 2], Instant>,
 }
 
 /// Starts a thread that routes until `faults` is dropped.
 pub(super) fn spawn(devices: Vec<SyncDevice>, faults: Weak<Mutex<Faults>>) {
     let busy_until = vec![vec![Instant::now(); devices.len()]; devices.len()];
-    let mut router = Router { devices, busy_until, in_flight: BTreeMap::new(), sequence: 0 };
+    let mut router = Router { devices, busy_until, in_flight: BTreeMap::new(), sequence: 0, connections: BTreeMap::new() };
     std::thread::spawn(move || {
         while let Some(faults) = faults.upgrade() {
             for from in router.wait() {
@@ -65,12 +67,21 @@ impl Router {
     fn route(&mut self, from: usize, packet: &[u8], faults: &Faults) {
         let Some(to) = destination(packet).filter(|&to| to < self.devices.len()) else { return };
         let link = faults.links[from][to];
-        let is_blocked = link.blocked_port.is_some() && tcp_destination_port(packet) == link.blocked_port;
+        let is_blocked = tcp_ports(packet).is_some_and(|(_, port)| Some(port) == link.blocked_port);
         let is_too_large = link.packet_bytes_max.is_some_and(|max| packet.len() > max);
         if link.cut || is_blocked || is_too_large || (link.loss > 0.0 && rand::random_bool(link.loss)) {
             return;
         }
         let now = Instant::now();
+        if let Some((timeout, (source, destination))) = link.idle_timeout.zip(tcp_ports(packet)) {
+            let mut ends = [(from, source), (to, destination)];
+            ends.sort_unstable();
+            let last = self.connections.entry(ends).or_insert(now);
+            if now - *last > timeout {
+                return;
+            }
+            *last = now;
+        }
         let mut departure = now;
         if let Some(rate) = link.bits_per_second {
             let start = self.busy_until[from][to].max(now);
@@ -101,8 +112,9 @@ fn destination(packet: &[u8]) -> Option<usize> {
     usize::from(address[3] % SECOND_ADDRESS_OFFSET).checked_sub(1).filter(|_| is_ipv4 && address[..3] == SUBNET)
 }
 
-fn tcp_destination_port(packet: &[u8]) -> Option<u16> {
+/// The source port and the destination port of a TCP packet.
+fn tcp_ports(packet: &[u8]) -> Option<(u16, u16)> {
     let header_length = 4 * usize::from(packet[0] & 0x0f);
-    let port = packet.get(header_length + 2..header_length + 4)?;
-    (packet[9] == PROTOCOL_TCP).then(|| u16::from_be_bytes([port[0], port[1]]))
+    let ports = packet.get(header_length..header_length + 4)?;
+    (packet[9] == PROTOCOL_TCP).then(|| (u16::from_be_bytes([ports[0], ports[1]]), u16::from_be_bytes([ports[2], ports[3]])))
 }
