@@ -23,8 +23,8 @@
 //!   committed (`MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state`). The leader's own notice may come later.
 //! - An append in flight is reported as failed if the follower lags beyond the retained log. openraft never purges entries that it is
 //!   replicating, and has no other way to give up (`Network::abandon_entries`).
-//! - A follower's log may revert, because a data directory may be replaced with an older copy. The member then does not vote until it has
-//!   caught up (`member::lost_entries`).
+//! - A follower's log may revert, because a data directory may be replaced with an older copy. The member then votes as if it still had
+//!   the entries (`member::lost_entries`).
 //!
 //! # Storage
 //! - `build_snapshot` returns only the position of the durable state, and `get_current_snapshot` captures the applied state. The state on
