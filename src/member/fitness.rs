@@ -194,7 +194,7 @@ impl Fitness {
         let ping_gap = ping_gap_max(stored.membership(), self.ctx.id());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
             Some(_) if self.has_poor_link(*id, ping_gap) => false,
-            Some(link) => link.is_connected() && link.condition().is_none_or(|condition| condition.problem() == Problem::None),
+            Some(link) => link.is_connected() && link.condition().is_none_or(|condition| completes_quorum(condition.problem())),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
@@ -414,6 +414,11 @@ impl Fitness {
         self.ctx.counters().peers.set_unfit(problems.iter().map(|(id, problem)| (*id, problem.label())).collect());
         *known = problems;
     }
+}
+
+/// Whether a leader can count on a follower with this problem. One that has lost entries only needs a leader that can send them.
+fn completes_quorum(problem: Problem) -> bool {
+    matches!(problem, Problem::None | Problem::LostEntries)
 }
 
 /// The problem that a member's clients see, whichever member causes it.

@@ -6,7 +6,7 @@
 //! ```text
 //! add d (learner)     ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
 //! add d to 2 or 4     ->  Raft: voter, because the quorum stays the same
-//! add d to 1 or 3     ->  Raft: learner, promoted automatically once it has the log; clients see a voter from the start
+//! add d to 1 or 3     ->  Raft: learner, promoted automatically, at the latest with the log; clients see a voter from the start
 //! remove d            ->  Raft: removed, and its id is never reused; d learns this from the others, and stops
 //! add servers d, e    ->  Raft: learners, promoted automatically in one change: see `promotion`
 //! ```

@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn data_loss_refusal_stops_only_the_named_member() {
-        let refusal = format!("member 1f (\"c\") {OTHER_DATA}, so it has lost the entries that it acknowledged");
+        let refusal = format!("member 1f (\"c\") {OTHER_DATA}: it has lost its data");
         assert_eq!([0x1f, 0x1, 0x2a].map(|id| has_cause(id, OTHER_DATA, &refusal)), [true, false, false]);
         assert!(!has_cause(0x1f, OTHER_DATA, REMOVED));
     }

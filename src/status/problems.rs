@@ -161,13 +161,13 @@ impl Status {
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
         let name = server.name();
         if let Some(cause) = server.answer.as_ref().ok().and_then(|answer| answer.problem) {
-            let detail = format!("Reason: {}. It does not lead as long as another server can.", cause.description());
+            let effect =
+                if cause.may_lie_with_leader() { "Its clients are not served" } else { "It does not lead as long as another server can" };
+            let detail = format!("Reason: {}. {effect}.", cause.description());
             let action = match cause {
                 Cause::DiskFull => "Free up space on its disk; it recovers automatically.",
                 Cause::LogStalled | Cause::StateStalled => "Check its disk, and the other programs that use it.",
-                Cause::LostEntries => {
-                    "It catches up automatically, and does not vote until then. Do not restore a single member from a copy of its files."
-                }
+                Cause::LostEntries => "It catches up automatically. Do not restore a single member from a copy of its files.",
                 _ => "Read its log, and check its disk, CPU and network.",
             };
             return Some(warning("server-unfit", format!("Server {name} is unfit"), detail, action));

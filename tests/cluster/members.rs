@@ -444,7 +444,7 @@ async fn one_member_becomes_three() {
     put(&members[0].client(), "alone", "1").await;
     for (name, port) in [("b", b), ("c", c)] {
         let id = settled_add(&members[0], port, false).await;
-        // A new voter does not count for the quorum until it has started and caught up.
+        // A new voter does not raise the quorum before it has started.
         put(&members[0].client(), "meanwhile", name).await;
         let joined = join(&dir.path().join(name), name, port, &members).await.unwrap();
         assert_eq!(joined.id(), id);

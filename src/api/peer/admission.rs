@@ -11,8 +11,9 @@
 //! callee, so that a member that lost its data refuses calls itself. An older copy of the same directory is handled by
 //! `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
-//! A loss goes undetected if it happens before all other members have applied the entry with the incarnation, which
-//! is among a cluster's first entries.
+//! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. A member proposes that entry
+//! as soon as it has caught up, and a third or fifth voter votes even before. Such a member can rejoin only while the others have a leader
+//! without it, and that leader reveals any entries that it has acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;

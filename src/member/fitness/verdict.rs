@@ -1,7 +1,7 @@
 //! Decides whether a leader should keep leading. This module performs no I/O and reads no clock.
 //!
-//! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership moves to a strictly better member
-//! or not at all, provided that the followers report their conditions. Leadership does not flap when all members are equally slow or full.
+//! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership does not flap when all members are
+//! equally slow or full. If requests fail for no known cause, the handover is a trial, and [repeats](super::outcome) ever more rarely.
 //! Only a leader without a quorum, or one that was removed, steps down without a successor.
 
 use std::collections::BTreeSet;

@@ -230,7 +230,9 @@ impl MembershipView {
         if self.has_room_for_voter() {
             return up.first().or(down.first()).copied();
         }
-        up.iter().find(|id| self.is_in_sync(**id)).or(up.get(1)).copied()
+        // With a voter down, the first of the two would be needed for every commit before it has the log.
+        let second = up.get(1).filter(|_| self.count_active(&voters) == voters.len());
+        up.iter().find(|id| self.is_in_sync(**id)).or(second).copied()
     }
 }
 
@@ -507,6 +509,8 @@ mod tests {
             members.values_mut().for_each(|member| member.voter_to_be = true);
             view.membership = Membership::new(vec![view.voters()], members).unwrap();
             assert_eq!(view.ready_voter(), ready, "{voters} voters, {pending:?}");
+            view.members.insert(2, DOWN);
+            assert_eq!(view.ready_voter(), ready.filter(|id| *id != 5), "{voters} voters with one down, {pending:?}");
         }
     }
 

@@ -92,7 +92,9 @@ impl Link {
     fn record_failure(&self, error: Status) {
         self.report_refusal(&error);
         let mut state = lock(&self.state);
-        (state.failures, state.error, state.unary) = (state.failures + 1, Some(error), None);
+        state.failures += 1;
+        state.error = Some(error);
+        state.unary = None;
         state.failed = Some(Instant::now());
         state.addresses.advance();
         if std::mem::take(&mut state.is_suspect) {
@@ -164,7 +166,9 @@ impl Link {
         })?;
         self.check_unary_lanes();
         let mut state = lock(&self.state);
-        (state.is_suspect, state.lost, state.failed) = (false, None, None);
+        state.is_suspect = false;
+        state.lost = None;
+        state.failed = None;
         if state.unary.is_none() {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
             state.unary = Some([channel, self.channel(), self.channel()]);
