@@ -109,6 +109,11 @@ pub fn run<T, F: Future<Output = T>>(seed: u64, fault: Option<Fault>, dir: &Path
     result
 }
 
+/// The member whose task is running, if any.
+pub fn current_member() -> Option<usize> {
+    Some(environment::process()).filter(|process| *process != 0).map(net::member_of)
+}
+
 /// How a member is terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {

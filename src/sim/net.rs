@@ -260,7 +260,7 @@ async fn reach(at: Instant) {
 /// The interface through which members open connections and look up names in the simulated network.
 pub(super) struct Dialer(pub Weak<Cluster>);
 
-fn member_of(process: u64) -> usize {
+pub(super) fn member_of(process: u64) -> usize {
     (process / STARTS_MAX) as usize
 }
 

@@ -8,7 +8,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -93,10 +92,8 @@ async fn check_majority(record: &Arc<Record>, majority: &BTreeSet<usize>, operat
         record.count("liveness rounds of more than 10 s", usize::from(cluster.now() - started > Duration::from_secs(10)));
     }
     if is_serving {
-        // Without load the remaining checks take little real time, and one missed event must be enough for them.
-        record.is_resting.store(true, SeqCst);
-        outsiders::check(record, majority).await;
-        record.is_resting.store(false, SeqCst);
+        // One missed event must be enough for these checks.
+        record.resting(outsiders::check(record, majority)).await;
     }
 }
 

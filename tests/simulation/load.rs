@@ -80,7 +80,7 @@ pub struct Record {
     /// Signals the clients to stop.
     pub stop: AtomicBool,
     /// Signals the clients to pause.
-    pub is_resting: AtomicBool,
+    is_resting: AtomicBool,
 }
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -106,6 +106,13 @@ impl Record {
             stop: AtomicBool::new(false),
             is_resting: AtomicBool::new(false),
         })
+    }
+
+    /// Pauses the clients during a wait, which then takes little real time.
+    pub async fn resting(&self, wait: impl Future<Output = ()>) {
+        self.is_resting.store(true, SeqCst);
+        wait.await;
+        self.is_resting.store(false, SeqCst);
     }
 
     /// Waits while the clients rest. Returns whether they go on.

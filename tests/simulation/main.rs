@@ -21,6 +21,7 @@ mod faults;
 mod joint;
 mod liveness;
 mod load;
+mod logs;
 mod nodes;
 mod one_way;
 mod operations;
@@ -152,7 +153,10 @@ fn simulate<F: Future<Output = Report>>(seed: u64, fault: Option<Fault>, scenari
     PANICS.take();
     IS_EXPECTED.set(fault.is_some());
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a temporary directory");
-    let mut report = quorate::sim::run(seed, fault, dir.path(), scenario);
+    let mut report = quorate::sim::run(seed, fault, dir.path(), async |cluster: Arc<Cluster>| {
+        let scenario = scenario(cluster.clone());
+        if std::env::var_os("QUORATE_SIM_TRACE").is_some() { logs::with_logs(cluster, scenario).await } else { scenario.await }
+    });
     IS_EXPECTED.set(false);
     report.violations.extend(PANICS.take().into_iter().map(|panic| format!("a task has panicked: {panic}")));
     report

@@ -17,8 +17,11 @@ use crate::requests::{LARGE_BYTES, Requests};
 /// The timeout of each step. An operator who runs into it gives up.
 const STEP_LIMIT: Duration = Duration::from_secs(10);
 
-/// Long enough for the last faults to have had their effects, and for a slow disk to sync.
-const SETTLE: Duration = Duration::from_millis(1500);
+/// Long enough for the latest message of a rough network to arrive.
+const SETTLE: Duration = Duration::from_millis(4500);
+
+/// Long enough for a slow disk to sync, and for the leader to learn of that.
+const SYNC: Duration = Duration::from_millis(500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -26,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 async fn settle(record: &Record) -> Option<(usize, Vec<usize>)> {
     let cluster = &record.cluster;
     cluster.net().set(NetworkConditions::default());
-    sleep(SETTLE).await;
+    record.resting(sleep(SETTLE)).await;
     let leader = cluster.leader()?;
     let listed = faults::members(record, leader).await;
     let ids: BTreeSet<u64> = listed.iter().filter_map(|(_, slot, _)| cluster.id(*slot)).collect();
@@ -74,7 +77,7 @@ pub async fn roll_back_followers(record: &Record, rng: &mut StdRng) -> Option<us
         timeout(STEP_LIMIT, Requests::new(record, *follower, STEP_LIMIT).put(LARGE_BYTES)).await.ok()?;
     }
     // The leader must have received the acknowledgements.
-    sleep(SETTLE / 3).await;
+    sleep(SYNC).await;
     for (&follower, image) in followers.iter().zip(&images) {
         if cluster.leader() != Some(leader) {
             break;
@@ -89,8 +92,8 @@ pub async fn roll_back_followers(record: &Record, rng: &mut StdRng) -> Option<us
         record.count("rollbacks before lasting faults", 1);
     }
     // The leader must have synced the entries that its followers have lost.
-    sleep(SETTLE / 3).await;
-    cluster.leader()
+    sleep(SYNC).await;
+    Some(leader)
 }
 
 async fn until(condition: impl Fn() -> bool) {
