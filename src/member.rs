@@ -216,7 +216,8 @@ impl Member {
         ctx.spawn(self.maintenance.clone().disarm_alarms());
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
-        ctx.spawn(peer_monitor::ping_members(ctx.clone()));
+        let fitness = self.fitness.clone();
+        ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |index| fitness.record_commit(index)));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
         ctx.spawn(heartbeat::run(ctx.clone()));
         ctx.spawn(self.election.clone().run());

@@ -226,6 +226,11 @@ impl Transport {
         lock(&self.links).get(&id).cloned()
     }
 
+    /// The members to which there is a link, including callers that this member's membership does not list.
+    pub fn linked_ids(&self) -> Vec<u64> {
+        lock(&self.links).keys().copied().collect()
+    }
+
     /// Returns the link to a member, creating it if needed. `urls` are used only while the [membership](Self::follow) does not list the
     /// member.
     pub fn link(&self, id: u64, urls: &[String]) -> Arc<Link> {

@@ -13,7 +13,7 @@
 //!   rarely split.
 //! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
 //!   late are still counted.
-//! - An unfit member lets the other members stand first. It still stands eventually, because it may be the only member that can win.
+//! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be the only member that can win.
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, for the same reason.
 //!
 //! # Invariants
@@ -46,9 +46,8 @@ const NO_MEMBER: u64 = 0;
 /// How much longer an unfit member waits than a fit member before it stands for election, in election timeouts.
 const UNFIT_TIMEOUTS: u32 = 2;
 
-/// The time without a leader after which a member votes for a candidate that it cannot call, in election timeouts. It allows for a failed
-/// election among the other members, and a second one.
-const UNREACHABLE_TIMEOUTS: u32 = 6;
+/// The time that better candidates get to elect one of themselves, in election timeouts. It allows for a failed election, and a second one.
+const HEAD_START_TIMEOUTS: u32 = 6;
 
 /// Runs this member's candidacy and responds to vote requests.
 pub(crate) struct Election {
@@ -63,7 +62,7 @@ pub(crate) struct Election {
 struct State {
     /// When this member last cast a vote (for any candidate, including itself) or stopped leading.
     voted: Option<Instant>,
-    /// After granting a pre-vote, this member does not stand until this time, so that the candidate can go first.
+    /// This member does not stand until this time, so that a candidate with its pre-vote, or any successor, can go first.
     yields_until: Option<Instant>,
     round: Option<PreVoteRound>,
 }
@@ -237,6 +236,12 @@ impl Election {
         self.ctx.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_MEMBER, None)).await.map(drop).map_err(Error::failed)
     }
 
+    /// Lets the others go first, after this member has failed as their leader. Its log is the longest, so it would often win again.
+    pub(super) fn stand_last(&self) {
+        let head_start = HEAD_START_TIMEOUTS * self.ctx.options.election_timeout + self.fitness.slowest_election_timeout();
+        lock(&self.state).yields_until = Some(Instant::now() + head_start);
+    }
+
     /// Stops leading in a term, without a successor: advances to the next term with a vote for no member.
     pub(super) async fn step_down(&self, term: u64) {
         let request = openraft::raft::VoteRequest {
@@ -308,7 +313,7 @@ impl Election {
         let transport = &self.ctx.network.transport;
         let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
         transport.get(candidate).is_some_and(|link| link.unreachable().is_some())
-            && leaderless < UNREACHABLE_TIMEOUTS * self.fitness.election_timeout()
+            && leaderless < HEAD_START_TIMEOUTS * self.fitness.election_timeout()
     }
 
     /// Abandons this member's round of pre-votes if a candidate of this rank goes first.
@@ -328,7 +333,7 @@ impl Election {
         }
         if state.round.as_ref().is_none_or(|round| round.abandon.is_cancelled()) {
             let timeout = self.ctx.options.election_timeout;
-            state.yields_until = Some(Instant::now() + timeout / 4 + jitter(timeout / 4));
+            state.yields_until = state.yields_until.max(Some(Instant::now() + timeout / 4 + jitter(timeout / 4)));
         }
         true
     }

@@ -159,7 +159,7 @@ impl Fitness {
             && log.current().max(state.current()) < self.ctx.options.election_timeout
     }
 
-    /// Records a commit that the leader has announced, whether or not this member has the entry.
+    /// Records a commit that another member has announced, whether or not this member has the entry.
     pub(super) fn record_commit(&self, index: u64) {
         self.service.record_commit(index);
     }
@@ -183,6 +183,12 @@ impl Fitness {
         self.extend_timeout(lock(&self.disks).log.recent().max(Duration::from_millis(delay_ms)))
     }
 
+    /// The longest [`election_timeout_of`](Self::election_timeout_of) any voter.
+    pub(super) fn slowest_election_timeout(&self) -> Duration {
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        stored.voter_ids().map(|id| self.election_timeout_of(id)).fold(self.election_timeout(), Duration::max)
+    }
+
     fn extend_timeout(&self, log_delay: Duration) -> Duration {
         let timeout = self.ctx.options.election_timeout;
         timeout + log_delay.saturating_mul(2).min(EXTENSION_TIMEOUTS_MAX * timeout)
@@ -200,12 +206,18 @@ impl Fitness {
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
         let not_replicating =
             lock(&self.problems).iter().filter_map(is_not_replicating).filter(|_| self.ctx.leadership.is_leader()).collect();
+        // A member that is joining may vote before it knows the voters.
+        let voters: Vec<u64> = if self.ctx.leadership.is_member() {
+            stored.voter_ids().collect()
+        } else {
+            self.ctx.network.transport.linked_ids().into_iter().chain([self.ctx.id()]).collect()
+        };
         Condition {
             not_replicating,
             problem: problem.into(),
             log_delay_ms: log.recent().as_millis() as u64,
             state_delay_ms: state.recent().as_millis() as u64,
-            reaches: stored.voter_ids().filter(is_reached).collect(),
+            reaches: voters.into_iter().filter(is_reached).collect(),
             ..self.service.condition()
         }
     }
@@ -247,7 +259,7 @@ impl Fitness {
             && (is_blocked || (is_dispensable && self.may_guess_for_links(now.current_term, tenure, has_good_links)));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
-            Follower { id: voter, matched: matched(&now, voter), condition }
+            Follower { id: voter, matched: self.known_log(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
         let is_listed = |membership: &crate::raft::StoredMembership| membership.membership().get_node(&id).is_some();
@@ -256,6 +268,9 @@ impl Fitness {
             .chain([(id, own.clone())])
             .flat_map(|(voter, report)| report.failed_leaders.into_iter().map(move |failed| (voter, failed)));
         LeaderView {
+            has_other_quorum: reports().any(|(_, report)| {
+                is_quorum(&report.reaches.into_iter().filter(|voter| *voter != id).collect(), membership.get_joint_config())
+            }),
             unserved: reports().filter(|(_, report)| report.failing_leader == id).map(|(voter, _)| voter).collect(),
             failures: failures.collect(),
             id,
@@ -314,7 +329,12 @@ impl Fitness {
 
     /// Whether a follower was heard from recently, and has most of the log.
     pub(super) fn is_ready(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> bool {
-        self.ctx.leadership.contact(now, id).recent && matched(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
+        self.ctx.leadership.contact(now, id).recent && self.known_log(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
+    }
+
+    /// The index up to which a follower is known to have this leader's log. A leader whose appends never arrive has only the report.
+    fn known_log(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
+        matched(now, id).max(self.reported(id).map_or(0, |condition| condition.committed))
     }
 
     /// Whether a follower would lead as well as this leader does.
@@ -364,10 +384,8 @@ impl Fitness {
     }
 
     fn findings(&self) -> Findings {
-        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-        let election_timeout = stored.voter_ids().map(|id| self.election_timeout_of(id)).fold(self.election_timeout(), Duration::max);
         let is_named = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
-        Findings { election_timeout, is_starved: is_named && self.problem() == Problem::None }
+        Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_named && self.problem() == Problem::None }
     }
 
     /// The problems that the members report, and the followers whose replication has stalled.
@@ -381,10 +399,8 @@ impl Fitness {
         let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
             let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
-            let is_receiving = self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot())
-                || self.ctx.network.transport.get(id).and_then(|link| link.entries_transferred()).is_some_and(|at| at.elapsed() < timeout);
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
-            let waits = lags && !is_receiving && self.ctx.leadership.contact(&now, id).recent;
+            let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
             let stall = replication.entry(id).or_default();
             stall.poll(waits.then(|| matched(&now, id)), period, timeout);
             let is_stalled = stall.current() >= REPLICATION_TIMEOUTS * timeout || named_by_leader.contains(&id);
@@ -397,6 +413,16 @@ impl Fitness {
         });
         // A corrupt member is reported by its alarm, and stopping is not a fault.
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
+    }
+
+    /// Whether a large append or a snapshot to a follower is making progress. Without streams, any snapshot is assumed to.
+    fn is_receiving(&self, id: u64) -> bool {
+        let Some(link) = self.ctx.network.transport.get(id) else { return false };
+        let timeout = self.ctx.options.election_timeout;
+        if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
+            return link.condition().is_none() || link.has_transferred_within(timeout);
+        }
+        link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)
     }
 
     /// Logs the problems that have begun or ended, and updates the metrics.

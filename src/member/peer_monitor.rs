@@ -76,8 +76,9 @@ pub(super) fn ping_gap_max(membership: &Membership, id: u64) -> Duration {
     PING_INTERVAL * 3 * (peer_count(membership, id) as u32).max(2)
 }
 
-/// Pings the other members in turn, to track their liveness, round-trip time and clock drift.
-pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
+/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. Their progress is passed to `on_commit`,
+/// because a member without streams that nobody can call has no other way to learn that it is behind.
+pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_commit: impl Fn(u64)) {
     let mut last = 0;
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
@@ -113,6 +114,9 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>) {
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
         client.link.record_probe(began.elapsed());
+        if let Some(applied) = answer.as_ref().ok().and_then(|answer| answer.applied) {
+            on_commit(applied);
+        }
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
             drift_warnings.report(id, drift_ms(asked, theirs, answered));

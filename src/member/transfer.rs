@@ -76,6 +76,9 @@ impl LeadershipTransfer {
             if polls < if reason == Reason::FewerReached { FEWER_REACHED_POLLS } else { CONFIRMING_POLLS } {
                 continue;
             }
+            if matches!(reason, Reason::NoCommit | Reason::Unserved) {
+                self.election.stand_last();
+            }
             let why = reason.description();
             let Some(to) = successor else {
                 if reason == Reason::Removed {

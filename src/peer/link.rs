@@ -241,6 +241,11 @@ impl Link {
         lock(&self.state).streams.iter().filter_map(|stream| stream.transferred()).any(|at| at.elapsed() < limit)
     }
 
+    /// Records progress of a snapshot, whose calls may be too small or too fast to count as a transfer.
+    pub fn record_transfer(&self) {
+        lock(&self.state).stream(Lane::Bulk).inspect(|stream| stream.record_transfer());
+    }
+
     fn report_refusal(&self, status: &Status) {
         if let (Code::FailedPrecondition, Ok(handler)) = (status.code(), self.local.handler()) {
             handler.refused(self.id, status.message());

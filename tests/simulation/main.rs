@@ -54,6 +54,12 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (4_002_213, "a unary snapshot chunk held the simulated link, so that no heartbeat passed"),
     (4_201_172, "a leader kept its role although a member without streams could not call it"),
     (4_300_702, "a member that no other could call was elected again and again"),
+    (5_000_247, "a successor did not count followers that had lost entries towards its quorum"),
+    (6_000_300, "a new leader whose appends never arrived found no follower with a long enough log"),
+    (6_001_149, "a leader that could not send its entries was elected again and again"),
+    (6_001_702, "a member without streams that nobody could call did not learn that it was behind"),
+    (6_002_820, "a leader kept its role while its snapshot never reached the only follower, which was joining"),
+    (6_003_724, "leaders kept handing over to a member that reached more voters, but could not be sent the log"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];

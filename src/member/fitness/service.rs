@@ -32,7 +32,7 @@ const STALL_MIN: Duration = Duration::from_secs(2);
 pub(super) struct Service {
     ctx: Arc<MemberContext>,
     leader: Arc<LeaderClient>,
-    /// The newest commit that a leader has announced since the term last changed.
+    /// The newest commit that another member has announced since the term last changed.
     announced_commit: AtomicU64,
     state: Mutex<State>,
 }

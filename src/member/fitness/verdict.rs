@@ -2,7 +2,7 @@
 //!
 //! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership does not flap when all members are
 //! equally slow or full. If requests fail for no known cause, the handover is a trial, and [repeats](super::outcome) ever more rarely.
-//! Only a leader without a quorum, or one that was removed, steps down without a successor.
+//! A leader steps down without a successor only if it was removed, has no quorum, or cannot commit while others form a quorum.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,6 +32,8 @@ pub(in crate::member) struct LeaderView {
     pub has_quorum: bool,
     /// Whether a quorum also accepts the leader's entries.
     pub can_commit: bool,
+    /// Whether some voter reaches a quorum without the leader, even if that voter is not ready to lead.
+    pub has_other_quorum: bool,
     /// How long the leader has been waiting for its log disk and its state disk, respectively.
     pub log_wait: Duration,
     pub state_wait: Duration,
@@ -91,10 +93,11 @@ impl LeaderView {
             let verdict = Verdict { reason: Reason::NoQuorum, successor: self.best(|follower| self.can_replace(follower)) };
             return Some(verdict).filter(|_| !environment::has_fault(Fault::NoCheckQuorum));
         }
-        if !self.can_commit
-            && let successor @ Some(_) = self.best(|follower| self.can_replace(follower))
-        {
-            return Some(Verdict { reason: Reason::NoCommit, successor });
+        if !self.can_commit {
+            let successor = self.best(|follower| self.can_replace(follower));
+            if successor.is_some() || self.has_other_quorum {
+                return Some(Verdict { reason: Reason::NoCommit, successor });
+            }
         }
         let problem = self.condition.problem();
         let successor = self.best(|follower| match problem {
@@ -123,7 +126,13 @@ impl LeaderView {
     /// The voters that a follower can be expected to serve. A failure between two members is assumed to recur whichever of them leads.
     fn served_by(&self, follower: &Follower) -> BTreeSet<u64> {
         let has_failed = |voter: u64| self.failures.contains(&(voter, follower.id)) || self.failures.contains(&(follower.id, voter));
-        follower.condition.reaches.iter().copied().filter(|voter| !has_failed(*voter)).collect()
+        follower
+            .condition
+            .reaches
+            .iter()
+            .copied()
+            .filter(|id| self.voter_sets.iter().any(|set| set.contains(id)) && !has_failed(*id))
+            .collect()
     }
 
     /// Whether a follower would take over if the stall of this leader's state disk continued.
@@ -135,12 +144,12 @@ impl LeaderView {
         is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower)
     }
 
-    /// Whether a follower is fit and reaches a quorum of fit voters. The follower's report may predate this leader's problem, so the leader
-    /// counts only if it is currently fit.
+    /// Whether a follower is fit, keeps up, and reaches a quorum of fit voters. The follower's report may predate this leader's problem, so
+    /// the leader counts only if it is currently fit.
     fn can_replace(&self, follower: &Follower) -> bool {
         let reached = follower.condition.reaches.iter().copied();
         let reached = reached.filter(|id| *id != self.id || (self.can_commit && self.condition.problem() == Problem::None)).collect();
-        follower.condition.problem() == Problem::None && is_quorum(&reached, &self.voter_sets)
+        follower.condition.problem() == Problem::None && !follower.condition.is_lagging && is_quorum(&reached, &self.voter_sets)
     }
 
     /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the voters reached and served, then by log length.
@@ -176,6 +185,7 @@ mod tests {
             is_removed: false,
             has_quorum: true,
             can_commit: true,
+            has_other_quorum: false,
             log_wait: Duration::ZERO,
             state_wait: Duration::ZERO,
             condition: condition(problem, reaches),
@@ -241,6 +251,8 @@ mod tests {
         stuck.followers.pop();
         stuck.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(stuck.verdict(), None);
+        stuck.has_other_quorum = true;
+        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, successor: None }));
     }
 
     #[test]

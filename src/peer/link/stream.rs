@@ -200,6 +200,10 @@ impl Stream {
         lock(&self.state).transferred
     }
 
+    pub(super) fn record_transfer(&self) {
+        lock(&self.state).transferred = Some(Instant::now());
+    }
+
     /// The shortest recent round trip of pings; zero while the stream is new.
     pub(super) fn round_trip(&self) -> Duration {
         lock(&self.state).round_trips.shortest()

@@ -164,6 +164,7 @@ impl MemberClient {
             }
             upload.unacknowledged.pop_front();
             upload.progressed = Instant::now();
+            self.link.record_transfer();
             self.network.transport.counters().snapshot_sent_bytes.add(range.end - range.start);
             window = if sent.elapsed() < CHUNK_LATENCY { (window + 1).min(window_max) } else { (window - 1).max(1) };
         }
@@ -182,7 +183,10 @@ impl MemberClient {
                 Ok(Some(Outcome::Vote(vote))) => return Ok(vote_from_proto(vote)),
                 Ok(Some(Outcome::Refused(why))) => return Err(Status::aborted(why)),
                 // The installation is running. It may take as long as it needs.
-                Ok(Some(Outcome::Pending(_))) => responded = Instant::now(),
+                Ok(Some(Outcome::Pending(_))) => {
+                    responded = Instant::now();
+                    self.link.record_transfer();
+                }
                 Ok(None) => return Err(Status::internal("the response has no outcome")),
                 Err(status) if status.code() == Code::FailedPrecondition || responded.elapsed() > STALL_TIMEOUT => return Err(status),
                 Err(_) => {}
