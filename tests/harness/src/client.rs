@@ -59,6 +59,10 @@ impl Client {
         Client::new(self.host.clone(), self.address)
     }
 
+    pub(crate) async fn connect(&self) -> io::Result<TcpStream> {
+        connect(&self.host, self.address).await
+    }
+
     pub fn address(&self) -> SocketAddr {
         self.address
     }

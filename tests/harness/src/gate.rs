@@ -1,28 +1,37 @@
-//! A proxy between client and member that can cut connections, and drop responses.
+//! A proxy between client and member that can cut connections, and drop or slow down responses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
+use crate::Client;
+
 /// How many times binding the port is retried after a cut, because another process may hold the port for a moment.
 const BIND_TRIES: u32 = 600;
 
 pub struct Gate {
     address: SocketAddr,
-    target: SocketAddr,
+    target: Client,
     muted: Arc<AtomicBool>,
+    pause_ms: Arc<AtomicU64>,
     /// Accepts and holds the connections; None while the gate is cut.
     acceptor: Option<JoinHandle<()>>,
 }
 
 impl Gate {
     pub async fn new(target: SocketAddr) -> Gate {
-        let mut gate = Gate { address: "127.0.0.1:0".parse().unwrap(), target, muted: Arc::default(), acceptor: None };
+        Gate::to(Client::at(target)).await
+    }
+
+    /// A gate on the test's own loopback to the member of this client, which may be isolated.
+    pub async fn to(target: Client) -> Gate {
+        let mut gate =
+            Gate { address: "127.0.0.1:0".parse().unwrap(), target, muted: Arc::default(), pause_ms: Arc::default(), acceptor: None };
         gate.mend().await;
         gate
     }
@@ -44,6 +53,11 @@ impl Gate {
         self.muted.store(true, Ordering::SeqCst);
     }
 
+    /// Pauses after each read of up to 64 KiB from the member, as a slow link does.
+    pub fn set_pause(&self, pause: Duration) {
+        self.pause_ms.store(pause.as_millis() as u64, Ordering::SeqCst);
+    }
+
     pub async fn mend(&mut self) {
         self.cut().await;
         self.muted.store(false, Ordering::SeqCst);
@@ -57,11 +71,12 @@ impl Gate {
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         self.address = listener.local_addr().unwrap();
-        let (target, muted) = (self.target, self.muted.clone());
+        let (target, muted) = (self.target.clone(), self.muted.clone());
+        let pause_ms = self.pause_ms.clone();
         self.acceptor = Some(tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                connections.spawn(forward(client, target, muted.clone()));
+                connections.spawn(forward(client, target.clone(), muted.clone(), pause_ms.clone()));
             }
         }));
     }
@@ -75,8 +90,8 @@ impl Drop for Gate {
     }
 }
 
-async fn forward(client: TcpStream, target: SocketAddr, muted: Arc<AtomicBool>) {
-    let Ok(member) = TcpStream::connect(target).await else { return };
+async fn forward(client: TcpStream, target: Client, muted: Arc<AtomicBool>, pause_ms: Arc<AtomicU64>) {
+    let Ok(member) = target.connect().await else { return };
     let _ = (client.set_nodelay(true), member.set_nodelay(true));
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_member, mut to_member) = member.into_split();
@@ -90,6 +105,9 @@ async fn forward(client: TcpStream, target: SocketAddr, muted: Arc<AtomicBool>) 
             }
             if !muted.load(Ordering::SeqCst) {
                 to_client.write_all(&buffer[..read]).await?;
+            }
+            if let pause @ 1.. = pause_ms.load(Ordering::SeqCst) {
+                tokio::time::sleep(Duration::from_millis(pause)).await;
             }
         }
     };
