@@ -33,10 +33,10 @@
 //! # config.listen_client_urls = vec!["http://127.0.0.1:0".parse()?];
 //! # config.listen_peer_urls.clear();
 //! # let server = quorate::Server::start(config).await?;
-//! # let urls = [server.client_addrs()[0]].map(|address| format!("http://{address}"));
+//! # let endpoints = server.client_addrs()[0].to_string();
 //! use quorate::Client;
 //! let here = server.client();
-//! let there = Client::remote(urls.iter().map(|url| url.parse()).collect::<Result<Vec<_>, _>>()?, Default::default())?;
+//! let there = Client::remote(endpoints, Default::default())?; // such as "10.0.0.1:2379,10.0.0.2:2379"
 //! here.put("volumes/a", "3 replicas").await?;
 //! assert_eq!(there.get("volumes/a").await?, here.get("volumes/a").await?);
 //!
@@ -233,7 +233,7 @@ impl Client {
     /// that runtime exists.
     ///
     /// # Errors
-    /// `Config` without a runtime, for an invalid option or TLS file, and for an `https` endpoint without TLS files. Unreachable endpoints
+    /// `Config` without a runtime, for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files. Unreachable endpoints
     /// are reported only by later calls.
     pub fn remote(endpoints: impl Into<Endpoints>, options: RemoteOptions) -> Result<Client> {
         Self::remote_with_shutdown(endpoints, options, RuntimeShutdown::default())

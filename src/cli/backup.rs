@@ -15,7 +15,7 @@ use clap::{Arg, ArgMatches, Command};
 
 use super::args::{apply, required};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, operand, path, set, text, uint, unsupported, urls};
-use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_url};
+use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_endpoints};
 use crate::error::{Error, Result};
 
 /// A command that works on backups or on a data directory.
@@ -125,7 +125,7 @@ struct RestoreFlags {
 
 #[rustfmt::skip]
 static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
-    set!("Flags", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first reachable member is backed up.", endpoints = endpoints),
+    set!("Flags", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first reachable member is backed up.", endpoints = parse_endpoints),
     set!("Flags", "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
     set!("Flags", "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
     set!("Flags", "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
@@ -175,12 +175,6 @@ pub(super) fn commands() -> [Command; 2] {
 /// The flags of `restore`, which `import` has too.
 pub(super) fn restore_args() -> impl Iterator<Item = Arg> {
     flag::args(RESTORE_FLAGS)
-}
-
-/// As in etcdctl, an endpoint without a scheme is an `http` URL. Endpoints are tried in the given order.
-fn endpoints(value: &str) -> Parsed<Vec<Url>> {
-    let urls = value.split(',').map(str::trim);
-    urls.map(|url| if url.contains("://") { parse_url(url) } else { parse_url(&format!("http://{url}")) }).collect()
 }
 
 fn some_boolean(value: &str) -> Parsed<Option<bool>> {
@@ -258,7 +252,7 @@ mod tests {
     #[test]
     fn commands_are_parsed() {
         let save = backup("save --endpoints=http://127.0.0.1:1,http://127.0.0.1:2 /b --keep 3").unwrap();
-        let endpoints = super::endpoints("http://127.0.0.1:1,http://127.0.0.1:2").unwrap();
+        let endpoints = super::parse_endpoints("http://127.0.0.1:1,http://127.0.0.1:2").unwrap();
         assert_eq!(save, BackupCommand::Save { dir: "/b".into(), endpoints: endpoints.clone(), keep: 3, tls: TlsFiles::default() });
         let save = backup("save --endpoints=127.0.0.1:1,http://127.0.0.1:2 /b --cacert=ca --cert c --key k").unwrap();
         let tls = TlsFiles { ca: Some("ca".into()), cert: Some("c".into()), key: Some("k".into()) };

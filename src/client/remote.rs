@@ -124,7 +124,7 @@ impl RemoteBackend {
     pub fn new(endpoints: Endpoints, options: RemoteOptions, shutdown: RuntimeShutdown) -> Result<Self> {
         let runtime =
             Handle::try_current().map_err(|err| Error::Config(format!("a remote client has to be created on a tokio runtime: {err}")))?;
-        let shared = SharedRemote::new(Connections::new(endpoints.0, &options)?, options, false);
+        let shared = SharedRemote::new(Connections::new(endpoints.0?, &options)?, options, false);
         let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown), forwarded: None };
         if remote.shared.options.follow_members {
             let update = update_endpoints(Arc::downgrade(&remote.shared), remote.timers.clone());

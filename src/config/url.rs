@@ -229,6 +229,12 @@ pub(crate) fn parse_url(text: &str) -> std::result::Result<Url, String> {
     }
 }
 
+/// Parses comma-separated URLs. As in etcdctl, an endpoint without a scheme is an `http` URL.
+pub(crate) fn parse_endpoints(text: &str) -> std::result::Result<Vec<Url>, String> {
+    let urls = text.split(',').map(str::trim);
+    urls.map(|url| if url.contains("://") { parse_url(url) } else { parse_url(&format!("http://{url}")) }).collect()
+}
+
 /// Joins the URLs with commas, as on the command line.
 pub(super) fn comma_separated(urls: &[Url]) -> String {
     urls.iter().map(Url::to_string).collect::<Vec<_>>().join(",")

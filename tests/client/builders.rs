@@ -96,3 +96,12 @@ async fn records_are_typed_in_the_store_and_in_a_mirror() {
     let error = volumes.update("b", |old| old).await.unwrap_err();
     assert!(matches!(&error, Error::InvalidRecord { key, .. } if key == "volumes/b"), "{error}");
 }
+
+#[tokio::test]
+async fn endpoints_may_be_a_string() {
+    let server = TestServer::start().await.unwrap();
+    let url = server.endpoint().to_string();
+    let client = quorate::Client::remote(format!("{}, {url}", url.trim_start_matches("http://")), Default::default()).unwrap();
+    assert_eq!(client.get("a").await.unwrap(), None);
+    assert!(matches!(quorate::Client::remote("no-port", Default::default()), Err(Error::Config(why)) if why.contains("has no port")));
+}

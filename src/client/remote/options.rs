@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch::Receiver;
 
 use crate::config::tls::FileNames;
-use crate::config::{TlsFiles, Url};
+use crate::config::{TlsFiles, Url, parse_endpoints};
 use crate::error::{Error, Result};
 use crate::util::setters::setters;
 
@@ -15,6 +15,7 @@ use crate::util::setters::setters;
 /// ```
 /// # fn main() -> quorate::Result<()> {
 /// use quorate::client::Endpoints;
+/// let listed = Endpoints::from("10.0.0.1:2379,https://10.0.0.2:2379"); // as for etcdctl; `Client::remote` reports an invalid one
 /// let fixed = Endpoints::from(vec!["http://127.0.0.1:2379".parse()?]);
 /// let (known, changing) = tokio::sync::watch::channel(vec!["http://127.0.0.1:2379".parse()?]);
 /// let followed = Endpoints::from(changing);
@@ -23,11 +24,11 @@ use crate::util::setters::setters;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Endpoints(pub(super) Receiver<Vec<Url>>);
+pub struct Endpoints(pub(super) Result<Receiver<Vec<Url>>>);
 
 impl From<Vec<Url>> for Endpoints {
     fn from(urls: Vec<Url>) -> Self {
-        Endpoints(tokio::sync::watch::channel(urls).1)
+        tokio::sync::watch::channel(urls).1.into()
     }
 }
 
@@ -39,7 +40,25 @@ impl From<Url> for Endpoints {
 
 impl From<Receiver<Vec<Url>>> for Endpoints {
     fn from(urls: Receiver<Vec<Url>>) -> Self {
-        Endpoints(urls)
+        Endpoints(Ok(urls))
+    }
+}
+
+impl From<&str> for Endpoints {
+    fn from(list: &str) -> Self {
+        parse_endpoints(list).map_or_else(|why| Endpoints(Err(Error::Config(format!("the endpoint {why}")))), Endpoints::from)
+    }
+}
+
+impl From<&String> for Endpoints {
+    fn from(list: &String) -> Self {
+        list.as_str().into()
+    }
+}
+
+impl From<String> for Endpoints {
+    fn from(list: String) -> Self {
+        list.as_str().into()
     }
 }
 
