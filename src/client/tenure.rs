@@ -7,6 +7,7 @@
 //!
 //! # Invariants
 //! - The lease of a lost session is left to expire. Revoking it would shorten the margin that the host has to stop its work.
+//! - The condition of an ended tenure never holds again. For a registration it names the lease, so each tenure has a session of its own.
 //! - If two registrations use the same key, the later one holds the key, and the earlier one waits until the key is released.
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use super::requests::copied;
 use super::{Client, EventKind, RETRY_BACKOFF, Session, WatchMessage, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
-use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, WatchCreateRequest};
+use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
 use crate::util::backoff::Backoff;
 
 /// One uninterrupted period of a [`Registration`], or of a [`Candidacy`]'s leadership.
@@ -64,7 +65,7 @@ impl Tenure {
         self.began_at
     }
 
-    /// The session, for further keys and locks that should expire with it.
+    /// The session, for further keys and locks that should expire with it. A registration's next tenure has another session.
     pub fn session(&self) -> &Session {
         &self.session
     }
@@ -73,7 +74,7 @@ impl Tenure {
 /// A key that is kept in the store as long as this handle exists and the store is reachable. Created by [`Client::register`]. Dropping the
 /// handle deletes the key in the background, on a best-effort basis.
 #[derive(Debug)]
-pub struct Registration(Keeper);
+pub struct Registration(Keeper, watch::Sender<Bytes>);
 
 /// A candidate that campaigns again whenever it has lost its leadership or its place in the queue. Created by [`Client::candidacy`].
 /// Dropping it resigns in the background, on a best-effort basis.
@@ -83,12 +84,22 @@ pub struct Candidacy(Keeper);
 impl Client {
     /// Keeps a key in the store, attached to a [session](Self::session) of `ttl` seconds. The work is done in the background.
     pub fn register(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: i64) -> Registration {
-        Registration(Keeper::start(self, ttl, Claim::Key(PutRequest::new(key, value))))
+        let (sender, value) = watch::channel(copied(value));
+        Registration(Keeper::start(self, ttl, Claim::Key { key: copied(key), value }), sender)
     }
 
     /// Campaigns in an [election](Session::election), with a [session](Self::session) of `ttl` seconds. The work is done in the background.
     pub fn candidacy(&self, election: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: i64) -> Candidacy {
         Candidacy(Keeper::start(self, ttl, Claim::Leadership { election: copied(election), value: copied(value) }))
+    }
+}
+
+impl Registration {
+    /// Changes the key's value, in the background and for all later tenures. The current tenure continues. Of several values in quick
+    /// succession, only the last may be written.
+    pub fn set_value(&self, value: impl AsRef<[u8]>) {
+        let value = copied(value);
+        self.1.send_if_modified(|current| std::mem::replace(current, value) != *current);
     }
 }
 
@@ -134,8 +145,9 @@ keeper_methods!(
     elected
 );
 
+#[derive(Clone)]
 enum Claim {
-    Key(PutRequest),
+    Key { key: Bytes, value: watch::Receiver<Bytes> },
     Leadership { election: Bytes, value: Bytes },
 }
 
@@ -212,19 +224,22 @@ impl KeeperTask {
 
     /// Begins a tenure, and returns when it has ended.
     async fn attempt(&mut self) -> Result<()> {
-        let session = match self.session.take().filter(|session| !session.is_lost()) {
+        let mut claim = self.claim.clone();
+        let is_spent = |session: &Session| matches!(claim, Claim::Key { .. }) && self.held_with == Some(session.lease());
+        let session = match self.session.clone().filter(|session| !session.is_lost() && !is_spent(session)) {
             Some(session) => session,
             None => self.client.session(self.ttl).await?,
         };
         self.session = Some(session.clone());
-        let (_leadership, revision, began_at, held_condition) = match &self.claim {
-            Claim::Key(put) => {
+        let (_leadership, revision, began_at, held_condition) = match &mut claim {
+            Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
                     // Do not take the key back from another session, or the two would keep overwriting each other.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
-                    session.unless_lost(self.wait_while(&session, &put.key, is_taken)).await??;
+                    session.unless_lost(self.wait_while(&session, key, is_taken)).await??;
                 }
-                let response = session.retry(|| self.client.put_with(put.clone().with_lease(session.lease()))).await?;
+                let put = PutRequest::new(&key, value.borrow_and_update().clone()).with_lease(session.lease());
+                let response = session.retry(|| self.client.put_with(put.clone())).await?;
                 let revision = revision_of(&response.header);
                 (None, revision, revision, Compare::lease_is(&put.key, session.lease()))
             }
@@ -243,7 +258,36 @@ impl KeeperTask {
         self.state.send_replace(Some(Ok(tenure.clone())));
         let session = &tenure.session;
         let key = &tenure.held_condition.key;
-        session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())).await?
+        tokio::select! {
+            biased;
+            ended = session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())) => ended?,
+            () = self.write_values(&tenure, claim) => Ok(()),
+        }
+    }
+
+    /// Writes each new value of a registration. Returns if the key turns out to be lost.
+    async fn write_values(&self, tenure: &Tenure, claim: Claim) {
+        let Claim::Key { key, mut value } = claim else { return std::future::pending().await };
+        let mut backoff = RETRY_BACKOFF;
+        let mut has_warned = false;
+        while value.changed().await.is_ok() {
+            let put = PutRequest::new(&key, value.borrow_and_update().clone()).with_lease(tenure.session.lease());
+            match self.client.txn(TxnRequest::new().when(tenure.held_condition()).then(put)).await {
+                Ok(response) if !response.succeeded => return,
+                Ok(_) => backoff.reset(),
+                // The old value is still registered, so the tenure continues.
+                Err(err) => {
+                    if !err.is_transient() && !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(error = %err, "failed to change the value of a registration; retrying");
+                    }
+                    value.mark_changed();
+                    if self.client.sleep(backoff.next_jittered()).await.is_err() {
+                        break;
+                    }
+                }
+            }
+        }
+        std::future::pending().await
     }
 
     /// Returns when a key was deleted, or no longer satisfies a condition.

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use harness::eventually;
-use quorate::ErrorKind;
 use quorate::proto::etcdserverpb::TxnRequest;
-use quorate::testing::{TestCluster, TestServer};
+use quorate::testing::{Fault, TestCluster, TestServer};
+use quorate::{ApplyError, ErrorKind};
 
 use crate::admin::cluster_with_alice;
 use crate::{TIMEOUT, within};
@@ -86,4 +86,36 @@ async fn leader_is_notified_of_loss_during_an_outage() {
 async fn missing_permission_is_reported() {
     let (_cluster, alice) = cluster_with_alice([]).await;
     assert_eq!(within(alice.register("nodes/a", "", TTL).registered()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+}
+
+#[tokio::test]
+async fn condition_of_an_ended_registration_stays_false() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let registration = client.register("nodes/a", "up", TTL);
+    let ended = within(registration.registered()).await.unwrap();
+    client.put("nodes/a", "taken").await.unwrap();
+    within(ended.lost()).await;
+    let current = within(registration.registered()).await.unwrap();
+    for (tenure, is_held) in [(ended, false), (current, true)] {
+        assert_eq!(client.txn(TxnRequest::new().when(tenure.held_condition())).await.unwrap().succeeded, is_held);
+    }
+}
+
+#[tokio::test]
+async fn new_value_keeps_the_tenure_and_outlasts_it() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let registration = client.register("nodes/a", "up", TTL);
+    let tenure = within(registration.registered()).await.unwrap();
+    let value = async || client.get("nodes/a").await.unwrap().unwrap().value;
+    server.inject(Fault::fail(ApplyError::Timeout).method("Txn")).unwrap();
+    registration.set_value("draining");
+    harness::until("the value is written", async || value().await == "draining").await;
+    assert!(!tenure.is_lost());
+    assert!(client.txn(TxnRequest::new().when(tenure.held_condition())).await.unwrap().succeeded);
+    client.delete("nodes/a").await.unwrap();
+    within(tenure.lost()).await;
+    within(registration.registered()).await.unwrap();
+    assert_eq!(value().await, "draining");
 }
