@@ -132,7 +132,7 @@ impl Client {
         }
     }
 
-    async fn list_once(&self, request: RangeRequest) -> Result<Listing> {
+    pub(super) async fn list_once(&self, request: RangeRequest) -> Result<Listing> {
         let mut pages = self.pages(request)?;
         let mut kvs = Vec::new();
         while let Some(page) = pages.next().await? {

@@ -1,7 +1,7 @@
 //! Optimistic transactions that are retried on conflict, and applied at most once.
 //!
 //! The caller's code reads at one revision, and its writes are buffered. The commit is a single Txn that succeeds only if none of the keys
-//! that were read has changed.
+//! that were read has changed, and no key was added under a prefix that was listed.
 //!
 //! # Unknown outcomes
 //! If the response to a commit is lost, the written keys cannot reveal the outcome: another client may have written the same values, and
@@ -16,7 +16,7 @@
 //! The fence also fails other commits in flight, which are then retried. If the user may not write these two keys, the commit omits them,
 //! and an unknown outcome is returned as an error. The same applies to a commit that only deletes keys while the store is full.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use super::events::{WatchMessage, decode};
 use super::requests::copied;
-use super::{Client, RETRY_BACKOFF, revision_of};
+use super::{Client, RETRY_BACKOFF, prefix_range, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::compare::CompareResult;
@@ -68,6 +68,8 @@ struct Attempt {
 struct Changes {
     /// The `mod_revision` of each key that was read; 0 if it was missing.
     reads: BTreeMap<Bytes, i64>,
+    /// The prefixes that were listed.
+    prefixes: BTreeSet<Bytes>,
     /// The new value and lease of each key; `None` deletes it.
     writes: BTreeMap<Bytes, Option<(Bytes, i64)>>,
     conditions: Vec<Compare>,
@@ -85,18 +87,33 @@ impl Client {
     /// # Errors
     /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays unreachable
     /// for 20 s after the commit, if history is compacted meanwhile, if the store is full, or if the user may not read and write that
-    /// prefix.
-    pub async fn transact<T, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<Committed<T>>
+    /// prefix. A read that gets no response fails with `Unavailable`, because nothing was written.
+    pub async fn transact<T, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<Committed<T>>
     where
         F: Future<Output = Result<T>>,
+    {
+        self.try_transact(body).await
+    }
+
+    /// As [`transact`](Self::transact), for a `body` that fails with the caller's own error type.
+    ///
+    /// # Errors
+    /// The error of `body`, after which nothing is written; otherwise as [`transact`](Self::transact).
+    pub async fn try_transact<T, E, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<Committed<T>, E>
+    where
+        F: Future<Output = Result<T, E>>,
+        E: From<Error>,
     {
         let mut backoff = Backoff::new(Duration::from_millis(1), CONFLICT_PAUSE_MAX);
         loop {
             let attempt = Arc::new(Attempt { client: self.clone(), revision: Default::default(), changes: Mutex::default() });
-            let outcome = body(Transaction(attempt.clone())).await;
-            let changes = std::mem::take(&mut *lock(&attempt.changes));
-            if !changes.is_compacted {
-                let value = outcome?;
+            // An error is dropped or returned before the next await, so `E` need not be `Send`.
+            let value = match body(Transaction(attempt.clone())).await {
+                _ if lock(&attempt.changes).is_compacted => None,
+                outcome => Some(outcome?),
+            };
+            if let Some(value) = value {
+                let changes = std::mem::take(&mut *lock(&attempt.changes));
                 let read_at = *attempt.revision.lock().await;
                 if let Some(revision) = Box::pin(self.commit(&changes, read_at)).await? {
                     return Ok(Committed { value, revision });
@@ -147,24 +164,26 @@ impl Client {
         if changes.writes.is_empty() && changes.conditions.is_empty() {
             return Ok(Some(read_at));
         }
-        if !changes.writes.is_empty() {
-            match self.commit_marked(changes, read_at).await {
-                Err(Error::Apply(ApplyError::PermissionDenied)) => {}
-                // A full store accepts deletions, but not the marker.
-                Err(Error::Apply(ApplyError::NoSpace)) if changes.writes.values().all(Option::is_none) => {}
-                outcome => return outcome,
-            }
+        if changes.writes.is_empty() {
+            return self.send_commit(changes, read_at, TxnRequest::new()).await.map_err(before_any_write);
         }
-        self.send_commit(changes, TxnRequest::new()).await
+        match self.commit_marked(changes, read_at).await {
+            Err(Error::Apply(ApplyError::PermissionDenied)) => {}
+            // A full store accepts deletions, but not the marker.
+            Err(Error::Apply(ApplyError::NoSpace)) if changes.writes.values().all(Option::is_none) => {}
+            outcome => return outcome,
+        }
+        self.send_commit(changes, read_at, TxnRequest::new()).await
     }
 
     async fn commit_marked(&self, changes: &Changes, mut read_at: i64) -> Result<Option<i64>> {
         if read_at == 0 {
-            read_at = revision_of(&self.range(RangeRequest::key(FENCE)).await?.header);
+            read_at = revision_of(&self.range(RangeRequest::key(FENCE)).await.map_err(before_any_write)?.header);
         }
         let id = format!("{:032x}", rand::random::<u128>());
         let is_unfenced = Compare::mod_revision_is(FENCE, read_at + 1).with_result(CompareResult::Less);
-        let unknown = match self.send_commit(changes, TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id))).await {
+        let marked = TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id));
+        let unknown = match self.send_commit(changes, read_at, marked).await {
             Err(err) if err.kind() == ErrorKind::OutcomeUnknown => err,
             Err(Error::Apply(ApplyError::NoSpace)) => return self.settle_without_space(&id, read_at).await.map(Some),
             outcome => return outcome,
@@ -177,8 +196,13 @@ impl Client {
     }
 
     /// Adds the changes to `txn`, and executes it.
-    async fn send_commit(&self, changes: &Changes, mut txn: TxnRequest) -> Result<Option<i64>> {
+    async fn send_commit(&self, changes: &Changes, read_at: i64, mut txn: TxnRequest) -> Result<Option<i64>> {
         txn.compare.extend(changes.reads.iter().map(|(key, revision)| Compare::mod_revision_is(key.clone(), *revision)));
+        // A comparison of a range sees only the keys that exist, so it detects additions; deletions are detected through `reads`.
+        txn.compare.extend(changes.prefixes.iter().map(|prefix| {
+            let (key, range_end) = prefix_range(prefix.clone());
+            Compare { range_end, ..Compare::mod_revision_is(key, read_at + 1).with_result(CompareResult::Less) }
+        }));
         txn.success.extend(changes.writes.iter().map(|(key, write)| match write.clone() {
             Some((value, lease)) => RequestOp::from(PutRequest { key: key.clone(), value, lease, ..PutRequest::default() }),
             None => DeleteRangeRequest::key(key).into(),
@@ -243,6 +267,30 @@ impl Client {
     }
 }
 
+/// Converts the error of a read: no write was sent, so the transaction's outcome is known. `Stopped` keeps its meaning.
+fn before_any_write(err: Error) -> Error {
+    match err {
+        Error::Stopped | Error::Removed => err,
+        err if err.kind() == ErrorKind::OutcomeUnknown => Error::Unavailable(format!("a read of the transaction failed: {err}")),
+        err => err,
+    }
+}
+
+impl Attempt {
+    /// Runs a read at the attempt's revision. `read` takes that revision, or 0 for the first read, and returns the one that it has read at.
+    async fn read<T, F: Future<Output = Result<(T, i64)>>>(&self, read: impl FnOnce(i64) -> F) -> Result<T> {
+        let revision = self.revision.lock().await;
+        let reading = read(*revision);
+        let first_read = (*revision == 0).then_some(revision);
+        let outcome = reading.await.inspect_err(|err| lock(&self.changes).is_compacted |= err.kind() == ErrorKind::Compacted);
+        let (found, read_at) = outcome.map_err(before_any_write)?;
+        if let Some(mut revision) = first_read {
+            *revision = read_at;
+        }
+        Ok(found)
+    }
+}
+
 impl Transaction {
     /// Reads a key. All reads of an attempt see the same revision, plus the attempt's own writes. A key that the attempt has written has no
     /// revisions and no version yet.
@@ -255,18 +303,40 @@ impl Transaction {
         if let Some(write) = lock(&attempt.changes).writes.get(&key).cloned() {
             return Ok(write.map(|(value, lease)| KeyValue { key, value, lease, ..KeyValue::default() }));
         }
-        let revision = attempt.revision.lock().await;
-        let request = RangeRequest { key: key.clone(), revision: *revision, ..RangeRequest::default() };
-        let first_read = (request.revision == 0).then_some(revision);
-        let response = attempt.client.range(request).await.inspect_err(|err| {
-            lock(&attempt.changes).is_compacted |= err.kind() == ErrorKind::Compacted;
-        })?;
-        if let Some(mut revision) = first_read {
-            *revision = revision_of(&response.header);
-        }
-        let found = response.kvs.first().map(decode).transpose()?;
+        let request = RangeRequest::key(&key);
+        let read = |revision| async move {
+            let response = attempt.client.range(request.with_revision(revision)).await?;
+            Ok((response.kvs.first().map(decode).transpose()?, revision_of(&response.header)))
+        };
+        let found = attempt.read(read).await?;
         lock(&attempt.changes).reads.insert(key, found.as_ref().map_or(0, |kv| kv.mod_revision));
         Ok(found)
+    }
+
+    /// Reads the keys with a prefix, sorted, as [`get`](Self::get) does. The attempt is repeated if one is added, changed or deleted before
+    /// the commit. The prefix and each of its keys count against the limit of 127 keys read.
+    ///
+    /// # Errors
+    /// As [`Client::list`].
+    pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
+        let attempt = &*self.0;
+        let prefix = copied(prefix);
+        let request = RangeRequest::prefix(&prefix);
+        let read = |revision| async move {
+            let listing = attempt.client.list_once(request.with_revision(revision)).await?;
+            Ok((listing.kvs, listing.revision))
+        };
+        let mut found: BTreeMap<Bytes, KeyValue> = attempt.read(read).await?.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+        let mut changes = lock(&attempt.changes);
+        changes.reads.extend(found.values().map(|kv| (kv.key.clone(), kv.mod_revision)));
+        for (key, write) in changes.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {
+            match write.clone() {
+                Some((value, lease)) => found.insert(key.clone(), KeyValue { key: key.clone(), value, lease, ..KeyValue::default() }),
+                None => found.remove(key),
+            };
+        }
+        changes.prefixes.insert(prefix);
+        Ok(found.into_values().collect())
     }
 
     /// Puts a key when the transaction commits.

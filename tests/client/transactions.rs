@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use quorate::client::RemoteOptions;
 use quorate::proto::authpb::{Permission, permission};
 use quorate::proto::etcdserverpb::Compare;
 use quorate::testing::{Fault, TestServer};
@@ -159,4 +160,68 @@ async fn full_store_settles_commits_and_accepts_deletions() {
     assert_eq!(client.get("a").await.unwrap().unwrap().value, "x");
     client.update("a", |_| None).await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn callers_own_error_commits_nothing() {
+    #[derive(Debug)]
+    enum Refusal {
+        NoRoom,
+        Store,
+    }
+    impl From<Error> for Refusal {
+        fn from(_: Error) -> Refusal {
+            Refusal::Store
+        }
+    }
+    let server = TestServer::start().await.unwrap();
+    let refused = server.client().try_transact(|transaction| async move {
+        transaction.put("a", "1");
+        transaction.get("room").await?.ok_or(Refusal::NoRoom)
+    });
+    assert!(matches!(refused.await, Err(Refusal::NoRoom)));
+    assert_eq!(server.client().prefix("").count().await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn listed_prefix_conflicts_with_additions_updates_and_deletions() {
+    let server = TestServer::start().await.unwrap();
+    let client = &server.client().namespaced("tenant/");
+    let attempts = &AtomicU32::new(0);
+    let committed = client.transact(|transaction| async move {
+        transaction.put("a/own", "0");
+        let listed = text(&transaction.list("a/").await?);
+        match attempts.fetch_add(1, Ordering::Relaxed) {
+            0 => drop(client.put("a/1", "1").await?),
+            1 => drop(client.put("a/2", "1").await?),
+            2 => drop(client.put("a/2", "2").await?),
+            3 => drop(client.delete("a/1").await?),
+            _ => drop(client.put("b", "elsewhere").await?),
+        }
+        Ok(listed)
+    });
+    assert_eq!(committed.await.unwrap().value, "a/2=2 a/own=0");
+    assert_eq!(attempts.load(Ordering::Relaxed), 5);
+}
+
+#[tokio::test]
+async fn failure_before_any_write_has_a_known_outcome() {
+    let server = TestServer::start().await.unwrap();
+    let client =
+        Client::remote(server.endpoints().to_vec(), RemoteOptions::default().with_request_timeout(Duration::from_millis(300))).unwrap();
+    for method in ["Range", "Txn"] {
+        server.inject(Fault::fail(ApplyError::Timeout).method(method).count(1000)).unwrap();
+    }
+    for step in 0..4 {
+        let failed = client.transact(|transaction| async move {
+            match step {
+                0 => drop(transaction.get("a").await?),
+                1 => drop(transaction.list("a").await?),
+                2 => transaction.put("a", "without a read"),
+                _ => transaction.require(Compare::exists("a")),
+            }
+            Ok(())
+        });
+        assert_eq!(failed.await.unwrap_err().kind(), ErrorKind::Unavailable, "step {step}");
+    }
 }
