@@ -38,6 +38,9 @@
 //! block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take turns, so that requests are served in
 //! between: see `member/catch_up_queue.rs`.
 //!
+//! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
+//! last short step runs on the polling thread, where no commit can overtake it.
+//!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
 //! distinguish it from a new watch with the same id.

@@ -25,6 +25,10 @@ use crate::util::sync::lock;
 /// for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
 
+/// A step costs time for each of its watches, so its limits are multiplied by their number divided by this, up to [`STEP_SCALE_MAX`].
+const STEP_WATCHES: usize = 512;
+const STEP_SCALE_MAX: usize = 128;
+
 /// One response to a watching client, before it is encoded.
 #[derive(Debug, Default)]
 pub(crate) struct WatchAnswer {
@@ -96,6 +100,8 @@ pub(crate) struct Session {
     watches_behind: Option<Arc<BehindWatches>>,
     /// The number of revisions that the last step read; `None` if the step reached the newest revision.
     last_step_revisions: Option<i64>,
+    /// The revision that the last step has read up to, if that was the newest one, and a commit has since kept its watches from syncing.
+    missed_sync_at: Option<i64>,
     /// The events of the last step, for the next step to free.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
     /// Responses that are sent before all queued events: creations, cancellations, fragments.
@@ -143,6 +149,7 @@ impl Session {
             step: None,
             watches_behind: None,
             last_step_revisions: None,
+            missed_sync_at: None,
             delivered_events: Vec::new(),
             answers: VecDeque::new(),
             progress: None,
@@ -441,8 +448,11 @@ impl Session {
         }
         self.sync_caught_up();
         let delivered_events = std::mem::take(&mut self.delivered_events);
+        let missed_sync_at = self.missed_sync_at.take();
         let Some(step) = self.next_step() else { return Ok(()) };
-        let Some(executor) = &self.executor else {
+        // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory.
+        let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
+        let Some(executor) = self.executor.as_ref().filter(|_| !is_final) else {
             let found = step.read()?;
             return self.deliver(found);
         };
@@ -475,16 +485,12 @@ impl Session {
                 watchers.map(|watcher| (watcher.range.clone(), watcher.filters, watcher.prev_kv)).collect()
             }
         };
-        Some(CatchUpStep {
-            store: self.store.clone(),
-            limits: self.hub.limits,
-            watches,
-            ranges,
-            watches_behind,
-            nexts,
-            from,
-            upto: self.store.revision(),
-        })
+        let scale = watches.len().div_ceil(STEP_WATCHES).min(STEP_SCALE_MAX);
+        let mut limits = self.hub.limits;
+        limits.catch_up_records = limits.catch_up_records.saturating_mul(scale);
+        limits.catch_up_bytes = limits.catch_up_bytes.saturating_mul(scale);
+        limits.response_bytes = limits.response_bytes.saturating_mul(scale).min(limits.queue_bytes.max(limits.response_bytes));
+        Some(CatchUpStep { store: self.store.clone(), limits, watches, ranges, watches_behind, nexts, from, upto: self.store.revision() })
     }
 
     /// Delivers the result of a step.
@@ -527,7 +533,8 @@ impl Session {
                 }
             }
         }
-        self.hub.mark_synced(&self.queue, positions);
+        let is_synced = self.hub.mark_synced(&self.queue, positions);
+        self.missed_sync_at = (whole && !is_synced).then_some(position);
         self.watches_behind = Some(watches_behind);
         self.last_step_revisions = nexts.iter().min().filter(|_| !whole).map(|from| position + 1 - from);
         self.delivered_events = histories;

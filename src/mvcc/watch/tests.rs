@@ -304,3 +304,23 @@ fn compaction_hashes_do_not_depend_on_when_the_compactions_run() {
     };
     assert_eq!((hashes(false), hashes(true).len()), (hashes(true), 3));
 }
+
+/// Each step visits all its watches, so their number must not also multiply the steps.
+#[test]
+fn many_watches_sync_in_few_steps_although_every_step_is_overtaken() {
+    const WATCHES: usize = 2000;
+    let (_backend, store, hub) = furnished(LIMITS);
+    let value = Bytes::new();
+    for first in (0..WATCHES).step_by(100) {
+        put(&store, &hub, (first..first + 100).map(|key| format!("other/{key}")), &value);
+    }
+    let steps: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
+    let deferred = steps.clone();
+    let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| lock(&deferred).push(step)));
+    (0..WATCHES).for_each(|key| session.create(&from(1, watch(key.to_string(), ""))));
+    assert_eq!(drain(&mut session).values().sum::<usize>(), 0);
+    lock(&steps).pop().unwrap().read();
+    put(&store, &hub, ["0".into()], &value);
+    assert_eq!(drain(&mut session), [(0, 1)].into());
+    assert!(session.behind().is_empty());
+}
