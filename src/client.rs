@@ -88,6 +88,7 @@ mod queue;
 mod records;
 mod remote;
 mod requests;
+mod resume;
 mod runtime;
 mod session;
 mod streamed;
@@ -95,16 +96,12 @@ mod swap;
 mod tenure;
 mod transaction;
 mod watch;
-mod watch_source;
 
-use backend::router::RoutedWatch;
 use backend::{ClientBackend, Target};
 use events::decode;
-use in_process::{Identity, InProcess, InProcessWatch};
+use in_process::{Identity, InProcess};
 use namespace::Namespace;
-use remote::seen_history::SeenHistory;
-use watch::AnyWatch;
-use watch_source::WatchSource;
+use resume::{Cursor, SeenHistory};
 
 pub use crate::config::TlsFiles;
 pub(crate) use backend::router::Router;
@@ -369,25 +366,30 @@ impl Client {
     /// # Errors
     /// etcd's errors as [`Error::Apply`].
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        self.range_within(request, usize::MAX).await
+    }
+
+    /// As [`range`](Self::range). A remote response of more than `bytes_max` is not transferred, and fails with `ResponseTooLarge`.
+    async fn range_within(&self, request: RangeRequest, bytes_max: usize) -> Result<RangeResponse> {
         let request = match &self.namespace {
             Some(namespace) => namespace.range(request)?,
             None => request,
         };
         let response = match &self.gate {
-            Some(gate) => Box::pin(self.gated_range(gate, request)).await?,
-            None => self.backend.range(request).await?,
+            Some(gate) => Box::pin(self.gated_range(gate, request, bytes_max)).await?,
+            None => self.backend.range(request, bytes_max).await?,
         };
         let Some(namespace) = &self.namespace else { return Ok(response) };
         namespace.strip_range(response)
     }
 
-    async fn gated_range(&self, gate: &Gate, request: RangeRequest) -> Result<RangeResponse> {
+    async fn gated_range(&self, gate: &Gate, request: RangeRequest, bytes_max: usize) -> Result<RangeResponse> {
         if !request.serializable {
-            return gate.read(self.backend.range(request)).await;
+            return gate.read(self.backend.range(request, bytes_max)).await;
         }
         // Only the node's own client, which is the routed one, may read the mirror. Other callers have their own permissions.
         let Some(mirror) = gate.mirror.get().filter(|_| matches!(self.backend, ClientBackend::Routed(_))) else {
-            return self.backend.range(request).await;
+            return self.backend.range(request, bytes_max).await;
         };
         let mirrored = async {
             if !gate.refuses_reads() {
@@ -398,7 +400,7 @@ impl Client {
         tokio::select! {
             biased;
             Some(response) = mirrored => Ok(response),
-            response = self.backend.range(request.clone()) => response,
+            response = self.backend.range(request.clone(), bytes_max) => response,
         }
     }
 
@@ -478,12 +480,7 @@ impl Client {
             Some(namespace) => namespace.watch(request),
             None => request,
         };
-        let source = match &self.backend {
-            ClientBackend::InProcess(member) => AnyWatch::Direct(WatchSource::InProcess(Box::new(InProcessWatch::new(member, request)))),
-            ClientBackend::Remote(remote) => AnyWatch::Direct(WatchSource::Remote(remote.watch(request, seen))),
-            ClientBackend::Routed(router) => AnyWatch::Routed(Box::new(RoutedWatch::new(router.clone(), request, seen))),
-        };
-        Watcher::new(source, self.namespace.clone())
+        Watcher::new(self.backend.clone(), self.namespace.clone(), Cursor::new(request, seen))
     }
 
     // ---- Leases

@@ -64,7 +64,7 @@ macro_rules! calls {
 }
 
 calls! {
-    range(request: RangeRequest) -> RangeResponse, methods::RANGE.kind;
+    range(request: RangeRequest, bytes_max: usize) -> RangeResponse, methods::RANGE.kind;
     put(request: PutRequest) -> PutResponse, methods::PUT.kind;
     delete_range(request: DeleteRangeRequest) -> DeleteRangeResponse, methods::DELETE_RANGE.kind;
     txn(request: TxnRequest) -> TxnResponse, CallKind::of_txn(&request);

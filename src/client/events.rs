@@ -1,8 +1,12 @@
 //! The messages of a watch, and their conversion from a store's responses. All backends share them.
 
+use std::task::{Context, Poll, Waker};
+
 use crate::error::{ApplyError, Error, Result};
 use crate::mvcc::Store;
-use crate::mvcc::watch::{Batch, WatchAnswer};
+use crate::mvcc::watch::{Batch, Session, WatchAnswer};
+use crate::proto::mvccpb::Event;
+use crate::proto::mvccpb::event::EventType;
 use crate::proto::{EncodedKv, KeyValue};
 
 /// The kind of a [`WatchEvent`].
@@ -55,8 +59,26 @@ impl WatchMessage {
     }
 }
 
-/// Converts a watch response from an in-process store into events or a progress notification.
-pub(super) fn message_of(answer: &WatchAnswer, store: &Store) -> Result<WatchMessage> {
+/// Takes the response to the creation of a watch in an in-process store, and returns the store's revision.
+///
+/// # Errors
+/// The reason that the watch was refused.
+pub(super) fn confirm_creation(session: &mut Session) -> Result<i64> {
+    let Poll::Ready(answer) = session.poll_next(&mut Context::from_waker(Waker::noop())) else {
+        return Err(Error::Failed("the store has not confirmed a watch".into()));
+    };
+    let answer = answer?;
+    if answer.canceled { Err(cancelled(true, answer.cancel_reason)) } else { Ok(answer.revision) }
+}
+
+/// Converts a later watch response from an in-process store.
+pub(super) fn message_of(answer: WatchAnswer, store: &Store) -> Result<WatchMessage> {
+    if answer.compact_revision > 0 {
+        return Ok(WatchMessage::Compacted { revision: answer.compact_revision });
+    }
+    if answer.canceled {
+        return Err(cancelled(false, answer.cancel_reason));
+    }
     if answer.batches.is_empty() {
         return Ok(WatchMessage::Progress { revision: answer.revision });
     }
@@ -70,6 +92,12 @@ pub(super) fn message_of(answer: &WatchAnswer, store: &Store) -> Result<WatchMes
         });
     }
     Ok(WatchMessage::Events(events))
+}
+
+pub(super) fn decode_event(event: &Event) -> Result<WatchEvent> {
+    let kv = decode(event.kv.as_ref().ok_or_else(|| Error::Failed("received an event without a key".into()))?)?;
+    let kind = if event.r#type == EventType::Delete as i32 { EventKind::Delete } else { EventKind::Put };
+    Ok(WatchEvent { kind, kv, prev_kv: event.prev_kv.as_ref().map(decode).transpose()? })
 }
 
 pub(super) fn decode(kv: &EncodedKv) -> Result<KeyValue> {

@@ -10,9 +10,7 @@ use http::HeaderValue;
 use tonic::metadata::MetadataMap;
 
 use super::backend::ClientBackend;
-use super::mirror::watcher::MirrorWatch;
 use super::remote::RemoteBackend;
-use super::watch::AnyWatch;
 use super::{Client, Gate, Mirror, Watcher};
 use crate::api::methods::Method;
 use crate::error::{ApplyError, Result};
@@ -90,9 +88,7 @@ impl Client {
     /// Creates a watch on a mirror, if the mirror has the keys and all callers may see them. Also returns the mirror's revision.
     pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest) -> Option<(Watcher, i64)> {
         let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
-        let watch = MirrorWatch::new(mirror, Client { namespace: None, ..self.clone() }, &request).await?;
-        let revision = watch.created_at;
-        Some((Watcher::new(AnyWatch::Cached(Box::new(watch)), self.namespace.clone()), revision))
+        mirror.watch_publicly(self, request).await
     }
 
     /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.

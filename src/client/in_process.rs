@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use super::events::{WatchMessage, cancelled, message_of};
+use super::events::{WatchMessage, confirm_creation, message_of};
 use super::{LeaseTime, Result};
 use crate::api::kv::collect;
 use crate::api::maintenance::Backup;
@@ -69,7 +68,8 @@ impl InProcess {
         }
     }
 
-    pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+    /// The size is not limited, because nothing is transferred.
+    pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
         let read =
             |caller: Caller, request: RangeRequest| async move { collect(&self.member, self.member.range(&caller, &request).await?).await };
         self.as_caller(request, read).await
@@ -213,17 +213,22 @@ pub(super) struct InProcessWatch {
     member: Arc<Member>,
     /// Ticks when a progress notification is due, if notifications were requested.
     progress_ticks: Option<Interval>,
-    /// The first revision, once the watch is created.
-    start: Option<i64>,
-    requested_start: i64,
-    has_ended: bool,
-    failure: Option<Error>,
 }
 
 impl InProcessWatch {
-    pub fn new(local: &InProcess, request: WatchCreateRequest) -> Self {
+    /// Creates a watch, and also returns the member's revision at that time.
+    ///
+    /// # Errors
+    /// As [`Watcher::next`](super::Watcher::next).
+    pub fn new(local: &InProcess, request: &WatchCreateRequest) -> Result<(Self, i64)> {
+        local.check_running()?;
         let member = local.member.clone();
+        if member.is_quarantined() {
+            return Err(ApplyError::Corrupt.into());
+        }
         let mut session = member.watch();
+        member.create_watch(&mut session, Ok(local.caller()), request);
+        let revision = confirm_creation(&mut session)?;
         let progress_ticks = request.progress_notify.then(|| {
             let _entered = member.runtime().enter();
             let every = local.api.info.watch_progress_interval;
@@ -231,41 +236,20 @@ impl InProcessWatch {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
-        let requested_start = request.start_revision;
-        member.create_watch(&mut session, Ok(local.caller()), &WatchCreateRequest { watch_id: 0, fragment: false, ..request });
-        InProcessWatch { session, member, progress_ticks, start: None, requested_start, has_ended: false, failure: None }
+        Ok((InProcessWatch { session, member, progress_ticks }, revision))
     }
 
-    /// The first revision, if the watch has been created. A failure is left for the next call to report.
-    pub fn start_revision(&mut self) -> Option<i64> {
-        tokio::task::unconstrained(self.started()).now_or_never()?.map_err(|err| self.failure = Some(err)).ok()
-    }
-
-    /// As [`Watcher::started`](super::Watcher::started).
-    pub async fn started(&mut self) -> Result<i64> {
-        self.failure.take().map_or(Ok(()), Err)?;
-        loop {
-            if let Some(start) = self.start {
-                return Ok(start);
-            }
-            // The first response confirms the creation.
-            let answer = self.answer().await?;
-            if let Some(message) = self.take(answer)? {
-                // Even a compacted start revision is reported only after the creation.
-                return Err(Error::Failed(format!("received {message:?} before the watch was created")));
-            }
+    /// The next message of a watch that has not returned its last one. Cancel-safe.
+    pub async fn next(&mut self) -> Result<WatchMessage> {
+        let answer = self.answer().await?;
+        if self.member.is_quarantined() {
+            return Err(ApplyError::Corrupt.into());
         }
+        message_of(answer, self.session.store())
     }
 
-    /// As [`Watcher::next`](super::Watcher::next).
-    pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
-        while !self.has_ended {
-            let answer = self.answer().await?;
-            if let Some(message) = self.take(answer)? {
-                return Ok(Some(message));
-            }
-        }
-        Ok(None)
+    pub fn revision(&self) -> i64 {
+        self.member.store().revision()
     }
 
     async fn answer(&mut self) -> Result<WatchAnswer> {
@@ -292,24 +276,6 @@ impl InProcessWatch {
             }
             self.session.notify_progress();
         }
-    }
-
-    fn take(&mut self, answer: WatchAnswer) -> Result<Option<WatchMessage>> {
-        if self.member.is_quarantined() {
-            return Err(ApplyError::Corrupt.into());
-        }
-        if answer.canceled {
-            self.has_ended = true;
-            if answer.compact_revision > 0 {
-                return Ok(Some(WatchMessage::Compacted { revision: answer.compact_revision }));
-            }
-            return Err(cancelled(answer.created, answer.cancel_reason));
-        }
-        if answer.created {
-            self.start = Some(if self.requested_start == 0 { answer.revision + 1 } else { self.requested_start });
-            return Ok(None);
-        }
-        message_of(&answer, self.session.store()).map(Some)
     }
 
     pub fn request_progress(&mut self) {

@@ -1,19 +1,30 @@
 //! Consistent listings of keys: read page by page, read in full, or kept up to date by a watch.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message;
 
 use super::events::{WatchEvent, WatchMessage, decode};
-use super::remote::seen_history::SeenHistory;
+use super::resume::SeenHistory;
 use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::Watcher;
 use super::{Client, Result, first_key, prefix_range, revision_of};
-use crate::error::{Error, ErrorKind};
+use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 
-/// Keys per page, unless the request has a limit.
-const PAGE_KEYS: i64 = 1000;
+/// Maximum keys and bytes per page, unless the request has a limit. A larger page is abandoned, and requested again with fewer keys; only
+/// a single pair may exceed the size.
+const PAGE_KEYS_MAX: i64 = 1000;
+const PAGE_BYTES_MAX: usize = 4 << 20;
+
+/// Keys in the first page. They are few because the size of the values is not known yet, and the server builds even an abandoned page.
+const FIRST_PAGE_KEYS: i64 = 32;
+
+/// The number of keys for the page after one of this size: enough to fill half of the limit.
+fn next_page_keys(keys: usize, bytes: usize) -> i64 {
+    ((PAGE_BYTES_MAX / 2).saturating_mul(keys) / bytes.max(1)).clamp(1, PAGE_KEYS_MAX as usize) as i64
+}
 
 /// Maximum attempts at a listing whose revision is compacted while it is being read. After that the call fails.
 const LIST_TRIES: u32 = 5;
@@ -34,6 +45,8 @@ pub struct Pages {
     client: Client,
     /// The request for the next page; `None` at the end.
     request: Option<RangeRequest>,
+    /// Whether the number of keys follows their size, because the caller has set no limit.
+    is_sized: bool,
     revision: i64,
 }
 
@@ -50,15 +63,22 @@ impl Pages {
     /// # Errors
     /// As [`Client::range`]; `Compacted` if the revision was compacted meanwhile. After an error the next call reads the same page.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>> {
-        let Some(request) = &self.request else { return Ok(None) };
-        let response = self.client.range(request.clone()).await?;
+        let response = loop {
+            let Some(request) = &mut self.request else { return Ok(None) };
+            let is_limited = self.is_sized && request.limit > 1;
+            match self.client.range_within(request.clone(), if is_limited { PAGE_BYTES_MAX } else { usize::MAX }).await {
+                Err(Error::Apply(ApplyError::ResponseTooLarge)) if is_limited => request.limit = (request.limit / 8).max(1),
+                response => break response?,
+            }
+        };
         if self.revision == 0 {
             self.revision = revision_of(&response.header);
         }
         let kvs = response.kvs.iter().map(decode).collect::<Result<Vec<_>>>()?;
         self.request = match (kvs.last(), self.request.take()) {
             (Some(last), Some(request)) if response.more => {
-                Some(RangeRequest { key: successor(&last.key), revision: self.revision, ..request })
+                let limit = if self.is_sized { next_page_keys(kvs.len(), response.encoded_len()) } else { request.limit };
+                Some(RangeRequest { key: successor(&last.key), limit, revision: self.revision, ..request })
             }
             _ => None,
         };
@@ -67,7 +87,7 @@ impl Pages {
 }
 
 /// Returns the smallest key that sorts after `key`.
-fn successor(key: &[u8]) -> Bytes {
+pub(super) fn successor(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);
@@ -75,8 +95,8 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Client {
-    /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per page
-    /// (1000 by default).
+    /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per page.
+    /// Without a limit, a page has at most 1000 keys and, if it comes from a remote member, 4 MiB.
     ///
     /// # Errors
     /// `Config` if the request has another sort order.
@@ -85,9 +105,10 @@ impl Client {
         if !by_key || request.sort_order == SortOrder::Descend as i32 {
             return Err(Error::Config("pages are sorted by key in ascending order; remove the request's sort order".into()));
         }
-        let limit = if request.limit > 0 { request.limit } else { PAGE_KEYS };
+        let is_sized = request.limit <= 0;
+        let limit = if is_sized { FIRST_PAGE_KEYS } else { request.limit };
         let revision = request.revision.max(0);
-        Ok(Pages { client: self.clone(), request: Some(RangeRequest { limit, ..request }), revision })
+        Ok(Pages { client: self.clone(), request: Some(RangeRequest { limit, ..request }), is_sized, revision })
     }
 
     /// All keys with a prefix, and their values, at one revision. An empty prefix means all keys.

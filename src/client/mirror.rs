@@ -40,7 +40,7 @@ mod access;
 mod file;
 mod follower;
 mod saver;
-pub(super) mod watcher;
+mod watcher;
 
 use access::PublicAccess;
 pub(crate) use saver::MirrorSaver;

@@ -12,10 +12,12 @@
 //! - A write is retried only if the first attempt certainly was not executed: it was never sent, or the member rejected it up front because
 //!   it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
 //! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
+//! - A response that is still arriving does not time out, however large it is (`activity.rs`).
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
 //! - The URL of an endpoint determines whether TLS is used (`src/channel.rs`). If a user is configured, calls carry a token (`auth.rs`).
 //! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
 //!   use several connections at the same time (`renew.rs`).
+//! - All watches of a client share one stream (`watch.rs`).
 //! - A call that a proxy forwards fails as soon as no endpoint accepts a connection, because its caller has retries of its own.
 //!
 //! # Caveats
@@ -35,6 +37,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::runtime::{RuntimeShutdown, Task, Timers};
 use super::{LeaseTime, RETRY_BACKOFF};
+use crate::api;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::config::Url;
@@ -48,15 +51,17 @@ use crate::proto::etcdserverpb::{
     DeleteRangeResponse, HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, Member, MemberListRequest,
     PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-    TxnRequest, TxnResponse, WatchCreateRequest,
+    TxnRequest, TxnResponse,
 };
 use crate::util::sync::lock;
+use activity::Activity;
 use auth::channel::{AuthChannel, Forwarded};
 use auth::{TOKEN_RETRIES_MAX, TokenVersion};
 use connections::{Connections, MemberConnection};
-use failure::{CallFailure, classify};
-use seen_history::SeenHistory;
+use failure::{CallFailure, classify, classify_forwarded, is_beyond_limit};
+use watch::WatchStreams;
 
+mod activity;
 mod auth;
 mod by_path;
 mod connections;
@@ -64,13 +69,15 @@ mod failure;
 mod options;
 mod pinned;
 pub(super) mod renew;
-pub(super) mod seen_history;
 pub(super) mod watch;
 
 pub use options::{Endpoints, RemoteOptions, Secret};
 
 /// The pause after a failed request for the member list.
 const MEMBER_LIST_RETRY: Duration = Duration::from_secs(2);
+
+/// How long a renewal waits for the end of its stream.
+const STREAM_END_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(super) struct RemoteBackend {
@@ -86,6 +93,7 @@ struct SharedRemote {
     /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
     last_known: Mutex<LastKnown>,
+    watch_streams: WatchStreams,
     /// Updates the endpoints from the member list, if that is enabled.
     endpoint_updater: Mutex<Option<Task>>,
     /// Whether the backend is [pinned] to one member.
@@ -99,6 +107,7 @@ impl SharedRemote {
             options,
             header: Mutex::default(),
             last_known: Mutex::default(),
+            watch_streams: WatchStreams::default(),
             endpoint_updater: Mutex::default(),
             is_pinned,
         })
@@ -180,6 +189,10 @@ impl RemoteBackend {
         }
     }
 
+    fn classifier(&self) -> fn(&Status) -> CallFailure {
+        if self.forwarded.is_some() { classify_forwarded } else { classify }
+    }
+
     /// Makes a call, and retries it according to the rules in the module docs.
     async fn call<Q, T, F>(&self, kind: CallKind, message: Q, send: impl Fn(MemberConnection, Request<Q>) -> F) -> Result<T>
     where
@@ -252,9 +265,11 @@ impl RemoteBackend {
                 _ => Some(left),
             };
             let request = if kind.needs_leader { with_leader(message.clone()) } else { Request::new(message.clone()) };
-            match self.timers.timeout(limit, send(connection.clone(), request)).await {
+            let activity = Activity::default();
+            let response = send(connection.observed(&activity), request);
+            match activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response).await {
                 Ok(Ok(response)) => return Ok(Ok(response.into_inner())),
-                Ok(Err(status)) => match classify(&status) {
+                Ok(Err(status)) => match self.classifier()(&status) {
                     CallFailure::Unauthorized(err)
                         if token_retries < TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token_version, &err) =>
                     {
@@ -295,6 +310,25 @@ impl RemoteBackend {
         }
     }
 
+    /// # Errors
+    /// `ResponseTooLarge` if the response exceeds `bytes_max`.
+    pub async fn range(&self, request: RangeRequest, bytes_max: usize) -> Result<RangeResponse> {
+        let kind = CallKind::of_range(&request);
+        let send = |to: MemberConnection, request| async move {
+            let confirmed = to.confirmed.clone();
+            let response = kv(to).max_decoding_message_size(bytes_max).range(request).await;
+            if kind.needs_leader && response.is_ok() {
+                confirmed.record();
+            }
+            response.map_err(
+                |status| if is_beyond_limit(&status, bytes_max) { api::status(ApplyError::ResponseTooLarge.into()) } else { status },
+            )
+        };
+        let response = self.call(kind, request, send).await?;
+        self.note_revision(&response.header);
+        Ok(response)
+    }
+
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         let response =
             self.call(methods::LEASE_GRANT.kind, request, |to, request| async move { leases(to).lease_grant(request).await }).await?;
@@ -306,7 +340,13 @@ impl RemoteBackend {
     }
 
     pub async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
-        self.call(methods::LEASE_KEEP_ALIVE.kind, id, |to, id| keep_alive(to, id.into_inner())).await
+        let send = |to, id: Request<i64>| async move {
+            let (response, mut rest) = keep_alive(to, id.into_inner()).await?;
+            // Let the stream end instead of resetting it: servers take many resets for an attack. It usually has ended already.
+            let _ = self.timers.timeout(Some(STREAM_END_TIMEOUT), rest.message()).await;
+            Ok(Response::new(response))
+        };
+        self.call(methods::LEASE_KEEP_ALIVE.kind, id, send).await
     }
 
     /// Renews a lease that expires soon: see [`renew`].
@@ -340,9 +380,9 @@ impl RemoteBackend {
                 }
                 response
             };
-            let response = renewal.await.map_err(|status| classify(&status).into_error())?;
+            let (response, _) = renewal.await.map_err(|status| classify(&status).into_error())?;
             connections.keep(connection);
-            Ok(response.into_inner().ttl.max(0))
+            Ok(response.ttl.max(0))
         };
         let renewed = renew::renew_urgently(&self.timers, timeout, current.clone().map(Target::Current), all, ask).await;
         if renewed.is_err() {
@@ -406,10 +446,6 @@ impl RemoteBackend {
         });
         backup.await.map(RemoteBackup)
     }
-
-    pub fn watch(&self, request: WatchCreateRequest, seen: SeenHistory) -> watch::RemoteWatch {
-        watch::RemoteWatch::start(self.clone(), request, seen)
-    }
 }
 
 /// Defines the calls that are sent unchanged, each with its service and kind.
@@ -427,7 +463,6 @@ macro_rules! calls {
 }
 
 calls! {
-    range(RangeRequest) -> RangeResponse: kv, CallKind::of_range;
     put(PutRequest) -> PutResponse: kv, |_| methods::PUT.kind;
     delete_range(DeleteRangeRequest) -> DeleteRangeResponse: kv, |_| methods::DELETE_RANGE.kind;
     txn(TxnRequest) -> TxnResponse: kv, CallKind::of_txn;
@@ -450,12 +485,12 @@ fn maintenance(connection: MemberConnection) -> MaintenanceClient<AuthChannel> {
     MaintenanceClient::new(connection.channel).max_decoding_message_size(usize::MAX)
 }
 
-/// Renews a lease over a keepalive stream that carries a single request.
-async fn keep_alive(connection: MemberConnection, id: i64) -> Result<Response<LeaseKeepAliveResponse>, Status> {
+/// Renews a lease over a keepalive stream that carries a single request. Also returns the rest of the stream.
+async fn keep_alive(connection: MemberConnection, id: i64) -> Result<(LeaseKeepAliveResponse, Streaming<LeaseKeepAliveResponse>), Status> {
     let request = with_leader(stream::iter([LeaseKeepAliveRequest { id }]));
     let mut responses = leases(connection).lease_keep_alive(request).await?.into_inner();
     let response = responses.message().await?.ok_or_else(|| Status::unavailable("the keepalive stream ended without a response"))?;
-    Ok(Response::new(response))
+    Ok((response, responses))
 }
 
 /// A backup that is streamed from a remote member.

@@ -2,55 +2,298 @@
 //!
 //! # Guarantees
 //! - Each matching event is delivered once, in the order of revisions; all events of a revision are in one message.
-//! - If a connection breaks or a member fails, a remote watch continues with the next member, after the last delivered revision; the caller
-//!   sees only a delay. [Progress notifications](WatchMessage::Progress) count as delivered, so a watch of keys that rarely change does not
-//!   fall behind compaction.
+//! - If a connection breaks, or a member fails or falls behind, a remote watch [continues](super::resume) with another member, after the
+//!   last delivered revision; the caller sees only a delay. An idle watch follows the store's revision, so it does not fall behind
+//!   compaction.
+//! - The watch of a node follows the node's route. A proxy's watch continues at the store when its mirror cannot serve it.
 //! - If the next revision was compacted, the watch reports that, and ends. [`ListWatch`](super::ListWatch) then lists the keys again.
-//! - A restore of the store from a backup is [detected](super::remote::seen_history), and reported in the same way.
+//! - A restore of the store from a backup is [detected](super::resume), and reported in the same way.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
-use crate::client::backend::router::RoutedWatch;
+use crate::client::backend::ClientBackend;
+use crate::client::backend::router::Route;
 use crate::client::events::WatchMessage;
+use crate::client::in_process::{InProcess, InProcessWatch};
 use crate::client::namespace::Namespace;
+use crate::client::remote::watch::RemoteWatch;
+use crate::client::resume::{Cursor, Inbox, Origin};
 use crate::client::streamed::{Source, Streamed, impl_stream};
-use crate::client::watch_source::WatchSource;
-use crate::error::Result;
+use crate::error::{ApplyError, Error, Result};
+
+/// How often a node's watch asks the member in this process for progress, so that it can move without falling behind compaction.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A stream of changes to a key or range. Dropping it cancels the watch.
 ///
 /// It is also a [`Stream`](futures_util::Stream) of the results of [`next`](Self::next).
-pub struct Watcher(Streamed<NamespacedWatch>);
+pub struct Watcher(Streamed<Watch>);
 
 impl_stream!(Watcher => WatchMessage);
 
-struct NamespacedWatch {
-    source: AnyWatch,
-    namespace: Option<Namespace>,
-}
-
-pub(super) enum AnyWatch {
-    Direct(WatchSource),
-    Routed(Box<RoutedWatch>),
-    Cached(Box<dyn CachedWatch>),
-}
-
-/// A watch that is served from a local copy of the keys. The methods are those of [`Watcher`].
+/// A watch on a mirror's copy.
 pub(super) trait CachedWatch: Send {
-    fn start(&self) -> i64;
+    /// The next message; `None` if the watch has to continue at the store. Cancel-safe.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>>;
     fn request_progress(&mut self);
+    fn revision(&self) -> i64;
 }
 
-impl Source for NamespacedWatch {
+/// Hands a watch's cursor to the source that should serve it.
+struct Watch {
+    backend: ClientBackend,
+    namespace: Option<Namespace>,
+    source: WatchSource,
+    /// The route that the source was chosen for, and the cluster of the first route.
+    route: Option<Arc<Route>>,
+    cluster: Option<u64>,
+    /// Messages that precede those of the source.
+    backlog: Inbox,
+    start: Option<i64>,
+    wants_progress: bool,
+}
+
+enum WatchSource {
+    Local(Box<LocalWatch>),
+    Remote(RemoteWatch),
+    Stopped,
+    Ended,
+}
+
+struct LocalWatch {
+    store: LocalStore,
+    cursor: Cursor,
+    /// The start revision that the store was asked for.
+    requested_start: i64,
+    progress_due: Instant,
+}
+
+enum LocalStore {
+    Member(Box<InProcessWatch>),
+    Copy(Box<dyn CachedWatch>),
+}
+
+impl LocalWatch {
+    fn new(store: LocalStore, mut cursor: Cursor, revision: i64) -> Box<LocalWatch> {
+        let requested_start = cursor.next();
+        cursor.record_creation(revision);
+        cursor.seen.origin = Origin::Local;
+        Box::new(LocalWatch { store, cursor, requested_start, progress_due: Instant::now() + PROGRESS_INTERVAL })
+    }
+
+    /// The next message; `None` if the watch has to continue elsewhere. Only a node's watch asks for progress by itself.
+    async fn next(&mut self, backend: &ClientBackend) -> Result<Option<WatchMessage>> {
+        let watch = match &mut self.store {
+            LocalStore::Member(watch) => watch,
+            LocalStore::Copy(watch) => return watch.next().await,
+        };
+        loop {
+            let due = async { backend.sleep(self.progress_due.saturating_duration_since(Instant::now())).await };
+            tokio::select! {
+                biased;
+                message = watch.next() => return message.map(Some),
+                slept = due, if matches!(backend, ClientBackend::Routed(_)) => slept?,
+            }
+            self.progress_due = Instant::now() + PROGRESS_INTERVAL;
+            watch.request_progress();
+        }
+    }
+
+    /// Requests progress. Returns the notification if the store will not send it, because the watch starts right after its revision.
+    fn request_progress(&mut self) -> Option<WatchMessage> {
+        let revision = match &mut self.store {
+            LocalStore::Member(watch) => {
+                watch.request_progress();
+                watch.revision()
+            }
+            LocalStore::Copy(watch) => {
+                watch.request_progress();
+                watch.revision()
+            }
+        };
+        (self.requested_start == revision + 1).then_some(WatchMessage::Progress { revision })
+    }
+}
+
+impl Watch {
+    fn new(backend: ClientBackend, namespace: Option<Namespace>) -> Watch {
+        let backlog = Inbox::default();
+        Watch { backend, namespace, source: WatchSource::Ended, route: None, cluster: None, backlog, start: None, wants_progress: false }
+    }
+
+    /// Opens the watch at the backend's current destination.
+    fn open(&mut self, mut cursor: Cursor, avoids_member: bool) {
+        match self.backend.clone() {
+            ClientBackend::InProcess(member) => self.open_locally(&member, cursor),
+            ClientBackend::Remote(remote) => self.source = WatchSource::Remote(remote.watch(cursor, false)),
+            ClientBackend::Routed(router) => {
+                let route = router.route();
+                let is_avoided = avoids_member && self.route.as_ref().is_some_and(|last| Arc::ptr_eq(last, &route));
+                let cluster = route.remote.expected_cluster().unwrap_or_default();
+                if self.cluster.is_none() {
+                    self.cluster = Some(cluster);
+                    cursor.seen.cluster = cluster;
+                }
+                self.route = Some(route.clone());
+                // If the node has joined a restored cluster, the remote watch reports that.
+                match route.local().filter(|_| !is_avoided && self.cluster == Some(cluster)) {
+                    Some(member) => self.open_locally(member, cursor),
+                    None => {
+                        let is_notified = cursor.request.progress_notify;
+                        self.source = WatchSource::Remote(route.remote.watch(cursor, is_notified));
+                    }
+                }
+            }
+        }
+        if self.wants_progress {
+            self.request_progress();
+        }
+    }
+
+    fn open_locally(&mut self, member: &InProcess, cursor: Cursor) {
+        match InProcessWatch::new(member, &cursor.request) {
+            Ok((watch, revision)) => self.set_local(LocalWatch::new(LocalStore::Member(Box::new(watch)), cursor, revision)),
+            Err(err) if self.can_recover_from(&err) => self.open(cursor, true),
+            Err(Error::Stopped) => self.source = WatchSource::Stopped,
+            Err(err) => self.backlog.push(Err(err)),
+        }
+    }
+
+    fn set_local(&mut self, local: Box<LocalWatch>) {
+        self.start = local.cursor.start;
+        self.source = WatchSource::Local(local);
+    }
+
+    /// Moves the watch from its source to the backend's current destination.
+    fn reopen(&mut self, avoids_member: bool) {
+        let previous = std::mem::replace(&mut self.source, WatchSource::Ended);
+        let cursor = match &previous {
+            WatchSource::Local(local) => Some(local.cursor.clone()),
+            WatchSource::Remote(watch) => {
+                self.start = self.start.or_else(|| watch.started().now_or_never().flatten());
+                let (unread, cursor) = watch.remove();
+                self.backlog.append(unread);
+                cursor
+            }
+            WatchSource::Stopped | WatchSource::Ended => None,
+        };
+        if let Some(cursor) = cursor {
+            self.open(cursor, avoids_member);
+        }
+    }
+
+    /// Whether another server can take over after this error of the member in this process.
+    fn can_recover_from(&self, err: &Error) -> bool {
+        let (ClientBackend::Routed(router), Some(route)) = (&self.backend, &self.route) else { return false };
+        matches!(err, Error::Stopped | Error::Apply(ApplyError::Corrupt)) && router.can_fall_back(route)
+    }
+
+    async fn started(&mut self) -> Result<i64> {
+        while self.start.is_none()
+            && let WatchSource::Remote(watch) = &self.source
+        {
+            tokio::select! {
+                biased;
+                start = watch.started() => match start {
+                    Some(start) => self.start = Some(start),
+                    None => break,
+                },
+                () = replaced(&self.route) => self.reopen(false),
+            }
+        }
+        match self.start {
+            Some(start) => Ok(start),
+            // The watch has ended before it was created; its last message has the reason.
+            None => Err(self.next().await.err().unwrap_or(Error::Stopped)),
+        }
+    }
+
+    async fn next(&mut self) -> Result<Option<WatchMessage>> {
+        let message = self.receive().await;
+        match &message {
+            Ok(Some(WatchMessage::Progress { .. })) => self.wants_progress = false,
+            Ok(Some(WatchMessage::Events(_)) | None) => {}
+            Err(Error::Stopped) => self.source = WatchSource::Stopped,
+            Ok(Some(WatchMessage::Compacted { .. })) | Err(_) => self.source = WatchSource::Ended,
+        }
+        message
+    }
+
+    async fn receive(&mut self) -> Result<Option<WatchMessage>> {
+        loop {
+            if let Some(message) = self.backlog.pop() {
+                return message.map(Some);
+            }
+            let is_replaced = self.route.as_ref().is_some_and(|route| route.replaced.is_cancelled());
+            match &mut self.source {
+                WatchSource::Stopped => return Err(Error::Stopped),
+                WatchSource::Ended => return Ok(None),
+                _ if is_replaced => self.reopen(false),
+                WatchSource::Remote(watch) => {
+                    if self.start.is_none() {
+                        self.start = tokio::select! {
+                            biased;
+                            start = watch.started() => start,
+                            () = replaced(&self.route) => continue,
+                        };
+                    }
+                    tokio::select! {
+                        biased;
+                        message = watch.next() => return message.map(Some),
+                        () = replaced(&self.route) => {}
+                    }
+                }
+                WatchSource::Local(local) => {
+                    let message = tokio::select! {
+                        biased;
+                        message = local.next(&self.backend) => message,
+                        () = replaced(&self.route) => continue,
+                    };
+                    match message {
+                        Ok(Some(message)) => {
+                            let is_progress = matches!(message, WatchMessage::Progress { .. });
+                            let is_wanted = !is_progress || self.wants_progress || local.cursor.request.progress_notify;
+                            if local.cursor.advance(&message) && is_wanted {
+                                return Ok(Some(message));
+                            }
+                        }
+                        Ok(None) => self.reopen(false),
+                        Err(err) if self.can_recover_from(&err) => self.reopen(true),
+                        Err(err) => return Err(err),
+                    }
+                }
+            }
+        }
+    }
+
+    fn request_progress(&mut self) {
+        self.wants_progress = true;
+        match &mut self.source {
+            WatchSource::Local(local) => local.request_progress().into_iter().for_each(|message| self.backlog.push(Ok(message))),
+            WatchSource::Remote(watch) => watch.request_progress(),
+            WatchSource::Stopped | WatchSource::Ended => {}
+        }
+    }
+}
+
+/// Returns when a node has replaced this route.
+async fn replaced(route: &Option<Arc<Route>>) {
+    match route {
+        Some(route) => route.replaced.cancelled().await,
+        None => std::future::pending().await,
+    }
+}
+
+impl Source for Watch {
     type Item = WatchMessage;
 
     async fn next_item(&mut self) -> Result<Option<WatchMessage>> {
-        let message = match &mut self.source {
-            AnyWatch::Direct(watch) => watch.next().await?,
-            AnyWatch::Routed(watch) => watch.next().await?,
-            AnyWatch::Cached(watch) => watch.next().await?,
-        };
+        let message = self.next().await?;
         Ok(match &self.namespace {
             Some(namespace) => message.map(|message| namespace.strip_message(message)),
             None => message,
@@ -59,8 +302,24 @@ impl Source for NamespacedWatch {
 }
 
 impl Watcher {
-    pub(super) fn new(source: AnyWatch, namespace: Option<Namespace>) -> Self {
-        Watcher(Streamed::new(NamespacedWatch { source, namespace }))
+    /// Starts a watch whose keys include the namespace.
+    pub(super) fn new(backend: ClientBackend, namespace: Option<Namespace>, cursor: Cursor) -> Self {
+        let mut watch = Watch::new(backend, namespace);
+        watch.open(cursor, false);
+        Watcher(Streamed::new(watch))
+    }
+
+    /// As [`new`](Self::new), for a watch that a mirror's copy at `revision` serves first.
+    pub(super) fn cached(
+        backend: ClientBackend,
+        namespace: Option<Namespace>,
+        cursor: Cursor,
+        copy: Box<dyn CachedWatch>,
+        revision: i64,
+    ) -> Self {
+        let mut watch = Watch::new(backend, namespace);
+        watch.set_local(LocalWatch::new(LocalStore::Copy(copy), cursor, revision));
+        Watcher(Streamed::new(watch))
     }
 
     /// Waits until the watch is created, and returns its first revision. An in-process watch is created immediately; a remote watch of
@@ -71,11 +330,7 @@ impl Watcher {
     /// # Errors
     /// As [`next`](Self::next).
     pub async fn started(&mut self) -> Result<i64> {
-        match &mut self.0.source().source {
-            AnyWatch::Direct(watch) => watch.started().await,
-            AnyWatch::Routed(watch) => watch.started().await,
-            AnyWatch::Cached(watch) => Ok(watch.start()),
-        }
+        self.0.source().started().await
     }
 
     /// Waits for the next message; `None` after [`WatchMessage::Compacted`] or an error that ended the watch.
@@ -95,10 +350,6 @@ impl Watcher {
     /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, the notification may not arrive while the
     /// watch is catching up; in that case request it again.
     pub fn request_progress(&mut self) {
-        match &mut self.0.source().source {
-            AnyWatch::Direct(watch) => watch.request_progress(),
-            AnyWatch::Cached(watch) => watch.request_progress(),
-            AnyWatch::Routed(watch) => watch.request_progress(),
-        }
+        self.0.source().request_progress();
     }
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use harness::{Cluster, etcd_tools, eventually, free_addresses};
+use quorate::ErrorKind;
 use quorate::embed::{Access, Backend, EmbedConfig, Node};
 use rand::RngExt;
 
@@ -120,4 +121,29 @@ async fn users_are_managed_at_etcd() {
     let etcd = Etcd::new().await;
     crate::admin::check_users(&login(url(etcd.client), "root"), &login(url(etcd.client), "alice")).await;
     put(&remote(&[url(etcd.client)]), "a", "anyone may write again").await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn watches_on_one_stream_are_independent_at_etcd() {
+    let etcd = Etcd::new().await;
+    crate::watches::check_watches_are_independent(&remote(&[url(etcd.client)])).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn etcds_refusals_reach_the_callers_of_an_endpoint() {
+    let etcd = Etcd::new().await;
+    let admin = remote(&[url(etcd.client)]);
+    for user in ["root", "alice"] {
+        crate::admin::add_user(&admin, user, []).await;
+    }
+    admin.auth_enable().await.unwrap();
+    let (config, endpoint) = etcd.node_config("node");
+    let _node = Node::supervise(config).await.unwrap();
+    for alice in [etcd.client, endpoint].map(|address| login(url(address), "alice")) {
+        assert_eq!(within(alice.defragment()).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert_eq!(within(alice.hash_kv(0)).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+        assert!(within(alice.backup_to(&mut Vec::new())).await.unwrap_err().to_string().contains("permission denied"));
+    }
 }

@@ -20,6 +20,7 @@ mod restores;
 mod security;
 mod tenures;
 mod transactions;
+mod watches;
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::access::keep_checked;
 use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
-use crate::client::remote::seen_history::SeenHistory;
+use crate::client::resume::SeenHistory;
 use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
 use crate::error::{Error, Result};
 use crate::member::Member;

@@ -10,7 +10,6 @@ use tonic::{Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::connections::MemberConnection;
-use super::failure::classify;
 use super::{AuthChannel, RemoteBackend};
 use crate::api::methods::{self, Method};
 use crate::error::{Error, Result};
@@ -53,7 +52,8 @@ impl RemoteBackend {
             let request = request.map(|message| stream::iter([message]));
             ready(to).await?.streaming(request, path.clone(), ProstCodec::<RawMessage, RawMessage>::default()).await
         });
-        Ok(responses.await?.map_err(|status| classify(&status).into_error()).boxed())
+        let classify = self.classifier();
+        Ok(responses.await?.map_err(move |status| classify(&status).into_error()).boxed())
     }
 
     pub async fn move_leader(&self, request: MoveLeaderRequest) -> Result<()> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch::Receiver;
 
+use super::activity::Activity;
 use super::auth::channel::{AuthChannel, AuthConnector};
 use super::{RemoteOptions, Timers};
 use crate::config::Url;
@@ -18,6 +19,15 @@ pub(super) struct MemberConnection {
     pub channel: AuthChannel,
     /// Distinguishes this connection from earlier connections to the same endpoint.
     id: u64,
+    /// The last linearizable read on this connection. The member was up to date then.
+    pub confirmed: Activity,
+}
+
+impl MemberConnection {
+    /// As [`AuthChannel::observed`].
+    pub fn observed(&self, activity: &Activity) -> MemberConnection {
+        MemberConnection { url: self.url.clone(), channel: self.channel.observed(activity), id: self.id, confirmed: self.confirmed.clone() }
+    }
 }
 
 pub(super) struct Connections {
@@ -45,7 +55,7 @@ struct ConnectionState {
 impl ConnectionState {
     fn new_connection(&mut self, url: Url, channel: AuthChannel) -> MemberConnection {
         self.last_id += 1;
-        MemberConnection { url, channel, id: self.last_id }
+        MemberConnection { url, channel, id: self.last_id, confirmed: Activity::default() }
     }
 }
 

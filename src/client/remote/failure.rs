@@ -26,6 +26,23 @@ impl CallFailure {
     }
 }
 
+/// Whether the client has stopped decoding a response because it exceeds this limit. A server's own limit on requests is another number.
+pub(super) fn is_beyond_limit(status: &Status, bytes_max: usize) -> bool {
+    status.code() == Code::OutOfRange && status.message().ends_with(&format!("the limit is: {bytes_max} bytes"))
+}
+
+/// As [`classify`], for a proxy. etcd gives the code `Unknown` to every error that is missing from its table. Most of them are answers, so
+/// they go to the caller unchanged.
+pub(super) fn classify_forwarded(status: &Status) -> CallFailure {
+    const LOST_RESPONSES: [&str; 5] = ["context ", "raft", "protocol error", "grpc-status", "etcdserver: request timed out"];
+    let text = status.message();
+    let is_from_server = status.code() == Code::Unknown && std::error::Error::source(status).is_none();
+    if is_from_server && ApplyError::of_text(text).is_none() && !LOST_RESPONSES.iter().any(|lost| text.starts_with(lost)) {
+        return CallFailure::Final(Error::Refused { code: Code::Unknown as i32, message: text.into() });
+    }
+    classify(status)
+}
+
 pub(super) fn classify(status: &Status) -> CallFailure {
     if let Some(source) = std::error::Error::source(status) {
         let text = format!("{}: {source}", status.message());
@@ -36,7 +53,15 @@ pub(super) fn classify(status: &Status) -> CallFailure {
         };
     }
     let text = status.message();
-    match ApplyError::of_text(text) {
+    // The Maintenance service of etcd 3.5 does not translate the errors of its auth store.
+    let untranslated = match text {
+        "auth: permission denied" => Some(ApplyError::PermissionDenied),
+        "auth: invalid auth token" => Some(ApplyError::InvalidAuthToken),
+        "auth: revision in header is old" => Some(ApplyError::AuthOldRevision),
+        "auth: user name is empty" => Some(ApplyError::UserEmpty),
+        _ => None,
+    };
+    match untranslated.or_else(|| ApplyError::of_text(text)) {
         // The member returns these errors before it processes the request.
         Some(err @ (ApplyError::NoLeader | ApplyError::NotSupportedForLearner)) => return CallFailure::NotExecuted(err.into()),
         Some(err @ (ApplyError::InvalidAuthToken | ApplyError::AuthOldRevision | ApplyError::UserEmpty | ApplyError::PermissionDenied)) => {
@@ -134,11 +159,23 @@ mod tests {
             (Code::Unauthenticated, "etcdserver: invalid auth token", "unauthorized PermissionDenied"),
             (Code::InvalidArgument, "etcdserver: revision of auth store is old", "unauthorized PermissionDenied"),
             (Code::InvalidArgument, "etcdserver: user name is empty", "unauthorized PermissionDenied"),
+            (Code::Unknown, "auth: permission denied", "unauthorized PermissionDenied"),
             (Code::Unimplemented, "unknown service x", "final Unsupported"),
             (Code::FailedPrecondition, "this member belongs to another cluster: 7, and not 8", "not executed Unavailable"),
             (Code::FailedPrecondition, "something else", "final FailedPrecondition"),
         ] {
             assert_eq!(is(code, text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn proxy_passes_on_answers_without_a_code() {
+        for text in ["auth: permission denied", "mvcc: a new error"] {
+            let failure = classify_forwarded(&Status::unknown(text));
+            assert!(matches!(&failure, CallFailure::Final(Error::Refused { code: 2, message }) if message == text), "{failure:?}");
+        }
+        for text in ["context deadline exceeded", "raft proposal dropped", "etcdserver: request timed out"] {
+            assert!(matches!(classify_forwarded(&Status::unknown(text)), CallFailure::Unknown(_)), "{text}");
         }
     }
 

@@ -101,7 +101,8 @@ impl fmt::Debug for Secret {
 #[non_exhaustive]
 pub struct RemoteOptions {
     /// Timeout for a call, including all retries (default: 10 s). The server's own limit for a request is 7 s by default. Physical
-    /// compactions, defragmentation, hashes and backups have no timeout.
+    /// compactions, defragmentation, hashes and backups have no timeout. A response that has begun to arrive fails only if it pauses for
+    /// half of this time.
     pub request_timeout: Duration,
     /// Timeout for connecting to one endpoint, including TLS and the first HTTP/2 frame (default: 2 s).
     pub connect_timeout: Duration,

@@ -1,455 +1,352 @@
-//! A watch that survives the failure of connections and members.
+//! The stream that carries all watches of a client, and the task that connects it to their [`Engine`].
 //!
-//! Each watch has a task that reads its stream and tracks the next revision to deliver. If the stream breaks, the task recreates the watch
-//! on the next member, starting at that revision. Fragments are joined before they are delivered, so a failure between two fragments
-//! neither loses nor repeats events.
+//! A proxy has one such stream for each token of its callers. The task runs while any watch exists, and opens the stream again:
 //!
-//! # Invariants
-//! - No event with a revision below `next` is delivered, and no event at or above `next` is skipped.
-//! - `next` advances with the last delivered event or progress notification. It does not follow the header of a message with events,
-//!   because that header carries the current revision even if the member is still catching up.
-//! - Nothing from a stream is delivered before the store has passed the checks of the [`SeenHistory`].
+//! | when | at |
+//! |---|---|
+//! | it breaks, or the server is silent while a watch is being created | the next member |
+//! | its token is rejected | the same member, with a new token |
+//! | its member has fallen behind the store | the member that has answered instead |
+//!
+//! # Members that fall behind
+//! A member that has stopped applying keeps its streams open, and sends nothing. It also cannot serve a linearizable read. So the task
+//! makes such a read on the stream's connection, unless another call has just done so. If the read fails there and succeeds elsewhere, the
+//! stream moves. If it fails everywhere, the stream stays.
 
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use futures_util::stream;
-use tokio::sync::{mpsc, watch};
-use tonic::{Status, Streaming};
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{StreamExt, TryStreamExt};
+use http::HeaderValue;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
 
+use super::activity::Activity;
 use super::auth::{TOKEN_RETRIES_MAX, TokenVersion};
 use super::connections::MemberConnection;
 use super::failure::{CallFailure, classify};
-use super::seen_history::SeenHistory;
-use super::{RemoteBackend, with_leader};
-use crate::client::events::{EventKind, WatchEvent, WatchMessage, cancelled, decode};
+use super::{RemoteBackend, kv, with_leader};
+use crate::api::methods;
+use crate::api::watch::REPORT_REWINDS;
+use crate::client::RETRY_BACKOFF;
+use crate::client::events::WatchMessage;
+use crate::client::resume::{Cursor, Engine, HistoryCheck, Inbox, Reaction, WatchId};
 use crate::client::runtime::Task;
-use crate::client::{RETRY_BACKOFF, revision_of};
-use crate::error::{ApplyError, Error, ErrorKind, Result};
-use crate::proto::KeyValue;
+use crate::error::{Error, ErrorKind, Result};
 use crate::proto::etcdserverpb::watch_client::WatchClient;
-use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
-use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::event::EventType;
+use crate::proto::etcdserverpb::{RangeRequest, WatchRequest, WatchResponse};
 use crate::util::sync::lock;
 
-/// Maximum messages buffered for the caller. When full, the stream is not read, and the member buffers events as for any slow client.
-const MESSAGES_MAX: usize = 16;
-
-/// Maximum size of the events of one revision, with the previous values. They are delivered in one message, so all of them are in memory.
-/// The limit is large enough for a request that deletes every key. If the limit is exceeded, the watch fails with `ResponseTooLarge`.
-const REVISION_BYTES_MAX: usize = 1 << 30;
-
-/// Timeout for a member to create a watch. After that the next member is tried.
+/// How long a member may be silent while it owes the confirmation of a watch.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The pause between probes of the stream's member, and the timeout of one.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A linearizable read of at most this age replaces a probe. It exceeds the interval of a mirror's own reads.
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(6);
+
+/// After a stream that has lasted this long, the delays between attempts start again.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+
+/// Maximum requests waiting for the connection, and maximum history checks in flight. Further ones wait in the engine.
+const REQUESTS_MAX: usize = 256;
+const CHECKS_MAX: usize = 16;
+
+/// The streams of a client. The key is `None` for the client's own watches, and else holds the token of a proxy's caller.
+#[derive(Default)]
+pub(super) struct WatchStreams(Mutex<BTreeMap<Option<Option<HeaderValue>>, Weak<WatchStream>>>);
+
+struct WatchStream {
+    shared: Arc<SharedEngine>,
+    _task: Task,
+}
+
+#[derive(Default)]
+struct SharedEngine {
+    engine: Mutex<Engine>,
+    has_work: Notify,
+}
+
+impl SharedEngine {
+    /// Calls the engine for the owner of a watch, and wakes the task if necessary.
+    fn update<T>(&self, call: impl FnOnce(&mut Engine) -> T) -> T {
+        let mut engine = lock(&self.engine);
+        let deadline = engine.deadline();
+        let output = call(&mut engine);
+        if engine.has_work() || engine.deadline() != deadline {
+            self.has_work.notify_one();
+        }
+        output
+    }
+}
+
+/// One watch on a client's stream. Dropping it cancels the watch.
 pub(in crate::client) struct RemoteWatch {
-    messages: mpsc::Receiver<Result<WatchMessage>>,
-    /// Whether the final message has been received.
-    has_ended: bool,
-    /// Requests for progress notifications. A single queued request stands for any number of requests.
-    progress_requests: mpsc::Sender<()>,
-    started: watch::Receiver<Option<i64>>,
-    #[allow(dead_code, reason = "the task is aborted when this is dropped")]
-    task: Option<Task>,
+    stream: Arc<WatchStream>,
+    id: WatchId,
+}
+
+impl RemoteBackend {
+    /// Starts or continues a watch. If `is_notified` is set, it gets a progress notification every few seconds while the store changes.
+    pub(in crate::client) fn watch(&self, cursor: Cursor, is_notified: bool) -> RemoteWatch {
+        let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
+        let mut streams = lock(&self.shared.watch_streams.0);
+        let stream = streams.get(&caller).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let shared = Arc::<SharedEngine>::default();
+            let driver = Driver { remote: self.clone(), shared: shared.clone() };
+            let stream = Arc::new(WatchStream { shared, _task: Task::spawn(self.timers.runtime(), driver.run()) });
+            streams.retain(|_, stream| stream.strong_count() > 0);
+            streams.insert(caller, Arc::downgrade(&stream));
+            stream
+        });
+        RemoteWatch { id: stream.shared.update(|engine| engine.add(cursor, is_notified)), stream }
+    }
 }
 
 impl RemoteWatch {
-    pub fn start(remote: RemoteBackend, request: WatchCreateRequest, seen: SeenHistory) -> Self {
-        let runtime = remote.timers.runtime().clone();
-        let (task, mut watch) = WatchTask::new(remote, request, seen);
-        watch.task = Some(Task::spawn(&runtime, task.run()));
-        watch
+    /// As [`Engine::poll_start`].
+    pub async fn started(&self) -> Option<i64> {
+        poll_fn(|cx| lock(&self.stream.shared.engine).poll_start(self.id, cx.waker())).await
     }
 
-    /// The first revision, if the watch has been created.
-    pub fn start_revision(&self) -> Option<i64> {
-        *self.started.borrow()
+    /// As [`Engine::poll_next`].
+    pub async fn next(&self) -> Result<WatchMessage> {
+        // A caller that always finds a message must not starve other tasks.
+        tokio::task::consume_budget().await;
+        poll_fn(|cx| self.stream.shared.update(|engine| engine.poll_next(self.id, cx.waker()))).await
     }
 
-    pub async fn started(&mut self) -> Result<i64> {
-        if let Ok(start) = self.started.wait_for(Option::is_some).await {
-            return start.ok_or(Error::Stopped);
-        }
-        // The task exited before the watch was created; its last message has the reason.
-        match self.next().await? {
-            Some(message) => Err(Error::Failed(format!("received {message:?} before the watch was created"))),
-            None => Err(Error::Stopped),
-        }
+    pub fn request_progress(&self) {
+        self.stream.shared.update(|engine| engine.request_progress(self.id));
     }
 
-    pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
-        if self.has_ended {
-            return Ok(None);
-        }
-        match self.messages.recv().await {
-            Some(message) => {
-                self.has_ended = matches!(message, Err(_) | Ok(WatchMessage::Compacted { .. }));
-                message.map(Some)
-            }
-            // The task was cancelled with its runtime.
-            None => Err(Error::Stopped),
-        }
-    }
-
-    pub fn request_progress(&mut self) {
-        // If the channel is full, a request is pending already.
-        let _ = self.progress_requests.try_send(());
+    /// As [`Engine::remove`].
+    pub fn remove(&self) -> (Inbox, Option<Cursor>) {
+        self.stream.shared.update(|engine| engine.remove(self.id))
     }
 }
 
-struct WatchTask {
-    remote: RemoteBackend,
-    request: WatchCreateRequest,
-    /// The first revision that has not been delivered. 0 means the first revision after the watch is created.
-    next: i64,
-    seen: SeenHistory,
-    messages: mpsc::Sender<Result<WatchMessage>>,
-    progress_requests: mpsc::Receiver<()>,
-    started: watch::Sender<Option<i64>>,
-    /// Whether a progress notification was requested and has not arrived.
-    wants_progress: bool,
-    /// The events of the last revision of an incomplete message, held back because more events of that revision may follow. Limited to
-    /// [`REVISION_BYTES_MAX`].
-    pending: Vec<WatchEvent>,
-    pending_bytes: usize,
-    /// The token that the watch was created with.
-    token_version: Option<TokenVersion>,
-    /// Consecutive rejections of the token.
-    token_retries: u32,
-}
-
-/// The memory that an event uses.
-fn size_of_event(event: &WatchEvent) -> usize {
-    let size_of_kv = |kv: &KeyValue| kv.key.len() + kv.value.len();
-    size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)
+impl Drop for RemoteWatch {
+    fn drop(&mut self) {
+        self.remove();
+    }
 }
 
 /// Why a stream ended.
 enum StreamEnd {
-    /// The watch has ended, or was dropped.
-    Finished,
-    /// The watch has to be recreated on the next member.
+    /// No watch is left, or the member has fallen behind and the client is connected to another.
+    Closed,
     Broken(Error),
-    /// The watch has to be created again, because history that it has already delivered was compacted.
-    ReplayCompacted,
-    /// The token or the user was rejected.
+    /// The token was discarded.
+    NeedsToken,
+    /// The server has rejected the user for the whole stream.
     Unauthorized(Error),
+    Failed(Error),
 }
 
-impl WatchTask {
-    /// Returns the task, which the caller must spawn, and the watch that it feeds.
-    fn new(remote: RemoteBackend, request: WatchCreateRequest, seen: SeenHistory) -> (WatchTask, RemoteWatch) {
-        let (messages, message_receiver) = mpsc::channel(MESSAGES_MAX);
-        let (progress_sender, progress_requests) = mpsc::channel(1);
-        let (started, started_receiver) = watch::channel(None);
-        let task = WatchTask {
-            remote,
-            next: request.start_revision,
-            request,
-            seen,
-            messages,
-            progress_requests,
-            started,
-            wants_progress: false,
-            pending: Vec::new(),
-            pending_bytes: 0,
-            token_version: None,
-            token_retries: 0,
-        };
-        let watch = RemoteWatch {
-            messages: message_receiver,
-            has_ended: false,
-            progress_requests: progress_sender,
-            started: started_receiver,
-            task: None,
-        };
-        (task, watch)
-    }
-
-    async fn run(mut self) {
-        let mut backoff = RETRY_BACKOFF;
-        loop {
-            let err = match self.remote.connection().await {
-                Err(err) => err,
-                Ok(connection) => {
-                    let before = self.next;
-                    match self.follow(&connection).await {
-                        StreamEnd::Finished => return,
-                        StreamEnd::ReplayCompacted => continue,
-                        StreamEnd::Unauthorized(err) => {
-                            self.token_retries += 1;
-                            let version = self.token_version.filter(|_| self.token_retries <= TOKEN_RETRIES_MAX);
-                            if !version.is_some_and(|version| connection.channel.invalidate_token(version, &err)) {
-                                self.finish(Err(err)).await;
-                                return;
-                            }
-                            err
-                        }
-                        StreamEnd::Broken(err) => {
-                            self.remote.shared.connections.discard(&connection);
-                            if self.next > before {
-                                backoff.reset();
-                            }
-                            err
-                        }
-                    }
-                }
-            };
-            tracing::debug!(error = %err, next = self.next, "recreating a watch");
-            let pause = self.remote.timers.sleep(backoff.next_jittered());
-            tokio::select! {
-                paused = pause => if paused.is_err() { return },
-                () = self.messages.closed() => return,
-            }
-        }
-    }
-
-    /// Creates the watch on a member, and delivers its messages.
-    async fn follow(&mut self, connection: &MemberConnection) -> StreamEnd {
-        self.pending.clear();
-        self.pending_bytes = 0;
-        let (requests, receiver) = mpsc::channel(2);
-        let timers = self.remote.timers.clone();
-        let created = timers.timeout(Some(CREATE_TIMEOUT), self.create(connection, &requests, receiver)).await;
-        let mut responses = match created {
-            Ok(Ok(responses)) => responses,
-            Ok(Err(status)) => return self.stream_error(&status).await,
-            Err(Error::Timeout) => return StreamEnd::Broken(Error::Timeout),
-            // The runtime is shutting down. Without a final message the caller gets `Stopped`.
-            Err(_) => return StreamEnd::Finished,
-        };
-        loop {
-            tokio::select! {
-                biased;
-                () = self.messages.closed() => return StreamEnd::Finished,
-                Some(()) = self.progress_requests.recv() => {
-                    self.wants_progress = true;
-                    request_progress(&requests);
-                }
-                response = responses.message() => match response {
-                    Ok(Some(response)) => if let Some(end) = self.handle(response, &requests).await {
-                        return end;
-                    },
-                    Ok(None) => return StreamEnd::Broken(Error::Unavailable("the watch stream was closed".into())),
-                    Err(status) => return self.stream_error(&status).await,
-                }
-            }
-        }
-    }
-
-    async fn create(
-        &mut self,
-        connection: &MemberConnection,
-        requests: &mpsc::Sender<WatchRequest>,
-        receiver: mpsc::Receiver<WatchRequest>,
-    ) -> Result<Streaming<WatchResponse>, Status> {
-        self.token_version = Some(connection.channel.authenticate().await?);
-        let start_revision = self.seen.replay_from(self.next);
-        let create = WatchCreateRequest { start_revision, watch_id: 0, fragment: true, ..self.request.clone() };
-        // The channel is new, so there is space.
-        let _ = requests.try_send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
-        let requests = stream::unfold(receiver, |mut requests| async move { requests.recv().await.map(|request| (request, requests)) });
-        let mut client = WatchClient::new(connection.channel.clone()).max_decoding_message_size(usize::MAX);
-        let mut request = with_leader(requests);
-        request.metadata_mut().insert(crate::api::watch::REPORT_REWINDS, tonic::metadata::AsciiMetadataValue::from_static("true"));
-        Ok(client.watch(request).await?.into_inner())
-    }
-
-    /// Ends the watch if the error is definitive; otherwise reports why the stream must be recreated.
-    async fn stream_error(&self, status: &Status) -> StreamEnd {
-        match classify(status) {
-            CallFailure::Final(err) => self.finish(Err(err)).await,
+impl From<Status> for StreamEnd {
+    fn from(status: Status) -> Self {
+        match classify(&status) {
+            CallFailure::Final(err) => StreamEnd::Failed(err),
             CallFailure::Unauthorized(err) => StreamEnd::Unauthorized(err),
             CallFailure::NotExecuted(err) | CallFailure::Unknown(err) => StreamEnd::Broken(err),
         }
     }
+}
 
-    /// Delivers the last message.
-    async fn finish(&self, last: Result<WatchMessage>) -> StreamEnd {
-        let _ = self.messages.send(last).await;
-        StreamEnd::Finished
+struct Driver {
+    remote: RemoteBackend,
+    shared: Arc<SharedEngine>,
+}
+
+/// The task also ends if its runtime shuts down.
+impl Drop for Driver {
+    fn drop(&mut self) {
+        lock(&self.shared.engine).stop();
     }
+}
 
-    async fn handle(&mut self, response: WatchResponse, requests: &mpsc::Sender<WatchRequest>) -> Option<StreamEnd> {
-        let revision = revision_of(&response.header);
-        if response.canceled {
-            // A cancellation with a reason comes from a test server, and does not mean that the replayed history was compacted.
-            let is_replayed = (self.seen.replay_from(self.next) + 1..=self.next).contains(&response.compact_revision);
-            return Some(if is_replayed && response.cancel_reason.is_empty() {
-                self.seen.quiet_after = response.compact_revision - 1;
-                StreamEnd::ReplayCompacted
-            } else if response.compact_revision > 0 {
-                self.finish(Ok(WatchMessage::Compacted { revision: response.compact_revision })).await
-            } else {
-                match cancelled(response.created, response.cancel_reason) {
-                    err if err.kind() == ErrorKind::PermissionDenied => StreamEnd::Unauthorized(err),
-                    err => self.finish(Err(err)).await,
+impl Driver {
+    async fn run(self) {
+        let timers = &self.remote.timers;
+        let mut backoff = RETRY_BACKOFF;
+        let mut token_retries = 0;
+        loop {
+            while !lock(&self.shared.engine).is_active() {
+                if timers.timeout(None, self.shared.has_work.notified()).await.is_err() {
+                    return;
                 }
-            });
-        }
-        if response.created {
-            self.remote.note_revision(&response.header);
-            self.token_retries = 0;
-            if self.next == 0 {
-                self.next = revision + 1;
             }
-            let divergence = self.seen.find_divergence(&self.remote, &self.request).await;
-            let next = self.next;
-            self.started.send_if_modified(|started| started.is_none() && started.replace(next).is_none());
-            match divergence {
-                Ok(None) => self.seen.record_start(next, revision),
-                Ok(Some(revision)) => return Some(self.finish_restored(revision).await),
-                Err(err) if err.kind() == ErrorKind::PermissionDenied => return Some(StreamEnd::Unauthorized(err)),
-                Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
-                Err(err) => return Some(self.finish(Err(err)).await),
+            let began = Instant::now();
+            let needs_pause = match self.remote.connection().await {
+                Ok(connection) => self.connect(&connection, &mut token_retries).await,
+                Err(err) => {
+                    tracing::debug!(error = %err, "failed to connect for watches");
+                    true
+                }
+            };
+            lock(&self.shared.engine).restart();
+            if began.elapsed() > STABLE_AFTER {
+                backoff.reset();
             }
-            self.seen.cluster = response.header.map_or(0, |header| header.cluster_id);
-            if self.wants_progress {
-                request_progress(requests);
+            if timers.check().is_err() || (needs_pause && timers.sleep(backoff.next_jittered()).await.is_err()) {
+                return;
             }
-            return None;
-        }
-        if response.events.is_empty() && self.pending.is_empty() && !response.fragment {
-            self.next = self.next.max(revision + 1);
-            self.wants_progress = false;
-            return self.deliver(WatchMessage::Progress { revision }).await;
-        }
-        let events = match response.events.iter().map(decode_event).collect::<Result<Vec<_>>>() {
-            Ok(events) => events,
-            Err(err) => return Some(self.finish(Err(err)).await),
-        };
-        if !self.check_replayed(&events) {
-            return Some(self.finish_restored(revision).await);
-        }
-        match self.complete_revisions(events, response.fragment) {
-            Ok(events) if events.is_empty() => None,
-            Ok(events) => self.deliver(WatchMessage::Events(events)).await,
-            Err(err) => Some(self.finish(Err(err)).await),
         }
     }
 
-    /// Ends the watch because the store was restored from a backup. `revision` is the store's current revision.
-    async fn finish_restored(&self, revision: i64) -> StreamEnd {
-        tracing::warn!(seen = self.seen.revision, revision, "a watch has ended because the store was restored from a backup");
+    /// Serves the watches with one stream. Returns whether to pause before the next.
+    async fn connect(&self, connection: &MemberConnection, token_retries: &mut u32) -> bool {
+        let (token, end) = match self.remote.authenticate(connection, CREATE_TIMEOUT).await {
+            Ok(Ok(token)) => (Some(token), self.follow(connection, token, token_retries).await),
+            Ok(Err(err)) | Err(err @ Error::Stopped) => (None, StreamEnd::Broken(err)),
+            Err(err) => (None, StreamEnd::Failed(err)),
+        };
+        let has_new_token = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
+        match end {
+            StreamEnd::Closed => return false,
+            StreamEnd::NeedsToken => {}
+            StreamEnd::Broken(err) => {
+                tracing::debug!(endpoint = %connection.url, error = %err, "the watch stream broke");
+                self.remote.shared.connections.discard(connection);
+            }
+            StreamEnd::Unauthorized(err) if *token_retries < TOKEN_RETRIES_MAX && has_new_token(&err) => *token_retries += 1,
+            StreamEnd::Unauthorized(err) | StreamEnd::Failed(err) => {
+                *token_retries = 0;
+                lock(&self.shared.engine).fail(&err);
+            }
+        }
+        true
+    }
+
+    async fn follow(&self, connection: &MemberConnection, token: TokenVersion, token_retries: &mut u32) -> StreamEnd {
+        let activity = Activity::default();
+        let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
+        let mut client = WatchClient::new(connection.channel.observed(&activity)).max_decoding_message_size(usize::MAX);
+        let mut request = with_leader(stream::poll_fn(move |cx| queue.poll_recv(cx)));
+        request.metadata_mut().insert(REPORT_REWINDS, AsciiMetadataValue::from_static("true"));
+        // etcd sends the headers only with its first response, so requests must flow while the call is pending.
+        let mut responses = pin!(stream::once(async move { client.watch(request).await.map(tonic::Response::into_inner) }).try_flatten());
+        let mut probing = pin!(self.until_behind(connection));
+        let mut checks = FuturesUnordered::new();
+        loop {
+            let now = Instant::now();
+            let (is_creating, retry_at) = {
+                let mut engine = lock(&self.shared.engine);
+                if !engine.is_active() {
+                    return StreamEnd::Closed;
+                }
+                if !engine.is_creating() {
+                    activity.record();
+                }
+                while let Ok(permit) = requests.try_reserve()
+                    && let Some(request) = engine.next_request(now)
+                {
+                    permit.send(WatchRequest { request_union: Some(request) });
+                }
+                while checks.len() < CHECKS_MAX
+                    && let Some((ids, check)) = engine.next_check()
+                {
+                    checks.push(self.check(ids, check));
+                }
+                (engine.is_creating(), engine.deadline())
+            };
+            let is_blocked = requests.capacity() == 0;
+            let silent_at = activity.last().filter(|_| is_creating).map(|last| last + CREATE_TIMEOUT);
+            // A closed queue means that the call is ending, so there is nothing to retry.
+            let wake_at = retry_at.filter(|_| !is_blocked && !requests.is_closed()).into_iter().chain(silent_at).min();
+            let end = tokio::select! {
+                biased;
+                end = &mut probing => Some(end),
+                Some((ids, divergence)) = checks.next() => self.finish_check(ids, divergence),
+                response = responses.next() => match response {
+                    Some(Ok(response)) => {
+                        *token_retries = 0;
+                        // The connection may have many responses buffered; let their callers read them.
+                        tokio::task::consume_budget().await;
+                        self.receive(response, connection, token)
+                    }
+                    Some(Err(status)) => Some(status.into()),
+                    None => Some(StreamEnd::Broken(Error::Unavailable("the watch stream was closed".into()))),
+                },
+                () = self.shared.has_work.notified() => None,
+                Ok(_) = requests.reserve(), if is_blocked => None,
+                slept = self.remote.timers.sleep(wake_at.map_or(Duration::ZERO, |at| at - now)), if wake_at.is_some() => {
+                    let is_silent = is_creating && !activity.is_within(CREATE_TIMEOUT);
+                    slept.err().or(is_silent.then_some(Error::Timeout)).map(StreamEnd::Broken)
+                }
+            };
+            if let Some(end) = end {
+                return end;
+            }
+        }
+    }
+
+    fn receive(&self, response: WatchResponse, connection: &MemberConnection, token: TokenVersion) -> Option<StreamEnd> {
+        self.remote.note_revision(&response.header);
+        let mut engine = lock(&self.shared.engine);
+        match engine.receive(response) {
+            Reaction::Continue => {}
+            Reaction::Restored(revision) => self.note_restore(revision),
+            Reaction::Unauthorized { error, rejections, .. }
+                if rejections <= TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token, &error) =>
+            {
+                return Some(StreamEnd::NeedsToken);
+            }
+            Reaction::Unauthorized { watch, error, .. } => engine.end(watch, Err(error)),
+        }
+        None
+    }
+
+    async fn check(&self, ids: Vec<WatchId>, check: HistoryCheck) -> (Vec<WatchId>, Result<Option<i64>>) {
+        (ids, check.find_divergence(|request| self.remote.range(request, usize::MAX)).await)
+    }
+
+    fn finish_check(&self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) -> Option<StreamEnd> {
+        match divergence {
+            Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
+            Ok(Some(revision)) => self.note_restore(revision),
+            _ => {}
+        }
+        lock(&self.shared.engine).finish_check(ids, divergence);
+        None
+    }
+
+    fn note_restore(&self, revision: i64) {
+        tracing::warn!(revision, "watches have ended because the store was restored from a backup");
         lock(&self.remote.shared.header).revision = revision;
-        self.finish(Ok(WatchMessage::Compacted { revision })).await
     }
 
-    /// Returns whether the events below `next` agree with the history that the watch has seen.
-    fn check_replayed(&mut self, events: &[WatchEvent]) -> bool {
-        let replayed = &events[..events.partition_point(|event| event.kv.mod_revision < self.next)];
-        let is_known = replayed.last().is_none_or(|last| last.kv.mod_revision <= self.seen.quiet_after.max(self.seen.listed));
-        self.seen.record_events(replayed);
-        is_known
-    }
-
-    /// Buffers the events that were not delivered yet, and returns the events of all complete revisions. If the message continues in
-    /// another fragment, its last revision may be incomplete.
-    fn complete_revisions(&mut self, events: Vec<WatchEvent>, is_continued: bool) -> Result<Vec<WatchEvent>> {
-        for event in events.into_iter().filter(|event| event.kv.mod_revision >= self.next) {
-            self.pending_bytes += size_of_event(&event);
-            self.pending.push(event);
-        }
-        let complete = match self.pending.last().map(|last| last.kv.mod_revision) {
-            // The events are sorted by revision.
-            Some(last) if is_continued => self.pending.partition_point(|event| event.kv.mod_revision < last),
-            _ => self.pending.len(),
-        };
-        let rest = self.pending.split_off(complete);
-        let events = std::mem::replace(&mut self.pending, rest);
-        self.pending_bytes = self.pending_bytes.saturating_sub(events.iter().map(size_of_event).sum());
-        if self.pending_bytes > REVISION_BYTES_MAX {
-            return Err(ApplyError::ResponseTooLarge.into());
-        }
-        if let Some(last) = events.last() {
-            self.next = last.kv.mod_revision + 1;
-        }
-        Ok(events)
-    }
-
-    async fn deliver(&mut self, message: WatchMessage) -> Option<StreamEnd> {
-        self.seen.record(&message);
-        if message.revision() >= self.seen.listed {
-            // The events before the listing have all been replayed.
-            self.seen.listed = 0;
-        }
-        self.messages.send(Ok(message)).await.err().map(|_| StreamEnd::Finished)
-    }
-}
-
-fn decode_event(event: &Event) -> Result<WatchEvent> {
-    let kv = decode(event.kv.as_ref().ok_or_else(|| Error::Failed("received an event without a key".into()))?)?;
-    let kind = if event.r#type == EventType::Delete as i32 { EventKind::Delete } else { EventKind::Put };
-    Ok(WatchEvent { kind, kv, prev_kv: event.prev_kv.as_ref().map(decode).transpose()? })
-}
-
-fn request_progress(requests: &mpsc::Sender<WatchRequest>) {
-    // If the channel is full, a request is pending already.
-    let _ = requests.try_send(WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::remote::RemoteOptions;
-    use crate::client::runtime::RuntimeShutdown;
-    use crate::config::Url;
-
-    fn event(revision: i64, key: &'static str) -> WatchEvent {
-        let kv = KeyValue { key: key.into(), mod_revision: revision, ..KeyValue::default() };
-        WatchEvent { kind: EventKind::Put, kv, prev_kv: None }
-    }
-
-    /// A task that does not run, and its watch.
-    fn task(next: i64) -> (WatchTask, RemoteWatch) {
-        let remote = RemoteBackend::new(Vec::<Url>::new().into(), RemoteOptions::default(), RuntimeShutdown::default()).unwrap();
-        WatchTask::new(remote, WatchCreateRequest { start_revision: next, ..WatchCreateRequest::default() }, SeenHistory::default())
-    }
-
-    #[tokio::test]
-    async fn fragments_are_joined_by_revision() {
-        let (mut task, _watch) = task(5);
-        let revisions = |events: Vec<WatchEvent>| events.iter().map(|event| event.kv.mod_revision).collect::<Vec<_>>();
-        // A revision that was delivered before, and the beginning of an incomplete one.
-        let events = task.complete_revisions(vec![event(4, "a"), event(5, "a"), event(6, "a"), event(7, "a")], true).unwrap();
-        assert_eq!((revisions(events), task.next, task.pending.len()), (vec![5, 6], 7, 1));
-        let events = task.complete_revisions(vec![event(7, "b")], true).unwrap();
-        assert_eq!((revisions(events), task.next, task.pending.len()), (vec![], 7, 2));
-        let events = task.complete_revisions(vec![event(7, "c"), event(8, "a")], true).unwrap();
-        assert_eq!((revisions(events), task.next, task.pending.len()), (vec![7, 7, 7], 8, 1));
-        let events = task.complete_revisions(vec![event(8, "b")], false).unwrap();
-        assert_eq!((revisions(events), task.next, task.pending_bytes), (vec![8, 8], 9, 0));
-        // More than the limit for one revision.
-        assert!(task.complete_revisions(vec![event(9, "a")], true).unwrap().is_empty());
-        task.pending_bytes += REVISION_BYTES_MAX;
-        let refused = task.complete_revisions(vec![event(9, "b")], true).unwrap_err();
-        assert!(matches!(refused, Error::Apply(ApplyError::ResponseTooLarge)), "{refused}");
-    }
-
-    #[tokio::test]
-    async fn cancellations_are_classified() {
-        let cases = [
-            (true, "mvcc: watcher range is empty", "Config"),
-            (true, "etcdserver: permission denied", "unauthorized"),
-            (true, "rpc error: code = PermissionDenied desc = etcdserver: permission denied", "unauthorized"),
-            (true, "etcdserver: mvcc: required revision is a future revision", "Apply"),
-            (false, "etcdserver: corrupt cluster", "Apply"),
-            (false, "the server has had enough", "Refused"),
-            (false, "", "Refused"),
-        ];
-        for (created, reason, expected) in cases {
-            let (mut task, mut watch) = task(1);
-            let (requests, _receiver) = mpsc::channel(2);
-            let response = WatchResponse { created, canceled: true, cancel_reason: reason.into(), ..WatchResponse::default() };
-            let end = task.handle(response, &requests).await;
-            if expected == "unauthorized" {
-                assert!(matches!(end, Some(StreamEnd::Unauthorized(Error::Apply(ApplyError::PermissionDenied)))), "{reason}");
-                continue;
+    /// Probes the stream's member, and keeps idle watches current. Returns if another member serves the read that this one cannot.
+    async fn until_behind(&self, connection: &MemberConnection) -> StreamEnd {
+        let remote = &self.remote;
+        loop {
+            if let Err(err) = remote.timers.sleep(PROBE_INTERVAL).await {
+                return StreamEnd::Broken(err);
             }
-            assert!(matches!(end, Some(StreamEnd::Finished)));
-            let error = format!("{:?}", watch.next().await.unwrap_err());
-            assert!(error.starts_with(expected), "{reason}: {error}");
+            let key = lock(&self.shared.engine).watched_key();
+            if let Some(key) = key.filter(|_| !connection.confirmed.is_within(CONFIRMATION_AGE_MAX)) {
+                let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+                let send = |to, request| async move { kv(to).range(request).await };
+                match remote.attempt(methods::RANGE.kind, connection, &request, Instant::now() + PROBE_TIMEOUT, send).await {
+                    Ok(Ok(response)) => remote.note_revision(&response.header),
+                    // The failed attempt has made the client leave this connection.
+                    Ok(Err(err)) if !remote.range(request, usize::MAX).await.is_err_and(|err| err.is_transient()) => {
+                        tracing::warn!(endpoint = %connection.url, error = %err, "a member has fallen behind the store; moving its watches");
+                        return StreamEnd::Closed;
+                    }
+                    Ok(Err(_)) | Err(_) => {}
+                }
+            }
+            self.shared.update(|engine| engine.refresh(remote.revision()));
         }
     }
 }

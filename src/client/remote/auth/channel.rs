@@ -3,15 +3,17 @@
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use http::{HeaderName, HeaderValue, Request, Response};
+use http_body_util::BodyExt;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::Channel;
 
 use super::Credentials;
 use crate::channel::ChannelConnector;
+use crate::client::remote::activity::Activity;
 use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
 use crate::config::Url;
 use crate::error::Result;
@@ -47,9 +49,15 @@ pub(crate) struct AuthChannel {
     pub(super) credentials: Credentials,
     cluster: Option<HeaderValue>,
     forwarded: Option<Forwarded>,
+    activity: Option<Activity>,
 }
 
 impl AuthChannel {
+    /// Returns a handle that records when bytes of its responses arrive.
+    pub(in crate::client::remote) fn observed(&self, activity: &Activity) -> AuthChannel {
+        AuthChannel { activity: Some(activity.clone()), ..self.clone() }
+    }
+
     /// Replaces this handle's own credentials with those of a caller.
     pub(in crate::client::remote) fn forward(&mut self, caller: Forwarded) {
         (self.credentials, self.forwarded) = (Credentials::new("", &Default::default()), Some(caller));
@@ -108,14 +116,14 @@ impl AuthConnector {
     }
 
     fn authenticated(&self, channel: Channel) -> AuthChannel {
-        AuthChannel { channel, credentials: self.credentials.clone(), cluster: self.cluster.clone(), forwarded: None }
+        AuthChannel { channel, credentials: self.credentials.clone(), cluster: self.cluster.clone(), forwarded: None, activity: None }
     }
 }
 
 impl Service<Request<Body>> for AuthChannel {
     type Response = Response<Body>;
     type Error = tonic::transport::Error;
-    type Future = <Channel as Service<Request<Body>>>::Future;
+    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         self.channel.poll_ready(cx)
@@ -131,6 +139,12 @@ impl Service<Request<Body>> for AuthChannel {
         if let Some(cluster) = &self.cluster {
             request.headers_mut().insert(CLUSTER, cluster.clone());
         }
-        self.channel.call(request)
+        let response = self.channel.call(request);
+        let Some(activity) = self.activity.clone() else { return response.boxed() };
+        let record = move |frame| {
+            activity.record();
+            frame
+        };
+        response.map_ok(|response| response.map(|body| Body::new(body.map_frame(record)))).boxed()
     }
 }

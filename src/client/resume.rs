@@ -1,0 +1,23 @@
+//! How watches resume. Nothing here does I/O or reads a clock.
+//!
+//! ```text
+//! Watcher ──> a member in this process, or a mirror's copy      sources that do not resume
+//!         ──> Engine ──> one gRPC stream for all watches
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | `cursor` | the position of one watch |
+//! | `history` | the detection of a restore |
+//! | `engine` | the watches of one client on one stream, and their move to the next stream |
+//!
+//! # Invariants
+//! - A watch has exactly one [`Cursor`]. It moves with the watch from source to source, and is all that a source needs to continue.
+
+mod cursor;
+mod engine;
+mod history;
+
+pub(super) use cursor::Cursor;
+pub(super) use engine::{Engine, Inbox, Reaction, WatchId};
+pub(super) use history::{HistoryCheck, Origin, SeenHistory};

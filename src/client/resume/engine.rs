@@ -1,0 +1,588 @@
+//! The watches of one client, multiplexed on one stream of a remote member.
+//!
+//! The [driver](crate::client::remote::watch) sends the engine's requests, runs its history checks, and passes on the responses. When the
+//! stream breaks, the driver [starts another](Engine::restart), and all watches continue there.
+//!
+//! ```text
+//! add, restart ──> Waiting ── history check ──> Creating ──> Open ── an error, or Compacted ──> Ended
+//!                     └────── inbox read ────── Paused <── inbox full
+//! ```
+//!
+//! # Invariants
+//! - Each event is delivered once, and none is skipped. Fragments are joined first, so a failure between two of them loses nothing.
+//! - A watch that has seen some history is created on a new stream only after the store has passed its [check](super::history).
+//! - The stream is always read. A watch whose caller does not read is cancelled at the server, and later created again at its position, so
+//!   it delays no other watch.
+//! - No watch prevents progress responses for long. Servers send none while a watch of the stream starts in the future, or has been
+//!   compacted and not cancelled.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::{Poll, Waker};
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::cursor::Cursor;
+use super::history::{HistoryCheck, Origin};
+use crate::client::events::{WatchMessage, cancelled, decode_event};
+use crate::client::{first_key, revision_of};
+use crate::error::{ApplyError, Error, ErrorKind, Result};
+use crate::mvcc::watch::NO_WATCH;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchResponse};
+
+mod inbox;
+mod progress;
+#[cfg(test)]
+mod tests;
+
+use inbox::Fragments;
+pub(in crate::client) use inbox::Inbox;
+use progress::ProgressRequests;
+
+/// Maximum size of the unread events of one watch, and of all watches. A watch that receives more is paused until its caller has read them.
+const INBOX_BYTES_MAX: usize = 4 << 20;
+const TOTAL_BYTES_MAX: usize = 256 << 20;
+
+/// Maximum create requests in flight. Further watches wait. The limit is high, because watches that arrive together share the server's
+/// scan of the history.
+const CREATIONS_MAX: usize = 65_536;
+
+/// The first watch ID that is requested. A server that ignores requested IDs does not choose it.
+const FIRST_STREAM_ID: i64 = 1 << 40;
+
+pub(in crate::client) type WatchId = u64;
+
+/// The driver's next step after a response.
+#[derive(Debug)]
+pub(in crate::client) enum Reaction {
+    Continue,
+    /// The store was restored from a backup, and has this revision.
+    Restored(i64),
+    /// The server has rejected the stream's user for one watch. The driver [ends](Engine::end) the watch, or restarts with a new token.
+    Unauthorized {
+        watch: WatchId,
+        error: Error,
+        rejections: u32,
+    },
+}
+
+#[derive(Default)]
+pub(in crate::client) struct Engine {
+    watches: BTreeMap<WatchId, Watch>,
+    last_id: WatchId,
+    /// The number of watches that have not ended.
+    active: usize,
+    unread_bytes: usize,
+    stream: StreamState,
+    is_stopped: bool,
+}
+
+struct Watch {
+    cursor: Cursor,
+    state: State,
+    inbox: Inbox,
+    waker: Option<Waker>,
+    /// Whether the caller gets the engine's periodic progress.
+    is_notified: bool,
+    /// The serial number of the first progress request that follows the caller's.
+    wants_progress: Option<u64>,
+    /// Consecutive rejections of the user.
+    rejections: u32,
+}
+
+enum State {
+    /// The watch is being checked, or is due to be created.
+    Waiting,
+    Creating,
+    Open(Box<OpenWatch>),
+    Paused,
+    Ended,
+}
+
+/// A watch that the server has confirmed.
+struct OpenWatch {
+    stream_id: i64,
+    /// The server's revision at the creation.
+    created_at: i64,
+    /// The first revision that the server sends.
+    start: i64,
+    /// The watch's position at the creation. Earlier events are replayed ones.
+    floor: i64,
+    /// See [`ProgressRequests::horizon`].
+    progress_horizon: u64,
+    fragments: Fragments,
+}
+
+/// A create request in flight.
+struct Creation {
+    watch: WatchId,
+    requested_id: i64,
+    /// The first revision that the watch needs, or 0.
+    start: i64,
+    /// Whether the request asks for current changes instead, because `start` was in the future.
+    is_from_now: bool,
+    progress_horizon: u64,
+}
+
+/// The state that is lost with a stream. Its queues hold at most one entry per watch.
+#[derive(Default)]
+struct StreamState {
+    number: u64,
+    /// The watches that wait for a check, by origin and cluster. A watch of unknown origin has a group of its own.
+    unchecked: BTreeMap<(Origin, u64, WatchId), Vec<WatchId>>,
+    /// The watches to create, each with its [`Creation::is_from_now`].
+    unsent: VecDeque<(WatchId, bool)>,
+    creations: VecDeque<Creation>,
+    requested_ids: i64,
+    /// Whether the server uses requested IDs. Only such servers are known to confirm creations in order; etcd's proxy does neither.
+    is_pipelined: bool,
+    open: BTreeMap<i64, WatchId>,
+    cancellations: VecDeque<i64>,
+    /// The open watches that started after the server's revision.
+    future: BTreeSet<WatchId>,
+    /// The open watches whose callers wait for progress.
+    wanting: BTreeSet<WatchId>,
+    progress: ProgressRequests,
+    /// The store's revision at the last refresh, whether its request is unsent, and whether the next response advances all watches.
+    refreshed_at: i64,
+    is_refresh_unsent: bool,
+    is_refreshing: bool,
+    /// The highest revision in a response, and the last compaction that one has reported.
+    revision: i64,
+    compacted: i64,
+}
+
+/// The calls of a watch's owner.
+impl Engine {
+    pub fn add(&mut self, cursor: Cursor, is_notified: bool) -> WatchId {
+        self.last_id += 1;
+        let inbox = Inbox::default();
+        let watch = Watch { cursor, state: State::Waiting, inbox, waker: None, is_notified, wants_progress: None, rejections: 0 };
+        self.stream.admit(self.last_id, &watch.cursor);
+        self.watches.insert(self.last_id, watch);
+        self.active += 1;
+        self.last_id
+    }
+
+    /// Removes a watch. Returns its unread messages, and the cursor after them unless the watch has ended.
+    pub fn remove(&mut self, id: WatchId) -> (Inbox, Option<Cursor>) {
+        let is_active = self.close(id, State::Ended);
+        let Some(watch) = self.watches.remove(&id) else { return Default::default() };
+        self.unread_bytes -= watch.inbox.bytes();
+        (watch.inbox, is_active.then_some(watch.cursor))
+    }
+
+    /// The first revision, once the watch is created; `None` if the watch has ended before that, or the engine has stopped.
+    pub fn poll_start(&mut self, id: WatchId, waker: &Waker) -> Poll<Option<i64>> {
+        let Some(watch) = self.watches.get_mut(&id) else { return Poll::Ready(None) };
+        if watch.cursor.start.is_some() || matches!(watch.state, State::Ended) || self.is_stopped {
+            return Poll::Ready(watch.cursor.start);
+        }
+        watch.waker = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// The next message of a watch that has not returned its last one.
+    pub fn poll_next(&mut self, id: WatchId, waker: &Waker) -> Poll<Result<WatchMessage>> {
+        let Some(watch) = self.watches.get_mut(&id) else { return Poll::Ready(Err(Error::Stopped)) };
+        let before = watch.inbox.bytes();
+        let message = watch.inbox.pop();
+        self.unread_bytes -= before - watch.inbox.bytes();
+        if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 {
+            watch.state = State::Waiting;
+            if watch.cursor.seen.origin == Origin::Stream(self.stream.number) {
+                self.stream.unsent.push_back((id, false));
+            } else {
+                self.stream.admit(id, &watch.cursor);
+            }
+        }
+        match message {
+            Some(message) => Poll::Ready(message),
+            None if self.is_stopped => Poll::Ready(Err(Error::Stopped)),
+            None => {
+                watch.waker = Some(waker.clone());
+                Poll::Pending
+            }
+        }
+    }
+
+    pub fn request_progress(&mut self, id: WatchId) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        watch.wants_progress.get_or_insert(self.stream.progress.sent + 1);
+        if matches!(watch.state, State::Open(_)) {
+            self.stream.wanting.insert(id);
+        }
+    }
+}
+
+/// The calls of the driver.
+impl Engine {
+    /// Whether any watch needs a stream.
+    pub fn is_active(&self) -> bool {
+        self.active > 0
+    }
+
+    /// Whether the driver has something to do that does not depend on time or on a response.
+    pub fn has_work(&self) -> bool {
+        let stream = &self.stream;
+        let is_progress_due = stream.needs_progress() && stream.progress.retry_at.is_none();
+        !self.is_active()
+            || is_progress_due
+            || !stream.unchecked.is_empty()
+            || !stream.unsent.is_empty()
+            || !stream.cancellations.is_empty()
+    }
+
+    /// Whether the server owes the confirmation of a watch.
+    pub fn is_creating(&self) -> bool {
+        !self.stream.creations.is_empty()
+    }
+
+    /// The time at which [`next_request`](Self::next_request) repeats a progress request.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.stream.progress.retry_at.filter(|_| self.stream.needs_progress())
+    }
+
+    /// A key that the stream's user may read.
+    pub fn watched_key(&self) -> Option<Bytes> {
+        let id = self.stream.open.values().next()?;
+        Some(first_key(&self.watches.get(id)?.cursor.request.key))
+    }
+
+    /// Forgets the stream. All watches continue on the next one.
+    pub fn restart(&mut self) {
+        self.stream = StreamState { number: self.stream.number + 1, ..StreamState::default() };
+        for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !matches!(watch.state, State::Paused | State::Ended)) {
+            watch.state = State::Waiting;
+            self.stream.admit(*id, &watch.cursor);
+        }
+    }
+
+    /// Makes every watch fail with `Stopped` once its messages are read.
+    pub fn stop(&mut self) {
+        self.is_stopped = true;
+        self.watches.values_mut().filter_map(|watch| watch.waker.take()).for_each(Waker::wake);
+    }
+
+    /// Advances all watches with the next progress response, so that a watch of keys that rarely change does not fall behind compaction.
+    /// `revision` is the newest one that the client knows of.
+    pub fn refresh(&mut self, revision: i64) {
+        if revision != self.stream.refreshed_at || self.stream.is_refreshing {
+            self.stream.refreshed_at = revision;
+            self.stream.is_refresh_unsent = true;
+            self.stream.is_refreshing = true;
+        }
+    }
+
+    /// The next check, with the watches that wait for its [result](Self::finish_check).
+    pub fn next_check(&mut self) -> Option<(Vec<WatchId>, HistoryCheck)> {
+        loop {
+            let (_, ids) = self.stream.unchecked.pop_first()?;
+            let cursors = ids.iter().filter_map(|id| self.watches.get(id)).map(|watch| &watch.cursor);
+            if let Some(check) = cursors.map(|cursor| cursor.seen.check(&cursor.request)).reduce(HistoryCheck::merge) {
+                return Some((ids, check));
+            }
+        }
+    }
+
+    /// Takes the result of [`HistoryCheck::find_divergence`]. An error must be a definitive one.
+    pub fn finish_check(&mut self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) {
+        let is_shared = ids.len() > 1;
+        for id in ids {
+            match &divergence {
+                Ok(None) => self.stream.unsent.push_back((id, false)),
+                Ok(Some(revision)) => self.end(id, Ok(WatchMessage::Compacted { revision: *revision })),
+                // The user may have lost the permission for only some of the watches.
+                Err(Error::Apply(ApplyError::PermissionDenied)) if is_shared => {
+                    self.stream.unchecked.insert((Origin::Unknown, 0, id), vec![id]);
+                }
+                Err(err) => self.end(id, Err(err.clone())),
+            }
+        }
+    }
+
+    pub fn next_request(&mut self, now: Instant) -> Option<RequestUnion> {
+        let is_progress_due = self.stream.needs_progress() && self.stream.progress.may_send(now);
+        if is_progress_due {
+            self.recreate_future_watches();
+        }
+        if let Some(watch_id) = self.stream.cancellations.pop_front() {
+            return Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
+        }
+        if let Some(request) = self.next_creation() {
+            return Some(RequestUnion::CreateRequest(request));
+        }
+        is_progress_due.then(|| {
+            self.stream.is_refresh_unsent = false;
+            self.stream.progress.record_request(now);
+            RequestUnion::ProgressRequest(WatchProgressRequest {})
+        })
+    }
+
+    pub fn receive(&mut self, response: WatchResponse) -> Reaction {
+        let revision = revision_of(&response.header);
+        self.stream.revision = self.stream.revision.max(revision);
+        if response.created {
+            return self.receive_creation(response);
+        }
+        if response.watch_id == NO_WATCH && !response.canceled {
+            self.receive_progress(revision);
+            return Reaction::Continue;
+        }
+        match self.stream.open.get(&response.watch_id) {
+            Some(&id) if response.canceled => self.receive_cancellation(id, response),
+            Some(&id) => self.receive_events(id, response),
+            // The watch was cancelled.
+            None => Reaction::Continue,
+        }
+    }
+
+    /// Handles a definitive error of the whole stream. The remaining watches need a [`restart`](Self::restart).
+    pub fn fail(&mut self, error: &Error) {
+        let is_too_large = match error {
+            Error::Refused { code, .. } => *code == tonic::Code::OutOfRange as i32,
+            other => matches!(other, Error::Apply(ApplyError::RequestTooLarge)),
+        };
+        let size = |id: &WatchId| self.watches.get(id).map(|watch| watch.cursor.request.encoded_len());
+        let largest = self.stream.creations.iter().map(|creation| creation.watch).max_by_key(size).filter(|_| is_too_large);
+        for id in largest.map_or_else(|| self.watches.keys().copied().collect(), |id| vec![id]) {
+            self.end(id, Err(error.clone()));
+        }
+    }
+
+    /// Delivers the last message of a watch.
+    pub fn end(&mut self, id: WatchId, last: Result<WatchMessage>) {
+        if self.close(id, State::Ended)
+            && let Some(watch) = self.watches.get_mut(&id)
+        {
+            // Even a compacted start revision is reported only after the creation.
+            if last.is_ok() {
+                watch.cursor.start.get_or_insert(watch.cursor.request.start_revision);
+            }
+            watch.push(last);
+        }
+    }
+}
+
+impl Engine {
+    /// Changes a watch's state, and cancels it at the server if it is open. Returns false if it had already ended.
+    fn close(&mut self, id: WatchId, next: State) -> bool {
+        let Some(watch) = self.watches.get_mut(&id).filter(|watch| !matches!(watch.state, State::Ended)) else { return false };
+        self.active -= usize::from(matches!(next, State::Ended));
+        if let State::Open(open) = std::mem::replace(&mut watch.state, next) {
+            self.stream.open.remove(&open.stream_id);
+            self.stream.cancellations.push_back(open.stream_id);
+            self.stream.future.remove(&id);
+            self.stream.wanting.remove(&id);
+        }
+        true
+    }
+
+    fn recreate_future_watches(&mut self) {
+        for id in std::mem::take(&mut self.stream.future) {
+            if matches!(self.watches.get(&id), Some(Watch { state: State::Open(open), .. }) if open.start > self.stream.revision) {
+                self.close(id, State::Waiting);
+                self.stream.unsent.push_back((id, true));
+            }
+        }
+    }
+
+    fn next_creation(&mut self) -> Option<WatchCreateRequest> {
+        let stream = &mut self.stream;
+        while stream.creations.len() < if stream.is_pipelined { CREATIONS_MAX } else { 1 } {
+            let (id, is_from_now) = stream.unsent.pop_front()?;
+            let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Waiting)) else { continue };
+            watch.state = State::Creating;
+            let next = watch.cursor.next();
+            let start = watch.cursor.seen.replay_from(next).max(stream.compacted.min(next));
+            let requested_id = FIRST_STREAM_ID + stream.requested_ids;
+            stream.requested_ids += 1;
+            stream.creations.push_back(Creation {
+                watch: id,
+                requested_id,
+                start,
+                is_from_now,
+                progress_horizon: stream.progress.horizon(),
+            });
+            let start_revision = if is_from_now { 0 } else { start };
+            return Some(WatchCreateRequest { start_revision, watch_id: requested_id, fragment: true, ..watch.cursor.request.clone() });
+        }
+        None
+    }
+
+    fn receive_creation(&mut self, response: WatchResponse) -> Reaction {
+        let stream = &mut self.stream;
+        let Some(Creation { watch: id, requested_id, start, is_from_now, progress_horizon }) = stream.creations.pop_front() else {
+            return Reaction::Continue;
+        };
+        if response.canceled {
+            return self.receive_cancellation(id, response);
+        }
+        let header = response.header.unwrap_or_default();
+        let stream_id = response.watch_id;
+        stream.is_pipelined = stream_id == requested_id;
+        let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Creating)) else {
+            stream.cancellations.push_back(stream_id);
+            return Reaction::Continue;
+        };
+        if is_from_now && header.revision >= start {
+            // The store has reached the start in the meantime.
+            watch.state = State::Waiting;
+            stream.cancellations.push_back(stream_id);
+            stream.unsent.push_back((id, false));
+            return Reaction::Continue;
+        }
+        if !is_from_now && start > header.revision {
+            stream.future.insert(id);
+        }
+        if watch.cursor.start.is_none() {
+            watch.waker.take().into_iter().for_each(Waker::wake);
+        }
+        watch.cursor.record_creation(header.revision);
+        watch.cursor.seen.cluster = header.cluster_id;
+        watch.cursor.seen.origin = Origin::Stream(stream.number);
+        watch.rejections = 0;
+        watch.state = State::Open(Box::new(OpenWatch {
+            stream_id,
+            created_at: header.revision,
+            start: if is_from_now || start == 0 { header.revision + 1 } else { start },
+            floor: watch.cursor.next(),
+            progress_horizon,
+            fragments: Fragments::default(),
+        }));
+        stream.open.insert(stream_id, id);
+        if let Some(serial) = &mut watch.wants_progress {
+            *serial = stream.progress.sent + 1;
+            stream.wanting.insert(id);
+        }
+        Reaction::Continue
+    }
+
+    fn receive_cancellation(&mut self, id: WatchId, response: WatchResponse) -> Reaction {
+        let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
+        let compacted = response.compact_revision;
+        let has_delivered = matches!(&watch.state, State::Open(open) if open.start < compacted && compacted <= watch.cursor.next());
+        // A cancellation with a reason comes from a test server, and is meant to end the watch.
+        if has_delivered && response.cancel_reason.is_empty() {
+            // Only replayed history is gone. A proxy reports a restore in the same way, so the history is checked again.
+            watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
+            self.stream.compacted = compacted;
+            self.stream.admit(id, &watch.cursor);
+            self.close(id, State::Waiting);
+        } else if compacted > 0 {
+            self.end(id, Ok(WatchMessage::Compacted { revision: compacted }));
+        } else {
+            let error = cancelled(response.created, response.cancel_reason);
+            if error.kind() == ErrorKind::PermissionDenied {
+                watch.rejections += 1;
+                return Reaction::Unauthorized { watch: id, error, rejections: watch.rejections };
+            }
+            self.end(id, Err(error));
+        }
+        Reaction::Continue
+    }
+
+    fn receive_events(&mut self, id: WatchId, response: WatchResponse) -> Reaction {
+        let revision = revision_of(&response.header);
+        let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
+        let State::Open(open) = &mut watch.state else { return Reaction::Continue };
+        if response.events.is_empty() && open.fragments.is_empty() && !response.fragment {
+            let is_wanted = watch.wants_progress.take().is_some();
+            let is_delivered = is_wanted || watch.cursor.request.progress_notify;
+            watch.advance(revision, true, is_delivered);
+            // A proxy may answer a progress request for each watch separately.
+            if self.stream.wanting.remove(&id) {
+                self.stream.progress.finish_request();
+            }
+            return Reaction::Continue;
+        }
+        let joined = response.events.iter().map(decode_event).collect::<Result<Vec<_>>>().and_then(|mut replayed| {
+            let events = replayed.split_off(replayed.partition_point(|event| event.kv.mod_revision < open.floor));
+            Ok((replayed, open.fragments.join(events, response.fragment)?))
+        });
+        match joined {
+            Err(err) => self.end(id, Err(err)),
+            Ok((replayed, _)) if !watch.cursor.seen.record_replayed(&replayed) => {
+                self.end(id, Ok(WatchMessage::Compacted { revision }));
+                return Reaction::Restored(revision);
+            }
+            Ok((_, events)) if events.is_empty() => {}
+            Ok((_, events)) => {
+                let unread = watch.inbox.bytes();
+                let is_full = unread > INBOX_BYTES_MAX || (unread > 0 && self.unread_bytes > TOTAL_BYTES_MAX);
+                let message = WatchMessage::Events(events);
+                watch.cursor.advance(&message);
+                watch.cursor.seen.listed = 0;
+                watch.push(Ok(message));
+                self.unread_bytes += watch.inbox.bytes() - unread;
+                if is_full {
+                    self.close(id, State::Paused);
+                }
+            }
+        }
+        Reaction::Continue
+    }
+
+    /// Handles a progress response for the whole stream.
+    fn receive_progress(&mut self, revision: i64) {
+        let stream = &mut self.stream;
+        stream.progress.answered += 1;
+        stream.progress.finish_request();
+        stream.is_refresh_unsent = false;
+        let is_refresh = std::mem::take(&mut stream.is_refreshing);
+        let ids: Vec<WatchId> = if is_refresh { stream.open.values().copied().collect() } else { stream.wanting.iter().copied().collect() };
+        for id in ids {
+            let Some(watch) = self.watches.get_mut(&id) else { continue };
+            let State::Open(open) = &watch.state else { continue };
+            // etcd's confirmation of a watch can overtake an earlier progress response, which says nothing about that watch.
+            let is_synced = revision > open.created_at || revision < open.start || stream.progress.answered > open.progress_horizon;
+            if !is_synced && revision >= watch.cursor.next() {
+                continue;
+            }
+            let is_wanted = watch.wants_progress.take_if(|serial| *serial <= stream.progress.sent).is_some();
+            if is_wanted {
+                stream.wanting.remove(&id);
+            }
+            watch.advance(revision, is_synced, is_wanted || (is_refresh && watch.is_notified));
+        }
+    }
+}
+
+impl StreamState {
+    /// Queues a watch for its check or, if it has seen no history, for its creation.
+    fn admit(&mut self, id: WatchId, cursor: &Cursor) {
+        let seen = &cursor.seen;
+        if seen.revision == 0 {
+            return self.unsent.push_back((id, false));
+        }
+        let group = (seen.origin, seen.cluster, if seen.origin == Origin::Unknown { id } else { 0 });
+        self.unchecked.entry(group).or_default().push(id);
+    }
+
+    fn needs_progress(&self) -> bool {
+        self.is_refresh_unsent || !self.wanting.is_empty()
+    }
+}
+
+impl Watch {
+    fn push(&mut self, message: Result<WatchMessage>) {
+        self.inbox.push(message);
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Takes a progress notification. `is_synced` means that the server has also sent all replayed events.
+    fn advance(&mut self, revision: i64, is_synced: bool, is_delivered: bool) {
+        let message = WatchMessage::Progress { revision };
+        if !self.cursor.advance(&message) {
+            return;
+        }
+        if is_synced {
+            self.cursor.seen.listed = 0;
+        }
+        if is_delivered {
+            self.push(Ok(message));
+        }
+    }
+}

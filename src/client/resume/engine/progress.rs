@@ -1,0 +1,53 @@
+//! The progress requests of a stream.
+//!
+//! A server answers for all watches of the stream at once, and drops the request while any of them is catching up. Responses do not name
+//! their request. So one request is in flight at a time, and it is repeated until some response arrives.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::util::backoff::Backoff;
+
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
+
+/// Maximum responses that the confirmation of a new watch is assumed to overtake. etcd picks at random between the two queues, so the
+/// chance halves with each response.
+const OVERTAKEN_MAX: u64 = 32;
+
+pub(super) struct ProgressRequests {
+    /// The number of requests, which is also the serial number of the last one.
+    pub sent: u64,
+    pub answered: u64,
+    /// The time before which no further request is sent.
+    pub retry_at: Option<Instant>,
+    backoff: Backoff,
+}
+
+impl Default for ProgressRequests {
+    fn default() -> Self {
+        ProgressRequests { sent: 0, answered: 0, retry_at: None, backoff: RETRY_BACKOFF }
+    }
+}
+
+impl ProgressRequests {
+    pub fn may_send(&self, now: Instant) -> bool {
+        self.retry_at.is_none_or(|at| at <= now)
+    }
+
+    pub fn record_request(&mut self, now: Instant) {
+        self.sent += 1;
+        self.retry_at = Some(now + self.backoff.next_delay());
+    }
+
+    /// Allows the next request at once.
+    pub fn finish_request(&mut self) {
+        self.retry_at = None;
+        self.backoff.reset();
+    }
+
+    /// The value of `answered` after which no response can belong to a request that was sent before now.
+    pub fn horizon(&self) -> u64 {
+        self.answered + self.sent.saturating_sub(self.answered).min(OVERTAKEN_MAX)
+    }
+}

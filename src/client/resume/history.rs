@@ -1,0 +1,243 @@
+//! Detects that a store was restored from a backup while a watch was disconnected.
+//!
+//! A restored store reuses the lost revisions for other writes, and `etcdutl snapshot restore` keeps the cluster ID. A watch that resumed
+//! at its old position would miss changes, and would never learn that some delivered changes were lost. So each new stream is checked
+//! against the history that its watches have seen:
+//!
+//! | check | detects |
+//! |---|---|
+//! | the cluster ID, and the revision of a linearizable read | another cluster; a store that has not reached the old revision again |
+//! | the last put and the last deletion are read at their revisions | delivered events that were lost |
+//! | the watch starts right after its last event, instead of at its position | new events at revisions that had none |
+//!
+//! Watches that come from the same source have seen the same history, so they share the first two checks: one [`HistoryCheck`] of at most
+//! four reads.
+//!
+//! # Caveat
+//! The last two checks need history. A restore goes unnoticed if, before the watch reconnects, the store passes the old revision and the
+//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old.
+
+use bytes::Bytes;
+
+use crate::client::events::{EventKind, WatchEvent, WatchMessage, decode};
+use crate::client::first_key;
+use crate::error::{ErrorKind, Result};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
+
+/// Maximum revisions that a resumed watch reads again. It bounds the server's work for a watch of keys that rarely change.
+const REPLAY_REVISIONS_MAX: i64 = 10_000;
+
+/// The source whose history a watch has seen last.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::client) enum Origin {
+    /// A listing, or no source yet.
+    #[default]
+    Unknown,
+    /// The member in this process, or a mirror's copy.
+    Local,
+    /// The stream with this number.
+    Stream(u64),
+}
+
+/// The facts about a store's history that a watch has learned.
+#[derive(Clone, Debug, Default)]
+pub(in crate::client) struct SeenHistory {
+    /// The cluster ID; 0 if unknown.
+    pub cluster: u64,
+    pub origin: Origin,
+    /// A revision that the store has reached; 0 before the watch is created.
+    pub revision: i64,
+    /// The watch has had no event after this revision.
+    pub quiet_after: i64,
+    /// The revision of the listing that the watch continues from. A listing does not show deletions, so unseen events up to this revision
+    /// are expected.
+    pub listed: i64,
+    last_put: Option<Write>,
+    last_deletion: Option<Write>,
+}
+
+#[derive(Clone, Debug)]
+struct Write {
+    key: Bytes,
+    revision: i64,
+    /// The checksum of the value; `None` for a deletion.
+    checksum: Option<u32>,
+}
+
+impl Write {
+    fn new(kv: &KeyValue, kind: EventKind) -> Write {
+        let checksum = (kind == EventKind::Put).then(|| crc32c::crc32c(&kv.value));
+        // A slice would keep the whole response in memory.
+        Write { key: Bytes::copy_from_slice(&kv.key), revision: kv.mod_revision, checksum }
+    }
+
+    /// Whether this is the last write to the key as of `revision`; `None` if that revision was compacted.
+    async fn is_last_at<F>(&self, read: &impl Fn(RangeRequest) -> F, revision: i64) -> Result<Option<bool>>
+    where
+        F: Future<Output = Result<RangeResponse>>,
+    {
+        let found = match read(RangeRequest { key: self.key.clone(), revision, ..RangeRequest::default() }).await {
+            Err(err) if err.kind() == ErrorKind::Compacted => return Ok(None),
+            response => response?.kvs.first().map(decode).transpose()?,
+        };
+        Ok(Some(found.map(|kv| (kv.mod_revision, crc32c::crc32c(&kv.value))) == self.checksum.map(|checksum| (self.revision, checksum))))
+    }
+}
+
+impl SeenHistory {
+    /// The history as of a listing. The `newest` key must include the client's namespace.
+    pub fn of_listing(revision: i64, newest: Option<&KeyValue>) -> SeenHistory {
+        let last_put = newest.map(|kv| Write::new(kv, EventKind::Put));
+        let quiet_after = newest.map_or(0, |kv| kv.mod_revision);
+        SeenHistory { revision, quiet_after, listed: revision, last_put, ..SeenHistory::default() }
+    }
+
+    /// Records the creation of a watch that starts at `start`, when the store had `revision`.
+    pub fn record_start(&mut self, start: i64, revision: i64) {
+        if self.revision == 0 {
+            (self.revision, self.quiet_after) = (revision.min(start - 1), self.quiet_after.max(start - 1));
+        }
+    }
+
+    pub fn record(&mut self, message: &WatchMessage) {
+        match message {
+            WatchMessage::Events(events) => self.record_events(events),
+            WatchMessage::Progress { revision } => self.revision = self.revision.max(*revision),
+            WatchMessage::Compacted { .. } => {}
+        }
+    }
+
+    pub fn record_events(&mut self, events: &[WatchEvent]) {
+        for (last, kind) in [(&mut self.last_put, EventKind::Put), (&mut self.last_deletion, EventKind::Delete)] {
+            if let Some(event) = events.iter().rfind(|event| event.kind == kind) {
+                *last = Some(Write::new(&event.kv, kind));
+                self.quiet_after = self.quiet_after.max(event.kv.mod_revision);
+                self.revision = self.revision.max(event.kv.mod_revision);
+            }
+        }
+    }
+
+    /// The start revision for a watch whose first undelivered revision is `next`.
+    pub fn replay_from(&self, next: i64) -> i64 {
+        if self.revision == 0 { next } else { (self.quiet_after + 1).max(next - REPLAY_REVISIONS_MAX).min(next) }
+    }
+
+    /// Records events that a resumed watch has read again, and returns whether the watch knew of them.
+    pub fn record_replayed(&mut self, events: &[WatchEvent]) -> bool {
+        let is_known = events.last().is_none_or(|last| last.kv.mod_revision <= self.quiet_after.max(self.listed));
+        self.record_events(events);
+        is_known
+    }
+
+    /// The check for the watch that has seen this history.
+    pub fn check(&self, watch: &WatchCreateRequest) -> HistoryCheck {
+        let writes = [&self.last_put, &self.last_deletion];
+        let newest = writes.into_iter().flatten().map(|write| write.revision).max();
+        let expect = |write: &Option<Write>| {
+            let write = write.clone()?;
+            // The key must still have been unchanged at the last known revision, unless the watch may have missed a later write.
+            let unchanged_at = (Some(write.revision) == newest && watch.filters.is_empty()).then_some(self.revision);
+            Some(ExpectedWrite { write, unchanged_at })
+        };
+        HistoryCheck { key: first_key(&watch.key), cluster: self.cluster, revision: self.revision, writes: writes.map(expect) }
+    }
+}
+
+/// The reads that show whether a store has the history that some watches have seen.
+#[derive(Clone, Debug)]
+pub(in crate::client) struct HistoryCheck {
+    /// A key that the user may read.
+    key: Bytes,
+    cluster: u64,
+    revision: i64,
+    /// The newest put and the newest deletion.
+    writes: [Option<ExpectedWrite>; 2],
+}
+
+#[derive(Clone, Debug)]
+struct ExpectedWrite {
+    write: Write,
+    /// A later revision at which this was still the key's last write.
+    unchanged_at: Option<i64>,
+}
+
+impl HistoryCheck {
+    /// Combines the checks of two watches that have seen the same history.
+    pub fn merge(mut self, other: HistoryCheck) -> HistoryCheck {
+        let revision = |expected: &Option<ExpectedWrite>| expected.as_ref().map(|expected| expected.write.revision);
+        self.revision = self.revision.max(other.revision);
+        for (own, other) in self.writes.iter_mut().zip(other.writes) {
+            if revision(&other) > revision(own) {
+                *own = other;
+            }
+        }
+        self
+    }
+
+    /// Returns the store's revision if its history differs.
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub async fn find_divergence<F>(&self, read: impl Fn(RangeRequest) -> F) -> Result<Option<i64>>
+    where
+        F: Future<Output = Result<RangeResponse>>,
+    {
+        let request = RangeRequest { key: self.key.clone(), count_only: true, ..RangeRequest::default() };
+        let header = read(request).await?.header.unwrap_or_default();
+        if header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
+            return Ok(Some(header.revision));
+        }
+        for ExpectedWrite { write, unchanged_at } in self.writes.iter().flatten() {
+            let mut matches = write.is_last_at(&read, write.revision).await?;
+            if let (None, Some(revision)) = (matches, unchanged_at) {
+                matches = write.is_last_at(&read, *revision).await?;
+            }
+            if matches == Some(false) {
+                return Ok(Some(header.revision));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::error::ApplyError;
+    use crate::proto::EncodedKv;
+    use crate::proto::etcdserverpb::ResponseHeader;
+
+    fn pair(key: &'static str, revision: i64, value: &'static str) -> KeyValue {
+        KeyValue { key: key.into(), mod_revision: revision, value: value.into(), ..KeyValue::default() }
+    }
+
+    /// Runs the merged check of two watches, which have seen `a` at 3 and `b` at 5, and the revision 8, against a store.
+    fn divergence(revision: i64, compacted: i64, pairs: &[KeyValue]) -> Option<i64> {
+        let check = |kv: KeyValue| SeenHistory::of_listing(8, Some(&kv)).check(&WatchCreateRequest::key(&kv.key));
+        let read = |request: RangeRequest| {
+            let found = pairs.iter().rfind(|kv| kv.key == request.key && kv.mod_revision <= request.revision);
+            let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
+            let response = RangeResponse { header, kvs: found.map(EncodedKv::encode).into_iter().collect(), ..RangeResponse::default() };
+            std::future::ready(if (1..compacted).contains(&request.revision) { Err(ApplyError::Compacted.into()) } else { Ok(response) })
+        };
+        check(pair("a", 3, "x")).merge(check(pair("b", 5, "y"))).find_divergence(read).now_or_never().unwrap().unwrap()
+    }
+
+    #[test]
+    fn same_history_passes_even_if_it_is_compacted() {
+        for compacted in [0, 7, 10] {
+            assert_eq!(divergence(10, compacted, &[pair("a", 3, "x"), pair("b", 5, "y"), pair("b", 9, "z")]), None, "{compacted}");
+        }
+    }
+
+    #[test]
+    fn lower_revision_or_another_newest_write_is_a_restore() {
+        assert_eq!(divergence(7, 0, &[pair("a", 3, "x"), pair("b", 5, "y")]), Some(7));
+        assert_eq!(divergence(10, 0, &[pair("a", 3, "x")]), Some(10));
+        assert_eq!(divergence(10, 0, &[pair("a", 3, "x"), pair("b", 5, "other")]), Some(10));
+        assert_eq!(divergence(10, 7, &[pair("a", 3, "x"), pair("b", 6, "y")]), Some(10));
+    }
+}

@@ -1,0 +1,83 @@
+//! The stream that all watches of a client share.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use harness::eventually;
+use harness::gate::Gate;
+use quorate::client::{RemoteOptions, WatchMessage};
+use quorate::proto::etcdserverpb::{PutRequest, TxnRequest, WatchCreateRequest};
+use quorate::{Client, Server};
+
+use crate::{TIMEOUT, put, start_member, with_client_port, within};
+
+/// The value of the first series whose line contains `name`.
+fn metric(server: &Server, name: &str) -> u64 {
+    let text = server.metrics().text();
+    let line = text.lines().find(|line| !line.starts_with('#') && line.contains(name));
+    line.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse().unwrap())
+}
+
+#[tokio::test]
+async fn watches_share_a_stream_and_resume_with_one_check() {
+    const WATCHES: usize = 100;
+    const RANGES: &str = r#"grpc_server_started_total{grpc_method="Range""#;
+    let (_dir, server) = start_member(with_client_port).await;
+    let mut gate = Gate::new(server.client_addrs()[0]).await;
+    let client = Client::remote(gate.url(), RemoteOptions::default()).unwrap();
+    let mut watchers: Vec<_> = (0..WATCHES).map(|number| client.key(number.to_string()).watch().unwrap()).collect();
+    within(try_join_all(watchers.iter_mut().map(|watcher| watcher.started()))).await.unwrap();
+    assert_eq!(metric(&server, "etcd_debugging_mvcc_watch_stream_total"), 1);
+    let write_all = (0..WATCHES).fold(TxnRequest::new(), |txn, number| txn.then(PutRequest::new(number.to_string(), "")));
+    for _ in 0..2 {
+        gate.cut().await;
+        let written = server.client().txn(write_all.clone()).await.unwrap().header.unwrap().revision;
+        gate.mend().await;
+        for watcher in &mut watchers {
+            assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
+        }
+    }
+    // A slow machine may add a few probes of the member.
+    let ranges = metric(&server, RANGES);
+    assert!((2..WATCHES as u64 / 4).contains(&ranges), "{ranges} reads");
+    drop(watchers);
+    let is_closed = async || (metric(&server, "etcd_debugging_mvcc_watch_stream_total") == 0).then_some(()).ok_or("it is open");
+    eventually("the stream is closed", TIMEOUT, is_closed).await;
+}
+
+/// Watches that are unread, compacted or in the future must not keep another from its events and its progress.
+pub async fn check_watches_are_independent(client: &Client) {
+    let first = put(client, "old", "1").await;
+    client.compact(put(client, "old", "2").await).await.unwrap();
+    let watch = |key, start| client.watch(WatchCreateRequest::key(key).with_start_revision(start)).unwrap();
+    let mut others = [watch("old", first), watch("future", first + 1000), watch("unread", 0)];
+    let mut watcher = watch("a", 0);
+    within(try_join_all(others.iter_mut().chain([&mut watcher]).map(|watcher| watcher.started()))).await.unwrap();
+    let mut unread = Vec::new();
+    for _ in 0..8 {
+        unread.push(put(client, "unread", &"x".repeat(1 << 20)).await);
+    }
+    let written = put(client, "a", "1").await;
+    assert_eq!(within(watcher.next()).await.unwrap().unwrap().revision(), written);
+    let newest = put(client, "b", "1").await;
+    eventually("the watch reports progress", TIMEOUT, async || {
+        watcher.request_progress();
+        match tokio::time::timeout(Duration::from_secs(1), watcher.next()).await {
+            Ok(Ok(Some(WatchMessage::Progress { revision }))) if revision == newest => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+    let mut read = Vec::new();
+    while read.len() < unread.len() {
+        let Some(WatchMessage::Events(events)) = within(others[2].next()).await.unwrap() else { panic!("the watch has events") };
+        read.extend(events.iter().map(|event| event.kv.mod_revision));
+    }
+    assert_eq!(read, unread);
+}
+
+#[tokio::test]
+async fn watches_on_one_stream_are_independent() {
+    let (_dir, server) = start_member(with_client_port).await;
+    check_watches_are_independent(&Client::remote(server.client_addrs()[0].to_string(), RemoteOptions::default()).unwrap()).await;
+}
