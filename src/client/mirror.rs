@@ -143,7 +143,7 @@ impl Client {
     }
 
     /// As [`mirror`](Self::mirror), for several prefixes at one revision, and with a limit in bytes. Each entry counts as the size of its
-    /// key and value plus 100 bytes.
+    /// value, twice the size of its key, and 160 bytes, all plus an eighth. Loading takes at most twice the limit plus 32 MB of memory.
     ///
     /// # Errors
     /// As [`mirror`](Self::mirror); `Config` without a prefix.

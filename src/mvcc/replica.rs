@@ -1,10 +1,12 @@
 //! An in-memory [`Store`] that replicates a subset of another store's keys, with their original revisions.
 //!
-//! A replica starts from a listing of the keys, and is treated as compacted at the listing's revision. It then applies the events of the
+//! A replica starts from a [listing](loader) of the keys, and is treated as compacted at the listing's revision. It then applies the events of the
 //! source store. Its history has gaps at the revisions that wrote only other keys. Ranges and watches work on a replica as they do on a
 //! member's store. Reads of a single key try a [hash table](current) first.
 //!
 //! # Invariants
+//! - The history and the hash table each use at most half of the room that the pairs leave below the replica's limit, except that some
+//!   history is always kept.
 //! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.
 
 use std::collections::VecDeque;
@@ -17,29 +19,33 @@ use super::watch::{Session, WatchHub};
 use super::{Committed, Event, Pin, Store, deleted, write_entry};
 use crate::error::Result;
 use crate::proto::{EncodedKv, KeyValue};
-use crate::storage::history::HistoryOptions;
-use crate::storage::mem::Mem;
 use crate::storage::{Record, Revision};
 use crate::util::sync::{lock, write};
 
 mod current;
+mod loader;
 
 use current::CurrentPairs;
+pub(crate) use loader::ReplicaLoader;
 
 /// Limits on the history that is kept for watches and for reads at old revisions. When the history exceeds either limit, it is compacted
 /// until it is within half of both limits.
 const HISTORY_REVISIONS_MAX: usize = 20_000;
 const HISTORY_BYTES_MAX: usize = 64 << 20;
 
-/// The memory overhead per pair, in addition to its key and value: its metadata, and its entries in the index and in a block.
-const KEY_OVERHEAD_BYTES: usize = 100;
+/// The limit on the history of a replica that has no room to spare.
+const HISTORY_BYTES_MIN: usize = 4 << 20;
+
+/// The memory overhead per pair, in addition to its key and value: its metadata, its entries in the index and in a block, and its
+/// entry in a listing that is being loaded.
+const KEY_OVERHEAD_BYTES: usize = 160;
 
 /// The number of bytes of history blocks that one step of [`Replica::tidy`] rewrites.
 const COLLECT_BYTES: usize = 4 << 20;
 
-/// The size of a pair, for [`Replica::bytes`].
+/// The size of a pair, for [`Replica::bytes`]. The key is both in the index and in the history, and allocators waste up to an eighth.
 pub(crate) fn size_of_pair(kv: &KeyValue) -> usize {
-    kv.key.len() + kv.value.len() + KEY_OVERHEAD_BYTES
+    (2 * kv.key.len() + kv.value.len() + KEY_OVERHEAD_BYTES) * 9 / 8
 }
 
 pub(crate) struct Replica {
@@ -54,39 +60,14 @@ pub(crate) struct Replica {
 struct Sizes {
     /// The total size of the pairs at the newest revision.
     live: usize,
+    /// The limit on `live`, which the replica's owner enforces.
+    limit: usize,
     /// The revisions since the last compaction, each with the size of the pairs that it has superseded.
     history: VecDeque<(i64, usize)>,
     superseded: usize,
 }
 
 impl Replica {
-    /// Creates a replica from `kvs`, the pairs that exist at `revision`.
-    ///
-    /// # Errors
-    /// Fails only if the in-memory history has a bug.
-    pub fn new(revision: i64, mut kvs: Vec<KeyValue>) -> Result<Replica> {
-        // The cache shares its blocks with the backend, so it need not be limited.
-        let options = HistoryOptions { cache_bytes: usize::MAX / 2, log_barrier: None };
-        let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
-        // No other member compares hashes with this store, so compactions skip hashing.
-        store.restored = i64::MAX;
-        let live = kvs.iter().map(size_of_pair).sum();
-        let current = RwLock::new(CurrentPairs::new(&kvs));
-        kvs.sort_by_key(|kv| kv.mod_revision);
-        for pairs in kvs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
-            store.replay(pairs);
-        }
-        drop(kvs);
-        let mut state = write(&store.state);
-        (state.revision, state.compacted) = (revision, revision);
-        drop(state);
-        lock(&store.compaction).done = revision;
-        store.history.sync()?;
-        let hub = Arc::new(WatchHub::new(revision, Arc::default()));
-        let sizes = Mutex::new(Sizes { live, ..Sizes::default() });
-        Ok(Replica { store: Arc::new(store), hub, current, sizes })
-    }
-
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
@@ -106,7 +87,7 @@ impl Replica {
     /// The value that [`bytes`](Self::bytes) would have after one revision's changes.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Fails only if the in-memory history has a bug.
     pub fn bytes_after(&self, changes: &[KeyValue]) -> Result<usize> {
         let mut bytes = self.bytes() + changes.iter().filter(|kv| kv.version > 0).map(size_of_pair).sum::<usize>();
         for change in changes {
@@ -120,18 +101,23 @@ impl Replica {
     /// is ignored.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Fails only if the in-memory history has a bug.
     pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
         let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
         let live = self.bytes_after(changes)?;
+        let mut sizes = lock(&self.sizes);
+        let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
+        sizes.live = live;
+        let spare = sizes.spare_share();
+        drop(sizes);
         let mut current = write(&self.current);
+        current.set_limit(spare);
         changes.iter().for_each(|change| current.apply(change));
         let events = self.store.replay(changes);
         drop(current);
         self.hub.publish(&Committed { revision, events, leases: Vec::new() });
         let mut sizes = lock(&self.sizes);
-        let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
-        (sizes.live, sizes.superseded) = (live, sizes.superseded + superseded);
+        sizes.superseded += superseded;
         sizes.history.push_back((revision, superseded));
         Ok(())
     }
@@ -151,7 +137,7 @@ impl Replica {
     /// Removes old history, and packs new records into blocks. The cost is proportional to the number of keys.
     ///
     /// # Errors
-    /// As [`new`](Self::new).
+    /// Fails only if the in-memory history has a bug.
     pub fn tidy(&self) -> Result<()> {
         let compacted = lock(&self.sizes).trim();
         compacted.map(|revision| self.store.compact(revision)).transpose()?;
@@ -163,11 +149,16 @@ impl Replica {
 }
 
 impl Sizes {
+    /// The bytes that the history, and likewise the hash table, may use.
+    fn spare_share(&self) -> usize {
+        self.limit.saturating_sub(self.live) / 2
+    }
+
     /// Returns the revision to compact at, if the history is too long.
     fn trim(&mut self) -> Option<i64> {
-        let exceeds = |sizes: &Sizes, divisor| {
-            sizes.history.len() > HISTORY_REVISIONS_MAX / divisor || sizes.superseded > HISTORY_BYTES_MAX / divisor
-        };
+        let bytes_max = self.spare_share().clamp(HISTORY_BYTES_MIN, HISTORY_BYTES_MAX);
+        let exceeds =
+            |sizes: &Sizes, divisor| sizes.history.len() > HISTORY_REVISIONS_MAX / divisor || sizes.superseded > bytes_max / divisor;
         let mut compacted = None;
         while exceeds(self, if compacted.is_some() { 2 } else { 1 }) {
             let (revision, bytes) = self.history.pop_front()?;
@@ -225,9 +216,30 @@ mod tests {
         KeyValue { key: key.into(), create_revision: 2, mod_revision: revision, version: 1, value, lease: 0 }
     }
 
+    fn listed(kvs: Vec<KeyValue>, bytes_max: usize) -> Replica {
+        let mut loader = ReplicaLoader::new(bytes_max).unwrap();
+        loader.add(kvs).unwrap();
+        loader.finish(9).unwrap()
+    }
+
+    #[test]
+    fn replica_near_its_limit_keeps_little_history_and_no_hash_table() {
+        let value = Bytes::from(vec![7; 1 << 20]);
+        let large = put("a", 10, value.clone());
+        let small = put("b", 5, "kept".into());
+        let replica = listed(vec![small.clone()], size_of_pair(&large) + size_of_pair(&small));
+        assert!(replica.get_quickly(b"b").is_some());
+        for revision in 10..20 {
+            replica.apply(&[put("a", revision, value.clone())]).unwrap();
+            replica.tidy().unwrap();
+            assert!(replica.store.history.live_bytes() < (HISTORY_BYTES_MIN + 2 * value.len()) as u64);
+        }
+        assert!(replica.get_quickly(b"b").is_none());
+    }
+
     #[test]
     fn quick_reads_are_never_stale() {
-        let replica = Replica::new(9, vec![put("a", 2, "listed".into())]).unwrap();
+        let replica = listed(vec![put("a", 2, "listed".into())], usize::MAX);
         assert_eq!(replica.get_quickly(b"a"), Some((put("a", 2, "listed".into()), 9)));
         let deletion = KeyValue { key: "a".into(), mod_revision: 13, ..KeyValue::default() };
         let large = put("a", 11, vec![7; 1000].into());
@@ -240,7 +252,7 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded_under_overwrites() {
-        let replica = Replica::new(9, vec![put("a", 2, "old".into()), put("b", 5, "kept".into())]).unwrap();
+        let replica = listed(vec![put("a", 2, "old".into()), put("b", 5, "kept".into())], usize::MAX);
         let value = Bytes::from(vec![7; 1 << 20]);
         for revision in (10..610).step_by(3) {
             replica.apply(&[put("a", revision, value.clone())]).unwrap();

@@ -107,6 +107,9 @@ pub const META_NAME_BYTES_MAX: usize = super::KEY_BYTES_MAX - 1;
 /// this size, but proposers slow down.
 pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 
+/// Maximum size of the cache of large records if the backend is in memory, where a cached record is a second copy.
+const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
+
 /// Internal limits. Only tests use smaller values, so that the limits are easy to reach.
 #[derive(Clone, Copy)]
 struct HistoryLimits {
@@ -302,7 +305,7 @@ impl History {
         limits: HistoryLimits,
         visit: &mut dyn FnMut(Revision, &Record) -> Result<()>,
     ) -> Result<(History, Saved)> {
-        let large_bytes = opts.cache_bytes / 4;
+        let large_bytes = (opts.cache_bytes / 4).min(if backend.is_in_memory() { LARGE_CACHE_IN_MEMORY_MAX } else { usize::MAX });
         let open::LoadedHistory { map, writer, saved, last } = open::load(&backend, opts.cache_bytes - large_bytes, &limits, visit)?;
         let totals = writer.totals;
         tracing::debug!(blocks = totals.blocks, records = totals.records, live_bytes = totals.live_bytes, "history opened");

@@ -12,20 +12,21 @@
 //!   A torn frame is ignored, which leaves the file at an earlier revision. Any other damage makes the file unusable.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 use crc32c::crc32c;
 use prost::Message;
 
+use crate::client::list::successor;
 use crate::error::{Error, Result};
 use crate::mvcc::Pin;
 use crate::mvcc::range::RangeScan;
-use crate::mvcc::replica::Replica;
+use crate::mvcc::replica::{Replica, ReplicaLoader};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::storage::files::{if_existing, read_existing, write_whole_with};
+use crate::storage::files::{if_existing, write_whole_with};
 
 const NAME: &str = "keys";
 const MAGIC: &[u8] = b"quorate mirror 1\n";
@@ -33,6 +34,13 @@ const HEAD_BYTES: usize = 12;
 
 /// The size after which the listing continues in another frame.
 const LISTING_FRAME_BYTES: usize = 1 << 20;
+
+/// The listing is written in several scans, to save memory. Their number is limited, because each may have to count all remaining keys.
+const SCAN_KEYS_MIN: i64 = if cfg!(test) { 1 } else { 10_000 };
+const SCANS_MAX: i64 = 20;
+
+/// The size of the changes that are loaded before the history is trimmed.
+const UNTIDY_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]
 struct Frame {
@@ -69,69 +77,108 @@ impl Frame {
         head.put_u32_le(crc32c(&head));
         file.write_all(&head).and_then(|()| file.write_all(&body)).map(|()| (HEAD_BYTES + body.len()) as u64)
     }
+}
 
-    /// Consumes the next frame. Returns `None` at the end of the file, or at a torn frame.
-    fn read(rest: &mut Bytes) -> Result<Option<Frame>, String> {
-        let Some(mut head) = rest.get(..HEAD_BYTES) else { return Ok(None) };
-        let len = head.get_u32_le() as usize;
-        let body_crc = head.get_u32_le();
-        let head_crc = head.get_u32_le();
-        if head_crc != crc32c(&rest[..8]) {
+/// Reads a file frame by frame, so that only one is in memory.
+struct FrameReader {
+    path: PathBuf,
+    file: BufReader<File>,
+    len: u64,
+    /// The end of the last complete frame.
+    offset: u64,
+}
+
+impl FrameReader {
+    fn damaged(&self, what: impl ToString) -> Error {
+        Error::Corrupt { path: self.path.clone(), offset: Some(self.offset), what: what.to_string() }
+    }
+
+    fn read(&mut self, len: usize) -> Result<Bytes> {
+        let mut bytes = vec![0; len];
+        self.file.read_exact(&mut bytes).map_err(|err| Error::io("read", &self.path, err))?;
+        Ok(bytes.into())
+    }
+
+    fn is_rest_zero(&mut self) -> Result<bool> {
+        let other = (&mut self.file).bytes().find(|byte| !matches!(byte, Ok(0)));
+        Ok(other.transpose().map_err(|err| Error::io("read", &self.path, err))?.is_none())
+    }
+
+    /// Returns `None` at the end of the file, or at a torn frame.
+    fn next(&mut self) -> Result<Option<Frame>> {
+        if self.offset + HEAD_BYTES as u64 > self.len {
+            return Ok(None);
+        }
+        let head = self.read(HEAD_BYTES)?;
+        let mut fields = &head[..];
+        let len = fields.get_u32_le();
+        let body_crc = fields.get_u32_le();
+        if fields.get_u32_le() != crc32c(&head[..8]) {
             // After a crash, the file may have been extended with zeros instead of the data.
-            return if rest.iter().all(|byte| *byte == 0) { Ok(None) } else { Err("a frame header has a wrong checksum".into()) };
+            let is_torn = head.iter().all(|byte| *byte == 0) && self.is_rest_zero()?;
+            return if is_torn { Ok(None) } else { Err(self.damaged("a frame header has a wrong checksum")) };
         }
-        let end = HEAD_BYTES + len;
-        match rest.get(HEAD_BYTES..end) {
-            Some(body) if crc32c(body) == body_crc => {}
-            _ if end >= rest.len() => return Ok(None),
-            _ => return Err("a frame has a wrong checksum".into()),
+        let end = self.offset + HEAD_BYTES as u64 + u64::from(len);
+        if end > self.len {
+            return Ok(None);
         }
-        Frame::decode(rest.split_to(end).slice(HEAD_BYTES..)).map(Some).map_err(|err| err.to_string())
+        let body = self.read(len as usize)?;
+        if crc32c(&body) != body_crc {
+            return if end == self.len { Ok(None) } else { Err(self.damaged("a frame has a wrong checksum")) };
+        }
+        self.offset = end;
+        Frame::decode(body).map(Some).map_err(|err| self.damaged(err))
+    }
+
+    fn decode(&self, pairs: Vec<Bytes>) -> Result<Vec<KeyValue>> {
+        let decode = |pair| KeyValue::decode(pair).ok().filter(|kv| kv.mod_revision > 0);
+        pairs.into_iter().map(decode).collect::<Option<_>>().ok_or_else(|| self.damaged("a key-value pair is invalid"))
     }
 }
 
 /// Reads the mirror file in a directory. Returns `None` if there is no file, or if the file has a different origin.
 ///
 /// # Errors
-/// `Corrupt`, `Io`.
-pub(super) fn load(dir: &Path, origin: &[u8]) -> Result<Option<(Replica, Stamp)>> {
+/// `Corrupt`, `Io`; `MirrorTooLarge` if the listing exceeds `bytes_max`.
+pub(super) fn load(dir: &Path, origin: &[u8], bytes_max: usize) -> Result<Option<(Replica, Stamp)>> {
     let path = dir.join(NAME);
-    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
-    let len = bytes.len();
-    let mut rest = Bytes::from(bytes);
-    let damaged = |rest: &Bytes, what: String| Error::Corrupt { path: path.clone(), offset: Some((len - rest.len()) as u64), what };
-    if !rest.starts_with(MAGIC) {
-        return Err(damaged(&rest, "it is not a mirror in format 1".into()));
+    let (len, file) = match File::open(&path).and_then(|file| Ok((file.metadata()?.len(), file))) {
+        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened.map_err(|err| Error::io("read", &path, err))?,
+    };
+    let mut frames = FrameReader { path, file: BufReader::new(file), len, offset: 0 };
+    if len < MAGIC.len() as u64 || frames.read(MAGIC.len())? != MAGIC {
+        return Err(frames.damaged("it is not a mirror in format 1"));
     }
-    rest.advance(MAGIC.len());
-    let mut pairs = Vec::new();
-    let mut loaded = None::<(Replica, Stamp)>;
+    frames.offset = MAGIC.len() as u64;
+    let mut loader = ReplicaLoader::new(bytes_max)?;
     let mut is_first = true;
-    while let Some(frame) = Frame::read(&mut rest).map_err(|what| damaged(&rest, what))? {
+    let mut stamp = loop {
+        let frame = frames.next()?.ok_or_else(|| frames.damaged("the listing is incomplete"))?;
         if std::mem::take(&mut is_first) && frame.origin != origin {
-            tracing::warn!(path = %path.display(), "discarded the mirror on disk: it belongs to another store, or to other prefixes");
+            tracing::warn!(path = %frames.path.display(), "discarded the mirror on disk: it belongs to another store, or to other prefixes");
             return Ok(None);
         }
-        for pair in frame.pairs {
-            let pair = KeyValue::decode(pair).ok().filter(|kv| kv.mod_revision > 0);
-            pairs.push(pair.ok_or_else(|| damaged(&rest, "a key-value pair is invalid".into()))?);
+        loader.add(frames.decode(frame.pairs)?)?;
+        if let Some(stamp) = frame.stamp {
+            break stamp;
         }
-        let Some(stamp) = frame.stamp else { continue };
-        let pairs = std::mem::take(&mut pairs);
-        let replica = match loaded.take() {
-            None => Replica::new(stamp.revision, pairs)?,
-            Some((replica, _)) => {
-                pairs.chunk_by(|a, b| a.mod_revision == b.mod_revision).try_for_each(|changes| replica.apply(changes))?;
-                replica.advance(stamp.revision);
-                replica
-            }
-        };
-        loaded = Some((replica, stamp));
+    };
+    let replica = loader.finish(stamp.revision)?;
+    let mut tidied_at = frames.offset;
+    while let Some(frame) = frames.next()? {
+        stamp = frame.stamp.ok_or_else(|| frames.damaged("changes have no revision"))?;
+        frames.decode(frame.pairs)?.chunk_by(|a, b| a.mod_revision == b.mod_revision).try_for_each(|changes| replica.apply(changes))?;
+        replica.advance(stamp.revision);
+        if frames.offset - tidied_at > UNTIDY_BYTES_MAX {
+            replica.tidy()?;
+            tidied_at = frames.offset;
+        }
     }
-    if let Some((_, stamp)) = loaded.as_ref().filter(|_| !rest.is_empty()) {
-        tracing::warn!(path = %path.display(), revision = stamp.revision, "ignored the torn or damaged end of the mirror on disk");
+    if frames.offset < len {
+        tracing::warn!(path = %frames.path.display(), revision = stamp.revision, "ignored the torn or damaged end of the mirror on disk");
     }
-    loaded.map(Some).ok_or_else(|| damaged(&rest, "the listing is incomplete".into()))
+    Ok(Some((replica, stamp)))
 }
 
 /// # Errors
@@ -154,18 +201,25 @@ impl MirrorFile {
     /// # Errors
     /// `Io`.
     pub fn create(dir: &Path, origin: Bytes, pin: &Pin, stamp: Stamp) -> Result<MirrorFile> {
-        let hits = RangeScan::new(&RangeRequest::prefix(""), pin.at(), usize::MAX).run(pin)?.hits;
         write_whole_with(dir, NAME, |file| {
             file.write_all(MAGIC)?;
             let mut frame = Frame { origin, ..Frame::default() };
             let mut bytes = 0;
-            for hit in hits {
-                bytes += hit.len;
-                frame.pairs.push(hit.fetch(Some(pin), false).map_err(io::Error::other)?.to_bytes());
-                if bytes >= LISTING_FRAME_BYTES {
-                    std::mem::take(&mut frame).write(file)?;
-                    bytes = 0;
+            let mut request = RangeRequest::prefix("").with_limit(SCAN_KEYS_MIN);
+            loop {
+                let scanned = RangeScan::new(&request, pin.at(), 0).run(pin).map_err(io::Error::other)?;
+                let mut last = None;
+                for hit in scanned.hits {
+                    bytes += hit.len;
+                    frame.pairs.push(last.insert(hit.fetch(Some(pin), false).map_err(io::Error::other)?).to_bytes());
+                    if bytes >= LISTING_FRAME_BYTES {
+                        std::mem::take(&mut frame).write(file)?;
+                        bytes = 0;
+                    }
                 }
+                let Some(last) = last.filter(|_| scanned.more) else { break };
+                request.key = successor(&last.decode()?.key);
+                request.limit = request.limit.max(scanned.count / SCANS_MAX);
             }
             Frame { stamp: Some(stamp), ..frame }.write(file).map(drop)
         })?;
@@ -194,7 +248,9 @@ mod tests {
 
     /// Writes a file with the revisions 5, 7 and 9, and returns its bytes.
     fn sample(dir: &Path) -> Vec<u8> {
-        let replica = Replica::new(5, vec![pair("a", 2, 1), pair("b", 4, 1)]).unwrap();
+        let mut loader = ReplicaLoader::new(usize::MAX).unwrap();
+        loader.add(vec![pair("a", 2, 1), pair("b", 4, 1)]).unwrap();
+        let replica = loader.finish(5).unwrap();
         let stamp = |revision| Stamp { revision, confirmed: 1, public: revision };
         let mut file = MirrorFile::create(dir, "origin".into(), &replica.store().pin(0).unwrap(), stamp(5)).unwrap();
         for (revision, changes) in [(7, vec![pair("a", 7, 0), pair("c", 7, 1)]), (9, vec![pair("d", 8, 1)])] {
@@ -206,7 +262,7 @@ mod tests {
     /// Loads the bytes, checks that the keys match the loaded revision, and returns that revision.
     fn revision_of(dir: &Path, bytes: &[u8]) -> Option<i64> {
         std::fs::write(dir.join(NAME), bytes).unwrap();
-        let (replica, stamp) = load(dir, b"origin").ok()??;
+        let (replica, stamp) = load(dir, b"origin", usize::MAX).ok()??;
         let keys: String = "abcd".chars().filter(|key| replica.store().get(&[*key as u8], 0).unwrap().is_some()).collect();
         assert!([(5, "ab"), (7, "bc"), (9, "bcd")].contains(&(stamp.revision, &keys)), "{keys} at {}", stamp.revision);
         assert_eq!(replica.store().revision(), stamp.revision);
@@ -221,7 +277,7 @@ mod tests {
         revisions.dedup();
         assert_eq!(revisions, [None, Some(5), Some(7), Some(9)]);
         assert_eq!(revision_of(dir.path(), &[&bytes[..], &[0; 100]].concat()), Some(9));
-        assert!(load(dir.path(), b"another store").unwrap().is_none());
+        assert!(load(dir.path(), b"another store", usize::MAX).unwrap().is_none());
     }
 
     #[test]

@@ -31,7 +31,7 @@ use crate::client::resume::SeenHistory;
 use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
 use crate::error::{Error, Result};
 use crate::member::Member;
-use crate::mvcc::replica::{Replica, size_of_pair};
+use crate::mvcc::replica::{Replica, ReplicaLoader, size_of_pair};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::util::sync::{read, write};
@@ -115,23 +115,30 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
 
 /// Lists all prefixes at one revision.
 async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
-    let mut kvs = Vec::new();
+    let mut loader = ReplicaLoader::new(shared.bytes_max)?;
     let mut seen = Vec::new();
     let mut revision = 0;
-    let mut bytes = 0;
     for prefix in &shared.prefixes {
         let mut pages = shared.client.pages(RangeRequest::prefix(prefix).with_revision(revision))?;
-        let first = kvs.len();
+        let mut newest = None;
         while let Some(page) = pages.next().await? {
-            bytes += page.iter().map(size_of_pair).sum::<usize>();
-            shared.check_size(bytes)?;
-            kvs.extend(page);
+            newest = page.iter().chain(&newest).max_by_key(|kv| kv.mod_revision).cloned();
+            loader.add(page)?;
         }
         revision = pages.revision();
-        seen.push(SeenHistory::of_listing(revision, kvs[first..].iter().max_by_key(|kv| kv.mod_revision)));
+        seen.push(SeenHistory::of_listing(revision, newest.as_ref()));
     }
     shared.fetches.fetch_add(1, Ordering::Relaxed);
-    Ok((blocking(move || Replica::new(revision, kvs)).await?, seen))
+    let mut loader = blocking(move || {
+        loader.sort();
+        Ok(loader)
+    })
+    .await?;
+    // The steps run here, so that they reuse the memory of the pages.
+    while loader.step()? {
+        tokio::task::yield_now().await;
+    }
+    Ok((loader.finish(revision)?, seen))
 }
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {

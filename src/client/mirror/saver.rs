@@ -121,7 +121,7 @@ impl Saver {
 
     fn load(&self) -> Result<()> {
         let shared = &self.shared;
-        let Some((replica, stamp)) = file::load(&self.dir, &self.origin())? else { return file::remove(&self.dir) };
+        let Some((replica, stamp)) = file::load(&self.dir, &self.origin(), shared.bytes_max)? else { return file::remove(&self.dir) };
         shared.check_size(replica.bytes())?;
         let copy = LocalCopy::new(replica, stamp.public);
         *lock(&self.saved) = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: None });

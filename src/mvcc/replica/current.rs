@@ -17,7 +17,15 @@ use crate::proto::KeyValue;
 const PAIRS_MAX: usize = 200_000;
 const PAIR_BYTES_MAX: usize = 512;
 
-pub(super) struct CurrentPairs(HashSet<Pair>);
+/// The memory overhead per pair: its slot in a table that has just grown, and its allocations.
+const PAIR_OVERHEAD_BYTES: usize = 240;
+
+#[derive(Default)]
+pub(super) struct CurrentPairs {
+    pairs: HashSet<Pair>,
+    bytes: usize,
+    bytes_max: usize,
+}
 
 /// A table entry. Equality and hashing use only the key.
 struct Pair {
@@ -31,30 +39,37 @@ struct Pair {
 }
 
 impl CurrentPairs {
-    pub fn new(kvs: &[KeyValue]) -> CurrentPairs {
-        let mut pairs = CurrentPairs(HashSet::with_capacity(kvs.len().min(PAIRS_MAX)));
-        kvs.iter().for_each(|kv| pairs.insert(kv));
-        pairs
+    /// Sets the limit on the table's memory. A table that exceeds it is emptied, and fills again with the pairs that change.
+    pub fn set_limit(&mut self, bytes_max: usize) {
+        if self.bytes > bytes_max {
+            *self = CurrentPairs::default();
+        }
+        self.bytes_max = bytes_max;
     }
 
     pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
-        let &Pair { ref bytes, key_len, create_revision, mod_revision, version, lease } = self.0.get(key)?;
+        let &Pair { ref bytes, key_len, create_revision, mod_revision, version, lease } = self.pairs.get(key)?;
         Some(KeyValue { key: bytes.slice(..key_len), value: bytes.slice(key_len..), create_revision, mod_revision, version, lease })
     }
 
     /// Applies a change. A change with version 0 is a deletion.
     pub fn apply(&mut self, change: &KeyValue) {
-        self.0.remove(&change.key[..]);
+        self.bytes -= self.pairs.take(&change.key[..]).map_or(0, |old| old.bytes.len() + PAIR_OVERHEAD_BYTES);
         if change.version > 0 {
             self.insert(change);
         }
     }
 
-    fn insert(&mut self, kv: &KeyValue) {
+    /// Adds a pair whose key is not in the table, if it fits.
+    pub fn insert(&mut self, kv: &KeyValue) {
         let &KeyValue { ref key, ref value, create_revision, mod_revision, version, lease } = kv;
-        if self.0.len() < PAIRS_MAX && key.len() + value.len() <= PAIR_BYTES_MAX {
+        let len = key.len() + value.len();
+        // Leave a margin, so that a small change of the limit does not empty the table.
+        let has_room = self.pairs.len() < PAIRS_MAX && self.bytes + len + PAIR_OVERHEAD_BYTES <= self.bytes_max / 4 * 3;
+        if has_room && len <= PAIR_BYTES_MAX {
+            self.bytes += len + PAIR_OVERHEAD_BYTES;
             let bytes = [&key[..], value].concat().into();
-            self.0.insert(Pair { bytes, key_len: key.len(), create_revision, mod_revision, version, lease });
+            self.pairs.insert(Pair { bytes, key_len: key.len(), create_revision, mod_revision, version, lease });
         }
     }
 }
