@@ -147,6 +147,13 @@ pub enum Error {
         /// The limit, in bytes.
         limit: usize,
     },
+
+    /// A read of a mirror is older than its caller [allows](crate::client::MirrorRead::no_older_than).
+    #[error("the mirror is stale: it was {}", age.map_or("never confirmed".into(), |age| format!("last confirmed {age:.1?} ago")))]
+    MirrorStale {
+        /// The time since the mirror was confirmed to be current, if it ever was.
+        age: Option<std::time::Duration>,
+    },
 }
 
 /// The category of an [`Error`]. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.
@@ -211,7 +218,7 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Apply(err) => err.kind(),
-            Error::Unavailable(_) => ErrorKind::Unavailable,
+            Error::Unavailable(_) | Error::MirrorStale { .. } => ErrorKind::Unavailable,
             // A request that was in flight when the member stopped may be in its log.
             Error::Timeout | Error::Stopped | Error::Removed | Error::OutcomeUnknown(_) => ErrorKind::OutcomeUnknown,
             Error::SessionLost => ErrorKind::SessionLost,

@@ -82,6 +82,8 @@ impl Proxy {
     pub fn serve(self, config: &Config, listeners: Vec<Listener>, monitoring: Vec<Listener>) -> Result<ProxyPorts> {
         let proxy = Arc::new(self);
         let metrics = Metrics::of_client();
+        let mirror = proxy.mirror.clone();
+        metrics.counters.node.set_mirror_age(move || mirror.as_ref().map(Mirror::age));
         let grpc = Arc::new(services::router(&proxy, config, &metrics));
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };

@@ -258,6 +258,14 @@ groups:
           summary: Node {{ $labels.instance }} has the warning {{ $labels.id }}.
           description: Its /status page has the details and the remedy.
 
+      - alert: quorateMirrorStale
+        expr: quorate_mirror_age_seconds{job=~".*quorate.*"} > 30
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The mirror of {{ $labels.instance }} has not been confirmed for {{ $value | humanizeDuration }}, so its reads may be old.
+          description: Read `mirror` in the node's /v1/health. Restore the quorum, or the node's connection to the servers.
+
   - name: quorate-processes
     rules:
       - alert: quorateNodeDown

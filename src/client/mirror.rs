@@ -19,6 +19,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::events::decode;
@@ -47,6 +48,9 @@ pub(crate) use saver::MirrorSaver;
 
 /// The delays between progress requests while waiting for a revision. They are repeated because a server may drop one.
 const PROGRESS_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+
+/// A mirror that has not been confirmed for this long is reported as stale. That is enough to move its watches to another member.
+const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// A local copy of the keys with some prefixes, kept up to date in the background. Created by [`Client::mirror`], or by a node with
 /// `KV_MIRROR`. Clones share the copy, which is updated until the last clone is dropped.
@@ -85,6 +89,7 @@ struct Shared {
     /// The prefixes, sorted and including the namespace. No prefix starts with another one.
     prefixes: Vec<Bytes>,
     bytes_max: usize,
+    created: Instant,
     source: RwLock<Source>,
     /// The highest revision that was read from a member. Kept here because the member's store may be gone by the time the next source is
     /// compared with it.
@@ -174,6 +179,7 @@ impl Mirror {
             client: Client { backend: client.backend.clone(), namespace: None, gate: None },
             prefixes,
             bytes_max,
+            created: Instant::now(),
             source: RwLock::new(Source::Loading),
             member_revision: AtomicI64::new(0),
             fetches: AtomicU64::new(0),
@@ -375,6 +381,19 @@ impl Mirror {
         self.shared.error().filter(|err| is_lasting(err) && err.kind() != ErrorKind::Compacted)
     }
 
+    /// The time since the last confirmation or, without one, since the mirror was created.
+    pub(crate) fn age(&self) -> Duration {
+        self.shared.confirmed().map_or_else(|| self.shared.created.elapsed(), age_of)
+    }
+
+    /// Describes a mirror that may lack old writes. A new mirror first gets time to load.
+    pub(crate) fn staleness(&self) -> Option<String> {
+        let age = self.age();
+        let cause = self.shared.error().map_or_else(String::new, |err| format!(": {err}"));
+        let is_stale = age.min(self.shared.created.elapsed()) > STALE_AFTER;
+        is_stale.then(|| format!("the mirror has not been confirmed to be current for {}s{cause}", age.as_secs()))
+    }
+
     /// The state of the mirror, for the health page.
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let source = read(&self.shared.source).clone();
@@ -447,6 +466,11 @@ fn is_lasting(err: &Error) -> bool {
     !err.is_transient() && !matches!(err, Error::Stopped)
 }
 
+/// A time that is far in the future is as doubtful as one far in the past: the clock was set back.
+fn age_of(confirmed: SystemTime) -> Duration {
+    confirmed.elapsed().unwrap_or_else(|ahead| ahead.duration())
+}
+
 fn not_mirrored(key: &[u8]) -> Error {
     Error::NotMirrored(String::from_utf8_lossy(key).into_owned())
 }
@@ -484,6 +508,18 @@ impl Shared {
 }
 
 impl<T> MirrorRead<T> {
+    /// Returns the read if it includes every write that was acknowledged more than `max_age` ago. A healthy mirror is up to five seconds
+    /// and a round trip old, so choose ten seconds or more.
+    ///
+    /// # Errors
+    /// `MirrorStale`.
+    pub fn no_older_than(self, max_age: Duration) -> Result<Self> {
+        match self.confirmed.map(age_of) {
+            Some(age) if age <= max_age => Ok(self),
+            age => Err(Error::MirrorStale { age }),
+        }
+    }
+
     pub(super) fn try_map<U>(self, convert: impl FnOnce(T) -> Result<U>) -> Result<MirrorRead<U>> {
         Ok(MirrorRead { value: convert(self.value)?, revision: self.revision, confirmed: self.confirmed })
     }

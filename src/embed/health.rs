@@ -45,7 +45,7 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::warnings::UNASSESSED;
 use crate::error::{Error, Result};
-use crate::metrics::node::{WarningSource, WriteAccess};
+use crate::metrics::node::WriteAccess;
 use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::status::{NodeNotes, NodeRole, NodeWarning, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
@@ -133,11 +133,13 @@ impl Report {
         report
     }
 
-    /// Adds this node's warnings to a set of metrics.
+    /// Adds this node's warnings, and the age of its mirror, to a set of metrics.
     pub fn export_warnings(self: &Arc<Self>, metrics: &Metrics) {
         let report = Arc::downgrade(self);
         let ids = move || report.upgrade().iter().flat_map(|report| report.notes().warnings).map(|warning| warning.parts().0).collect();
-        metrics.counters.node.set_warnings(WarningSource(Box::new(ids)));
+        metrics.counters.node.set_warnings(ids);
+        let report = Arc::downgrade(self);
+        metrics.counters.node.set_mirror_age(move || Some(report.upgrade()?.facts().mirror?.age()));
     }
 
     /// The paths that a node adds to those of etcd.
@@ -207,7 +209,10 @@ impl Report {
             older.map(NodeWarning::OlderCluster),
             backend_switch.map(NodeWarning::BackendSwitched),
             server_failure.map(NodeWarning::ServerFailed),
-            mirror.and_then(|mirror| mirror.failure()).map(|err| NodeWarning::MirrorFailed(err.to_string())),
+            mirror.and_then(|mirror| match mirror.failure() {
+                Some(err) => Some(NodeWarning::MirrorFailed(err.to_string())),
+                None => mirror.staleness().map(NodeWarning::MirrorStale),
+            }),
         ];
         let misread = self.misread_settings.iter().cloned().map(NodeWarning::SettingMisread);
         let of_cluster = node.iter().flat_map(|node| node.warnings());

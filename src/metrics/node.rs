@@ -59,12 +59,29 @@ impl WriteAccess {
     }
 }
 
-/// Returns the ids of a node's current warnings.
-pub(crate) struct WarningSource(pub Box<dyn Fn() -> BTreeSet<&'static str> + Send + Sync>);
+/// A figure that is computed for each scrape, once its source is set.
+struct Computed<T>(Mutex<Option<Arc<dyn Fn() -> T + Send + Sync>>>);
 
-impl fmt::Debug for WarningSource {
+impl<T> Computed<T> {
+    fn set(&self, source: impl Fn() -> T + Send + Sync + 'static) {
+        *lock(&self.0) = Some(Arc::new(source));
+    }
+
+    fn get(&self) -> Option<T> {
+        let source = lock(&self.0).clone();
+        source.map(|source| source())
+    }
+}
+
+impl<T> Default for Computed<T> {
+    fn default() -> Self {
+        Computed(Mutex::default())
+    }
+}
+
+impl<T> fmt::Debug for Computed<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WarningSource")
+        f.write_str("Computed")
     }
 }
 
@@ -76,7 +93,8 @@ pub struct NodeFigures {
     is_bootstrapping: Mutex<Option<bool>>,
     replacements: Mutex<Option<ReplacementFigures>>,
     endpoints: Mutex<BTreeMap<String, EndpointFigures>>,
-    warnings: Mutex<Option<Arc<WarningSource>>>,
+    warnings: Computed<BTreeSet<&'static str>>,
+    mirror_age: Computed<Option<Duration>>,
 }
 
 impl NodeFigures {
@@ -99,8 +117,14 @@ impl NodeFigures {
         *lock(&self.is_bootstrapping) = Some(is_bootstrapping);
     }
 
-    pub(crate) fn set_warnings(&self, source: WarningSource) {
-        *lock(&self.warnings) = Some(Arc::new(source));
+    /// `ids` returns the ids of the node's current warnings.
+    pub(crate) fn set_warnings(&self, ids: impl Fn() -> BTreeSet<&'static str> + Send + Sync + 'static) {
+        self.warnings.set(ids);
+    }
+
+    /// `age` returns `None` if there is no mirror.
+    pub(crate) fn set_mirror_age(&self, age: impl Fn() -> Option<Duration> + Send + Sync + 'static) {
+        self.mirror_age.set(age);
     }
 
     /// Sets the statistics of automatic replacements.
@@ -119,8 +143,10 @@ pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     if let Some(waiting) = *lock(&node.is_bootstrapping) {
         page.gauge("quorate_node_bootstrapping", "Whether this node is still waiting for other nodes to start", i64::from(waiting))?;
     }
-    let source = lock(&node.warnings).clone();
-    if let Some(warnings) = source.map(|source| source.0()) {
+    if let Some(age) = node.mirror_age.get().flatten() {
+        page.gauge("quorate_mirror_age_seconds", "Time since the mirror was last confirmed to be current", age.as_secs_f64())?;
+    }
+    if let Some(warnings) = node.warnings.get() {
         page.gauge("quorate_node_warnings", "Conditions of this node or its cluster that need attention", warnings.len() as i64)?;
         if !warnings.is_empty() {
             let mut family = page.family("quorate_node_warning", "A warning in this node's health", MetricType::Gauge)?;

@@ -28,6 +28,7 @@ pub(crate) enum NodeWarning {
     /// The server of a supervised node has failed, and the node keeps running without it.
     ServerFailed(String),
     MirrorFailed(String),
+    MirrorStale(String),
     /// A setting keeps the reading of an earlier release.
     SettingMisread(String),
     DuplicateNode(String),
@@ -50,6 +51,7 @@ impl NodeWarning {
             NodeWarning::BackendSwitched(text) => ("backend-switched", text),
             NodeWarning::ServerFailed(text) => ("server-failed", text),
             NodeWarning::MirrorFailed(text) => ("mirror-failed", text),
+            NodeWarning::MirrorStale(text) => ("mirror-stale", text),
             NodeWarning::SettingMisread(text) => ("setting-misread", text),
             NodeWarning::DuplicateNode(text) => ("duplicate-node", text),
             NodeWarning::ClockOffset(text) => ("clock-offset", text),

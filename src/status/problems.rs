@@ -62,6 +62,10 @@ fn node_problem(found: &NodeWarning) -> Problem {
             let action = "Raise `KV_MIRROR_MAX_BYTES`, narrow `KV_MIRROR`, or let the node's user read these prefixes.";
             warning(id, "This node's mirror is not updated", detail, action)
         }
+        NodeWarning::MirrorStale(_) => {
+            let action = "Restore the quorum, or this node's connection to the servers. Until then, reads of the mirror may be old.";
+            warning(id, "This node's mirror is stale", detail, action)
+        }
         NodeWarning::ServerFailed(_) => {
             let action = "The node uses the other servers, and retries. Remove the cause, or run `quorate node replace`.";
             warning(id, "This node's server does not run", detail, action)

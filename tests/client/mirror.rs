@@ -1,16 +1,18 @@
 //! Mirrors of a client, and of a node.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use harness::eventually;
+use harness::gate::Gate;
+use quorate::client::RemoteOptions;
 use quorate::embed::Role;
 use quorate::proto::authpb::Permission;
 use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use quorate::testing::{TestNodes, TestServer};
-use quorate::{Error, ErrorKind};
+use quorate::{Client, Error, ErrorKind};
 
 use crate::admin::cluster_with_alice;
-use crate::{TIMEOUT, put, remote, start_member, text, until_mirrored, within, without_sockets};
+use crate::{TIMEOUT, put, remote, start_member, text, until_mirrored, with_client_port, within, without_sockets};
 
 #[tokio::test]
 async fn mirror_follows_its_prefix_and_outlives_the_server() {
@@ -131,4 +133,43 @@ async fn node_warns_of_a_mirror_beyond_its_limit() {
     put(node.client(), "a/1", "1").await;
     let warns = async || Some(node.health_json()["warnings"][0]["id"].clone()).filter(|id| id == "mirror-failed").ok_or("it does not");
     eventually("the node warns", TIMEOUT, warns).await;
+}
+
+#[tokio::test]
+async fn reader_can_demand_a_maximum_age() {
+    let nodes = TestNodes::start_with(1, |_, config| config.mirror = vec!["a/".into()]).await.unwrap();
+    let node = nodes.node(0).unwrap();
+    let read = eventually("the mirror is confirmed", TIMEOUT, async || node.mirror().unwrap().get("a/1")?.no_older_than(TIMEOUT)).await;
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    let refused = read.no_older_than(Duration::from_millis(10)).unwrap_err();
+    assert!(matches!(refused, Error::MirrorStale { age: Some(_) }), "{refused}");
+    assert!(node.metrics().text().contains("\nquorate_mirror_age_seconds "));
+}
+
+#[tokio::test]
+async fn pages_are_limited_in_bytes_even_if_large_values_follow_small_ones() {
+    let server = TestServer::start().await.unwrap();
+    let client = remote(server.endpoints());
+    client.txn((0..100).fold(TxnRequest::new(), |txn, number| txn.then(PutRequest::new(format!("a/{number}"), "")))).await.unwrap();
+    for number in 0..10 {
+        put(&client, &format!("b/{number}"), &"x".repeat(1 << 20)).await;
+    }
+    let mut pages = client.pages(RangeRequest::prefix("")).unwrap();
+    let mut keys = 0;
+    while let Some(page) = pages.next().await.unwrap() {
+        assert!(page.iter().map(|kv| kv.value.len()).sum::<usize>() <= 4 << 20);
+        keys += page.len();
+    }
+    assert_eq!(keys, 110);
+}
+
+#[tokio::test]
+async fn page_that_takes_longer_than_the_timeout_arrives() {
+    let (_dir, server) = start_member(with_client_port).await;
+    put(&server.client(), "a/1", &"x".repeat(1 << 20)).await;
+    let gate = Gate::new(server.client_addrs()[0]).await;
+    // At least 16 reads, and so more than the 2 s after which a silent member is left.
+    gate.set_pause(Duration::from_millis(150));
+    let client = Client::remote(gate.url(), RemoteOptions::default().with_request_timeout(Duration::from_secs(4))).unwrap();
+    assert_eq!(client.list("a/").await.unwrap().kvs.len(), 1);
 }

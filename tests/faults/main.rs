@@ -5,6 +5,7 @@ mod availability;
 mod checkers;
 mod crash;
 mod home;
+mod mirrors;
 mod random;
 mod space;
 mod wire;

@@ -590,6 +590,25 @@ tests:
           - {labels: '{alertname="quorateNodeMisconfigured", severity="warning", cluster="x", instance="c"}', value: 1}
           - {labels: '{alertname="quorateNodeMisconfigured", severity="warning", cluster="x", instance="d"}', value: 1}
 
+  - name: A mirror is stale; a current one and a short outage raise nothing
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_mirror_age_seconds{job="quorate", cluster="x", instance="a"}
+        values: 40+60x60
+      - series: quorate_mirror_age_seconds{job="quorate", cluster="x", instance="b"}
+        values: 4+0x60
+      - series: quorate_mirror_age_seconds{job="quorate", cluster="x", instance="c"}
+        values: 40 100 4+0x58
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="quorateMirrorStale", severity="warning", cluster="x", instance="a"}', value: 1}
+
   - name: A backup is old, or was never made; a node that has just started hides neither
     interval: 1m
     input_series:

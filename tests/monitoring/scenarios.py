@@ -97,6 +97,16 @@ def obsolete_join(cluster):
     cluster.fires("quorateNodeMisconfigured", client, id="join-unreachable")
 
 
+@scenario
+def stale_mirror(cluster):
+    server, client = embedded(cluster.name, 2, KV_MIRROR="all")
+    server.environment["JOIN"] = client.environment["JOIN"] = f"127.0.0.1:{server.peer_port}"
+    cluster.start([server, client])
+    cluster.is_healthy()
+    server.kill()
+    cluster.fires("quorateMirrorStale", client)
+
+
 def backups_into(store):
     return {"KV_BACKUP_STORE": str(store.absolute()), "KV_BACKUP_SCHEDULE": "*/10 * * * * *", "KV_BACKUP_JITTER": "1s"}
 
