@@ -8,6 +8,7 @@
 //! | module | job |
 //! |---|---|
 //! | `services` | the list of methods, and how each is forwarded |
+//! | `renewals` | lease renewals, which are pipelined |
 //! | `watch` | watch streams, whose watches may be local or forwarded |
 //! | `standalone` | [`GrpcProxy`]: endpoints, listeners, registration |
 //!
@@ -15,6 +16,7 @@
 //! - The proxy never uses its own credentials on behalf of a caller.
 //! - Web pages are refused unless their origin is named, because the store may admit the proxy by its certificate or its address.
 //! - No write is executed twice: if the outcome of a write is unknown, the call fails, as it would on a member.
+//! - A read sees every change that the proxy has acknowledged, whichever call made it, unless the store has become unreachable since.
 //! - The revision of serializable reads within the mirror does not fall when they move between the mirror and a server. The exceptions are
 //!   a restore, and a mirror that is behind when the store is lost.
 
@@ -34,6 +36,7 @@ use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::status::StatusSource;
 
+mod renewals;
 mod services;
 mod standalone;
 mod watch;
@@ -50,7 +53,7 @@ pub(crate) struct Proxy {
     proxies: Option<Proxies>,
     has_namespace: bool,
     orders_reads: bool,
-    /// The revision of the last write through this proxy. Reads from the mirror wait briefly for the mirror to reach this revision.
+    /// The revision of the last change through this proxy. A mirror or a server that is behind it does not answer reads.
     written: AtomicI64,
     /// The highest revision of a serializable read of mirrored keys.
     shown: AtomicI64,

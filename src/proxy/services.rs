@@ -6,11 +6,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::Proxy;
+use super::renewals::RenewalService;
 use super::watch::WatchService;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
@@ -20,11 +22,14 @@ use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
 use crate::metrics::Metrics;
+use crate::mvcc::txn;
 use crate::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
+use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::etcdserverpb::{
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest,
+    TxnResponse,
 };
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
@@ -36,8 +41,15 @@ const MAINTENANCE: &str = "etcdserverpb.Maintenance";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
-/// How long a read waits for the mirror to catch up with an earlier write through the same proxy.
+/// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The field that all of etcd's unary responses begin with.
+#[derive(Clone, PartialEq, Message)]
+struct AnyResponse {
+    #[prost(message, optional, tag = "1")]
+    header: Option<ResponseHeader>,
+}
 
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
@@ -65,9 +77,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         .unary(KV, "DeleteRange", proxy, |proxy, call, request| async move {
             proxy.caller(&call).delete_with(request).await.inspect(|response| proxy.note_write(&response.header))
         })
-        .unary(KV, "Txn", proxy, |proxy, call, request| async move {
-            proxy.caller(&call).txn(request).await.inspect(|response| proxy.note_write(&response.header))
-        })
+        .unary(KV, "Txn", proxy, |proxy, call, request| async move { proxy.txn(proxy.caller(&call), request).await })
         .unary(KV, "Compact", proxy, |proxy, call, request| async move { proxy.caller(&call).compact_with(request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
             proxy.range_stream(proxy.caller(&call), request).await
@@ -79,9 +89,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
             proxy,
             |proxy, call, request| async move { proxy.time_to_live(proxy.caller(&call), request).await },
         )
-        .bidi_stream(LEASE, "LeaseKeepAlive", proxy, |proxy, credentials, request| async move {
-            proxy.client_for(&credentials).forward_renewal(request).await
-        })
+        .service_stream(LEASE, "LeaseKeepAlive")
         .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move {
             match &proxy.proxies {
                 Some(proxies) => Ok(RawMessage::of(&proxies.list().await)),
@@ -101,12 +109,16 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         .unary("grpc.health.v1.Health", "Check", proxy, |_, _, _: HealthCheckRequest| async {
             Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
         })
-        .services(Routes::new(watch));
+        .services(Routes::new(watch).add_service(RenewalService(proxy.clone())));
     // All other methods are unary, and are forwarded unchanged.
     for &method in methods::ALL {
         if !router.has_method(method.path) {
             let forward = move |proxy: Arc<Proxy>, call: CallInfo, request| async move {
-                proxy.caller(&call).forward(method, request).await.map_err(|err| as_answered(method.service, err))
+                let response = proxy.caller(&call).forward(method, request).await.map_err(|err| as_answered(method.service, err))?;
+                if !method.kind.is_read {
+                    proxy.note_write(&AnyResponse::decode(response.0.clone()).unwrap_or_default().header);
+                }
+                Ok::<_, Error>(response)
             };
             router = router.unary(method.service, method.name, proxy, forward);
         }
@@ -138,38 +150,67 @@ impl Proxy {
     }
 
     /// Waits, with a short timeout, for the mirror to catch up with the last write through this proxy.
-    pub(super) async fn await_own_writes(&self) {
+    pub(super) async fn await_own_writes(&self, client: &Client) {
         let written = self.written.load(Ordering::Relaxed);
-        if let Some(mirror) = self.mirror.as_ref().filter(|_| written > 0) {
+        if let Some(mirror) = self.mirror.as_ref().filter(|_| written > 0 && !client.is_store_lost()) {
             let _ = tokio::time::timeout(OWN_WRITE_TIMEOUT, mirror.wait_for(written)).await;
-            let _ = self.written.compare_exchange(written, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
-    async fn range_locally(&self, client: &Client, request: &RangeRequest) -> Option<RangeResponse> {
-        let mirror = self.mirror.as_ref().filter(|_| request.serializable)?;
-        self.await_own_writes().await;
-        let shown = self.shown.load(Ordering::Relaxed);
-        let response = client.range_from(mirror, request).await.filter(|response| revision(response) >= shown || client.is_store_lost())?;
-        self.shown.fetch_max(revision(&response), Ordering::Relaxed);
-        Some(response)
+    async fn txn(&self, client: Client, mut request: TxnRequest) -> Result<TxnResponse> {
+        let written = self.written.load(Ordering::Relaxed);
+        if written > 0 && txn::is_read_only(&request) && txn::is_serializable(&request) && !client.is_store_lost() {
+            let response = client.txn(request.clone()).await?;
+            if response.header.is_some_and(|header| header.revision >= written) {
+                return Ok(response);
+            }
+            for op in request.success.iter_mut().chain(&mut request.failure) {
+                if let Some(Request::RequestRange(range)) = &mut op.request {
+                    range.serializable = false;
+                }
+            }
+        }
+        client.txn(request).await.inspect(|response| self.note_write(&response.header))
     }
 
     async fn range(&self, client: Client, request: RangeRequest) -> Result<RangeResponse> {
-        if let Some(response) = self.range_locally(&client, &request).await {
-            return Ok(response);
-        }
-        if !request.serializable || !self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request)) {
+        if !request.serializable {
             return self.forward_range(&client, request).await;
         }
+        let written = self.written.load(Ordering::Relaxed);
+        let Some(mirror) = self.mirror.as_ref().filter(|mirror| client.is_mirrored(mirror, &request)) else {
+            return self.forward_range_from(&client, request, written).await;
+        };
+        self.await_own_writes(&client).await;
         let shown = self.shown.load(Ordering::Relaxed);
-        let mut response = self.forward_range(&client, request.clone()).await?;
-        if revision(&response) < shown && !client.is_store_lost() {
-            // The server lags. If even a quorum is behind, the store was restored.
-            response = self.forward_range(&client, RangeRequest { serializable: false, ..request }).await?;
-            let _ = self.shown.compare_exchange(shown, revision(&response), Ordering::Relaxed, Ordering::Relaxed);
-        }
+        let local = client.range_from(mirror, &request).await.filter(|response| revision(response) >= shown || client.is_store_lost());
+        let response = match local {
+            Some(local) if revision(&local) >= written || client.is_store_lost() => local,
+            local => match (self.forward_range_from(&client, request, written.max(shown)).await, local) {
+                // The store is lost, so the mirror will not get that write soon. Later reads need not try again.
+                (Err(err), Some(local)) if err.is_transient() => {
+                    let _ = self.written.compare_exchange(written, 0, Ordering::Relaxed, Ordering::Relaxed);
+                    local
+                }
+                (forwarded, _) => forwarded?,
+            },
+        };
         self.shown.fetch_max(revision(&response), Ordering::Relaxed);
+        Ok(response)
+    }
+
+    /// Forwards a serializable read that has to see at least the revision `floor`.
+    async fn forward_range_from(&self, client: &Client, request: RangeRequest, floor: i64) -> Result<RangeResponse> {
+        let response = self.forward_range(client, request.clone()).await?;
+        if revision(&response) >= floor || client.is_store_lost() {
+            return Ok(response);
+        }
+        // The server lags. If even a quorum is behind, the store was restored.
+        let response = self.forward_range(client, RangeRequest { serializable: false, ..request }).await?;
+        if revision(&response) < floor {
+            self.written.fetch_min(revision(&response), Ordering::Relaxed);
+            self.shown.fetch_min(revision(&response), Ordering::Relaxed);
+        }
         Ok(response)
     }
 
@@ -186,14 +227,12 @@ impl Proxy {
 
     async fn range_stream(&self, client: Client, request: RangeRequest) -> Result<Responses<RawMessage>> {
         let is_mirrored = request.serializable && self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request));
-        let response = match self.range_locally(&client, &request).await {
-            Some(response) => response,
-            None if is_mirrored || self.has_namespace || self.orders_reads || client.is_store_lost() => self.range(client, request).await?,
-            None => {
-                let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
-                return client.forward_stream(method, RawMessage::of(&request), &MetadataMap::new()).await;
-            }
-        };
+        let may_lag = request.serializable && self.written.load(Ordering::Relaxed) > 0;
+        if !(is_mirrored || may_lag || self.has_namespace || self.orders_reads || client.is_store_lost()) {
+            let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
+            return client.forward_stream(method, RawMessage::of(&request), &MetadataMap::new()).await;
+        }
+        let response = self.range(client, request).await?;
         Ok(stream::iter([Ok(RawMessage::of(&RangeStreamResponse { range_response: Some(response) }))]).boxed())
     }
 

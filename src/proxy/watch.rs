@@ -1,24 +1,25 @@
 //! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store.
 //!
 //! # Invariants
-//! - Create requests are answered in order, because clients rely on the order to match responses to requests. No further request is
-//!   therefore read while a create request waits for the store.
+//! - Create requests are answered in order, because clients rely on the order to match responses to requests. They are forwarded
+//!   concurrently; any other request waits for the creations before it.
 //! - A progress response for the stream is sent after all events up to its revision, and before any later event. Clients resume from that
 //!   revision.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream, SelectAll};
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::stream::{self, AbortHandle, BoxStream, FuturesOrdered, SelectAll};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Proxy;
+use crate::api::watch::REPORT_REWINDS;
 use crate::api::{Credentials, status};
 use crate::client::{Client, EventKind, WatchEvent, WatchMessage, Watcher};
 use crate::error::{ApplyError, Error, Result};
@@ -29,10 +30,13 @@ use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
+use crate::util::sync::lock;
 
-/// Maximum watches per stream. Each forwarded watch opens its own stream to the store, and a quorate member allows 16,384 streams per
-/// connection.
-const WATCHES_MAX: usize = 10_000;
+/// Maximum watches per stream, as many as a member allows. Further ones are refused.
+const WATCHES_MAX: usize = 1_000_000;
+
+/// Maximum create requests of a stream that wait for the store. Beyond it, no request is read.
+const CREATIONS_MAX: usize = 1024;
 
 /// How long a create request may wait for the store. On timeout the stream is closed, and the caller opens a new stream.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,45 +54,30 @@ impl Watch for WatchService {
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let client = self.0.client_for(&request.extensions().get::<Credentials>().cloned().unwrap_or_default());
         let requires_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
-        let stream = WatchStream {
-            proxy: self.0.clone(),
-            client,
-            requires_leader,
-            requests: Some(request.into_inner()),
-            creation: None,
-            watches: SelectAll::new(),
-            states: BTreeMap::new(),
-            next_id: 0,
-            responses: VecDeque::new(),
-            delivered: 0,
-            progress_at: tokio::time::Instant::now() + PROGRESS_INTERVAL,
-        };
+        let takes_single_progress = request.metadata().contains_key(REPORT_REWINDS);
+        let requests = Some(request.into_inner());
+        let stream = WatchStream { requires_leader, takes_single_progress, requests, ..WatchStream::new(self.0.clone(), client) };
         Ok(Response::new(stream::try_unfold(stream, |mut stream| async { stream.next().await.map(|next| Some((next, stream))) }).boxed()))
-    }
-}
-
-/// A stream of one watch's messages, each tagged with the watch id. The stream ends once `watcher` is `None`.
-struct OpenWatch {
-    id: i64,
-    watcher: Option<Watcher>,
-}
-
-impl Stream for OpenWatch {
-    type Item = (i64, Result<WatchMessage>);
-
-    fn poll_next(mut self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Some(watcher) = &mut self.watcher else { return Poll::Ready(None) };
-        Poll::Ready(ready!(watcher.poll_next_unpin(cx)).map(|message| (self.id, message)))
     }
 }
 
 struct WatchState {
     request: WatchCreateRequest,
+    /// Shared with the watch's entry in [`WatchStream::messages`], which `abort` ends.
+    watcher: Arc<Mutex<Watcher>>,
+    abort: AbortHandle,
     is_local: bool,
     /// All events up to this revision were sent.
     position: i64,
-    /// Whether this watch has yet to report its progress before the stream's progress request can be answered.
-    owes_progress: bool,
+    progress: Progress,
+}
+
+/// A watch's part in answering a progress request of the stream.
+#[derive(Clone, Copy, PartialEq)]
+enum Progress {
+    NotRequested,
+    Owed,
+    Reported,
 }
 
 /// The result of creating a watch: the watcher, the revision for the response, and whether the watch is local.
@@ -98,11 +87,18 @@ struct WatchStream {
     proxy: Arc<Proxy>,
     client: Client,
     requires_leader: bool,
+    /// Whether the caller is this crate's client, which accepts a progress response for each watch in place of one for the stream.
+    takes_single_progress: bool,
     /// `None` once the caller has closed its side.
     requests: Option<Streaming<WatchRequest>>,
-    creation: Option<BoxFuture<'static, (WatchCreateRequest, Created)>>,
-    watches: SelectAll<OpenWatch>,
+    creations: FuturesOrdered<BoxFuture<'static, (WatchCreateRequest, Created)>>,
+    /// A request that waits for the creations.
+    held: Option<RequestUnion>,
+    /// The messages of all watches, each with its watch's id.
+    messages: SelectAll<BoxStream<'static, (i64, Result<WatchMessage>)>>,
     states: BTreeMap<i64, WatchState>,
+    /// The number of watches that owe their progress.
+    owing: usize,
     next_id: i64,
     /// Responses waiting to be sent. They all result from a single client request or watcher message.
     responses: VecDeque<WatchResponse>,
@@ -112,6 +108,25 @@ struct WatchStream {
 }
 
 impl WatchStream {
+    fn new(proxy: Arc<Proxy>, client: Client) -> WatchStream {
+        WatchStream {
+            proxy,
+            client,
+            requires_leader: false,
+            takes_single_progress: false,
+            requests: None,
+            creations: FuturesOrdered::new(),
+            held: None,
+            messages: SelectAll::new(),
+            states: BTreeMap::new(),
+            owing: 0,
+            next_id: 0,
+            responses: VecDeque::new(),
+            delivered: 0,
+            progress_at: tokio::time::Instant::now() + PROGRESS_INTERVAL,
+        }
+    }
+
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             if self.requires_leader && self.client.is_store_lost() {
@@ -120,17 +135,22 @@ impl WatchStream {
             if let Some(response) = self.responses.pop_front() {
                 return Ok(response);
             }
-            let is_creating = self.creation.is_some();
+            if let Some(request) =
+                self.held.take_if(|request| matches!(request, RequestUnion::CreateRequest(_)) || self.creations.is_empty())
+            {
+                self.take_request(request);
+                continue;
+            }
+            let may_read = self.held.is_none() && self.creations.len() < CREATIONS_MAX;
             let request = poll_fn(|cx| self.requests.as_mut().map_or(Poll::Pending, |requests| requests.poll_next_unpin(cx)));
-            let created = poll_fn(|cx| self.creation.as_mut().map_or(Poll::Pending, |creation| creation.poll_unpin(cx)));
             tokio::select! {
                 () = self.proxy.stop.cancelled() => return Err(status(Error::Stopped)),
-                request = request, if !is_creating => match request.transpose()? {
-                    Some(request) => self.take_request(request),
+                request = request, if may_read => match request.transpose()? {
+                    Some(request) => self.held = request.request_union,
                     None => self.requests = None,
                 },
-                (request, created) = created => self.finish_creation(request, created)?,
-                Some((id, message)) = self.watches.next() => self.take_message(id, message)?,
+                Some((request, created)) = self.creations.next() => self.finish_creation(request, created)?,
+                Some((id, message)) = self.messages.next() => self.take_message(id, message)?,
                 () = tokio::time::sleep_until(self.progress_at) => {
                     self.progress_at = tokio::time::Instant::now() + PROGRESS_INTERVAL;
                     self.request_progress(|state| state.is_local && state.request.progress_notify);
@@ -149,31 +169,30 @@ impl WatchStream {
         self.delivered.max(self.client.revision())
     }
 
-    fn take_request(&mut self, request: WatchRequest) {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) if request.watch_id != 0 && self.states.contains_key(&request.watch_id) => {
-                self.refuse("mvcc: duplicate watch ID provided on the WatchStream".into());
-            }
-            Some(RequestUnion::CreateRequest(_)) if self.states.len() >= WATCHES_MAX => self.refuse("etcdserver: too many watches".into()),
-            Some(RequestUnion::CreateRequest(request)) => {
+    fn take_request(&mut self, request: RequestUnion) {
+        match request {
+            RequestUnion::CreateRequest(request) => {
                 let proxy = self.proxy.clone();
                 let client = self.client.clone();
-                self.creation = Some(Box::pin(async move { (request.clone(), create(&proxy, &client, request).await) }));
+                self.creations.push_back(Box::pin(async move { (request.clone(), create(&proxy, &client, request).await) }));
             }
-            Some(RequestUnion::CancelRequest(cancel)) if self.states.contains_key(&cancel.watch_id) => {
+            RequestUnion::CancelRequest(cancel) if self.states.contains_key(&cancel.watch_id) => {
                 self.end(WatchResponse { canceled: true, ..self.response(cancel.watch_id, self.revision()) });
             }
-            Some(RequestUnion::ProgressRequest(_)) => {
-                self.states.values_mut().for_each(|state| state.owes_progress = true);
-                self.request_progress(|_| true);
+            RequestUnion::CancelRequest(_) => {}
+            RequestUnion::ProgressRequest(_) => {
+                // A repeated request must not start over, or a caller that repeats quickly would never get a response.
+                if self.owing == 0 {
+                    self.states.values_mut().for_each(|state| state.progress = Progress::Owed);
+                    self.owing = self.states.len();
+                }
+                self.request_progress(|state| state.progress == Progress::Owed);
             }
-            Some(RequestUnion::CancelRequest(_)) | None => {}
         }
     }
 
-    fn request_progress(&mut self, is_wanted: impl Fn(&WatchState) -> bool) {
-        let wanted = self.watches.iter_mut().filter(|watch| self.states.get(&watch.id).is_some_and(&is_wanted));
-        wanted.filter_map(|watch| watch.watcher.as_mut()).for_each(Watcher::request_progress);
+    fn request_progress(&self, is_wanted: impl Fn(&WatchState) -> bool) {
+        self.states.values().filter(|state| is_wanted(state)).for_each(|state| lock(&state.watcher).request_progress());
     }
 
     fn refuse(&mut self, cancel_reason: String) {
@@ -186,7 +205,13 @@ impl WatchStream {
     }
 
     fn finish_creation(&mut self, request: WatchCreateRequest, created: Created) -> Result<(), Status> {
-        self.creation = None;
+        let created = match created {
+            Ok(_) if request.watch_id != 0 && self.states.contains_key(&request.watch_id) => {
+                Err(Error::Config("mvcc: duplicate watch ID provided on the WatchStream".into()))
+            }
+            Ok(_) if self.states.len() >= WATCHES_MAX => Err(Error::Config("etcdserver: too many watches".into())),
+            created => created,
+        };
         let (watcher, revision, is_local) = match created {
             Ok(created) => created,
             Err(err) => return cancel_reason(err).map(|reason| self.refuse(reason)),
@@ -197,22 +222,22 @@ impl WatchStream {
             self.next_id = id + 1;
         }
         let position = if request.start_revision == 0 { revision } else { request.start_revision - 1 };
-        self.states.insert(id, WatchState { request, is_local, position, owes_progress: false });
-        self.watches.push(OpenWatch { id, watcher: Some(watcher) });
+        let watcher = Arc::new(Mutex::new(watcher));
+        let polled = watcher.clone();
+        let (messages, abort) = stream::abortable(stream::poll_fn(move |cx| lock(&polled).poll_next_unpin(cx)));
+        self.messages.push(messages.map(move |message| (id, message)).boxed());
+        self.states.insert(id, WatchState { request, watcher, abort, is_local, position, progress: Progress::NotRequested });
         self.responses.push_back(WatchResponse { created: true, ..self.response(id, revision) });
         Ok(())
     }
 
     /// Removes a watch, and sends its last response. A pending progress request no longer waits for this watch.
     fn end(&mut self, last: WatchResponse) {
-        let owed_progress = self.states.remove(&last.watch_id).is_some_and(|state| state.owes_progress);
-        for watch in self.watches.iter_mut().filter(|watch| watch.id == last.watch_id) {
-            // The progress request wakes the `OpenWatch` stream, which then ends because its watcher is gone.
-            watch.watcher.take().iter_mut().for_each(Watcher::request_progress);
-        }
+        let Some(state) = self.states.remove(&last.watch_id) else { return };
+        state.abort.abort();
         self.responses.push_back(last);
-        if owed_progress {
-            self.finish_progress();
+        if state.progress == Progress::Owed {
+            self.settle_progress();
         }
     }
 
@@ -227,7 +252,10 @@ impl WatchStream {
                 self.delivered = self.delivered.max(position);
                 self.send_events(self.response(id, position), events, is_fragmented);
             }
-            Ok(WatchMessage::Progress { .. }) if std::mem::take(&mut state.owes_progress) => self.finish_progress(),
+            Ok(WatchMessage::Progress { .. }) if state.progress == Progress::Owed => {
+                state.progress = Progress::Reported;
+                self.settle_progress();
+            }
             Ok(WatchMessage::Progress { revision }) if state.request.progress_notify && revision == position => {
                 self.responses.push_back(self.response(id, position));
             }
@@ -243,13 +271,20 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Answers a progress request once all watches have reported their progress.
-    fn finish_progress(&mut self) {
-        if self.states.values().any(|state| state.owes_progress) {
+    /// Counts a watch that no longer owes its progress, and answers the progress request after the last.
+    fn settle_progress(&mut self) {
+        self.owing -= 1;
+        if self.owing > 0 {
             return;
         }
         match self.states.values().map(|state| state.position).min() {
             Some(revision) if revision >= self.delivered => self.responses.push_back(self.response(NO_WATCH, revision)),
+            // The watches of a busy stream are rarely in sync.
+            _ if self.takes_single_progress => {
+                let reported = self.states.iter().filter(|(_, state)| state.progress == Progress::Reported);
+                let responses: Vec<_> = reported.map(|(id, state)| self.response(*id, state.position)).collect();
+                self.responses.extend(responses);
+            }
             // As in etcd, the request goes unanswered if the stream's watches are not in sync.
             _ => {}
         }
@@ -274,7 +309,7 @@ impl WatchStream {
 
 async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest) -> Created {
     if let Some(mirror) = &proxy.mirror {
-        proxy.await_own_writes().await;
+        proxy.await_own_writes(client).await;
         if let Some((watcher, revision)) = client.watch_from(mirror, &request).await {
             return Ok((watcher, revision, true));
         }
@@ -303,30 +338,42 @@ mod tests {
     use crate::client::RemoteOptions;
     use crate::config::Url;
 
+    /// A stream whose watches 1 to 3 are at revision 7, and have been asked for their progress.
+    fn stream_in_progress() -> WatchStream {
+        let client = Client::remote(Vec::<Url>::new(), RemoteOptions::default()).unwrap();
+        let mut stream = WatchStream::new(Arc::new(Proxy::new(client.clone(), None)), client.clone());
+        for watch_id in 1..=3 {
+            let request = WatchCreateRequest { watch_id, ..WatchCreateRequest::key("a") };
+            stream.finish_creation(request.clone(), Ok((client.watch(request).unwrap(), 7, false))).unwrap();
+        }
+        stream.responses.clear();
+        stream.take_request(RequestUnion::ProgressRequest(Default::default()));
+        stream
+    }
+
+    fn ids(stream: &WatchStream) -> Vec<i64> {
+        stream.responses.iter().map(|response| response.watch_id).collect()
+    }
+
     #[tokio::test]
     async fn progress_is_answered_when_last_owing_watch_ends() {
-        // The client only supplies response headers, so the store never has to respond.
-        let store = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let url: Url = format!("http://{}", store.local_addr().unwrap()).parse().unwrap();
-        let client = Client::remote(vec![url], RemoteOptions::default()).unwrap();
-        let state = |owes_progress| WatchState { request: WatchCreateRequest::default(), is_local: false, position: 7, owes_progress };
-        let mut stream = WatchStream {
-            proxy: Arc::new(Proxy::new(client.clone(), None)),
-            client,
-            requires_leader: false,
-            requests: None,
-            creation: None,
-            watches: SelectAll::new(),
-            states: BTreeMap::from([(1, state(true)), (2, state(true)), (3, state(false)), (4, state(false))]),
-            next_id: 5,
-            responses: VecDeque::new(),
-            delivered: 7,
-            progress_at: tokio::time::Instant::now(),
-        };
+        let mut stream = stream_in_progress();
+        stream.take_message(3, Ok(WatchMessage::Progress { revision: 7 })).unwrap();
+        stream.take_request(RequestUnion::ProgressRequest(Default::default()));
         for watch_id in 1..=3 {
             stream.end(WatchResponse { watch_id, canceled: true, ..WatchResponse::default() });
         }
-        let ids: Vec<i64> = stream.responses.iter().map(|response| response.watch_id).collect();
-        assert_eq!(ids, [1, 2, NO_WATCH, 3]);
+        assert_eq!(ids(&stream), [1, 2, NO_WATCH, 3]);
+    }
+
+    #[tokio::test]
+    async fn watches_out_of_sync_report_separately_only_to_own_clients() {
+        for (takes_single_progress, expected) in [(false, vec![]), (true, vec![1, 2, 3])] {
+            let mut stream = WatchStream { takes_single_progress, delivered: 9, ..stream_in_progress() };
+            for id in 1..=3 {
+                stream.take_message(id, Ok(WatchMessage::Progress { revision: 6 + id })).unwrap();
+            }
+            assert_eq!(ids(&stream), expected);
+        }
     }
 }

@@ -1,13 +1,16 @@
 //! The standalone proxy, and the services that it shares with a node's endpoint.
 
+use futures_util::TryStreamExt;
 use harness::eventually;
 use quorate::cli::{Invocation, parse_invocation};
 use quorate::client::{ListUpdate, WatchMessage};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
+use quorate::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{
-    PutRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    WatchResponse,
 };
 use quorate::proto::v3lockpb::lock_client::LockClient;
 use quorate::proto::v3lockpb::{LockRequest, UnlockRequest};
@@ -227,6 +230,54 @@ async fn restore_reaches_the_proxys_watchers() {
     server.reset().await.unwrap();
     assert!(matches!(within(forwarded.next()).await.unwrap(), Some(WatchMessage::Compacted { .. })));
     while !matches!(within(updates.next()).await.unwrap(), ListUpdate::Snapshot(listing) if listing.kvs.is_empty()) {}
+}
+
+#[tokio::test]
+async fn watches_on_one_stream_are_independent_through_a_proxy() {
+    let server = TestServer::start().await.unwrap();
+    for flags in [&[][..], &["--mirror=a"]] {
+        crate::watches::check_watches_are_independent(&start(&server, flags).await.client).await;
+    }
+}
+
+#[tokio::test]
+async fn renewals_of_one_stream_are_forwarded_concurrently_and_answered_in_order() {
+    const LEASES: i64 = 20;
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &[]).await;
+    for id in 1..=LEASES {
+        running.client.lease_grant(id, 600).await.unwrap();
+    }
+    let requests = || tokio_stream::iter((1..=LEASES + 1).map(|id| LeaseKeepAliveRequest { id }));
+    let mut leases = LeaseClient::new(channel(&running.url).await);
+    let responses = leases.lease_keep_alive(requests()).await.unwrap().into_inner();
+    let renewed: Vec<_> = within(responses.map_ok(|response| (response.id, response.ttl)).try_collect()).await.unwrap();
+    assert_eq!(renewed, (1..=LEASES).map(|id| (id, 600)).chain([(LEASES + 1, 0)]).collect::<Vec<_>>());
+    // The store answers none of these. One at a time, they would take a timeout each to arrive, and the stream would fail before that.
+    server.inject(Fault::delay(2 * TIMEOUT).method("LeaseKeepAlive").count(LEASES as u64)).unwrap();
+    let _responses = leases.lease_keep_alive(requests()).await.unwrap();
+    harness::until("all renewals reach the store", async || server.pending_faults() == 0).await;
+}
+
+#[tokio::test]
+async fn read_sees_every_earlier_change_even_if_the_mirror_is_behind() {
+    let server = TestServer::start().await.unwrap();
+    let running = start(&server, &["--mirror=a/"]).await;
+    until_local(&server, &running, "").await;
+    let client = &running.client;
+    let lease = client.lease_grant(0, 600).await.unwrap().id;
+    server.inject(Fault::fail(ApplyError::NoLeader).method("Watch").count(1_000_000)).unwrap();
+    server.inject(Fault::end_streams(ApplyError::NoLeader).method("Watch")).unwrap();
+    let mut locks = LockClient::new(channel(&running.url).await);
+    let count = async || client.range(RangeRequest::prefix("a/").with_serializable(true)).await.unwrap().count;
+    let key = locks.lock(LockRequest { name: "a/lock".into(), lease }).await.unwrap().into_inner().key;
+    assert_eq!(count().await, 1);
+    client.key("a/1").put_with_lease("", lease).await.unwrap();
+    assert_eq!(count().await, 2);
+    locks.unlock(UnlockRequest { key }).await.unwrap();
+    assert_eq!(count().await, 1);
+    client.lease_revoke(lease).await.unwrap();
+    assert_eq!(count().await, 0);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Calls that tonic services handle: Watch, and server reflection.
+//! Calls that tonic services handle: Watch, server reflection, and a proxy's LeaseKeepAlive.
 //!
 //! A service pulls request frames on demand, so h2's flow control slows a client that sends faster than the service reads. Responses are
 //! sent one frame at a time, as the peer opens its window.
