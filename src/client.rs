@@ -14,7 +14,7 @@
 //! - [`Client::key`] and [`Client::prefix`]: the common calls, for borrowed keys. The request messages have builders.
 //! - [`Client::list`] and [`Client::pages`]: many keys, all at the same revision.
 //! - [`Client::list_then_watch`]: all keys with a prefix, and then all changes. The keys are listed again if history was compacted.
-//! - [`Client::mirror`]: a local copy of a prefix, for synchronous reads that need no server.
+//! - [`Client::mirror`]: a local copy of a prefix, for synchronous reads that need no server, and a stream of its [`Changes`].
 //! - [`Client::create`], [`Client::compare_and_swap`], [`Client::compare_and_delete`].
 //! - [`Client::update`] and [`Client::transact`]: changes that are retried on conflict, and applied exactly once.
 //! - `Client::records`, with the feature `serde`: typed values.
@@ -72,6 +72,7 @@ use crate::util::backoff::Backoff;
 
 mod admin;
 mod backend;
+mod changes;
 mod election;
 mod events;
 mod forward;
@@ -105,6 +106,7 @@ use resume::{Cursor, SeenHistory};
 
 pub use crate::config::TlsFiles;
 pub(crate) use backend::router::Router;
+pub use changes::{Change, Changes};
 pub use election::{Election, Leadership, Observer};
 pub use events::{EventKind, WatchEvent, WatchMessage};
 pub(crate) use gate::Gate;

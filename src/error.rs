@@ -128,7 +128,7 @@ pub enum Error {
     #[error("a required condition of the transaction does not hold")]
     ConditionFailed,
 
-    /// A key does not hold a record of the expected type, or a value cannot be encoded.
+    /// A key does not hold a record of the expected type, or a value cannot be encoded and read back.
     #[error("invalid record at key {key:?}: {reason}")]
     InvalidRecord {
         /// The key.

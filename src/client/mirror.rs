@@ -41,6 +41,7 @@ mod access;
 mod file;
 mod follower;
 mod saver;
+mod updates;
 mod watcher;
 
 use access::PublicAccess;
@@ -261,7 +262,7 @@ impl Mirror {
     }
 
     /// Subscribes to the revision of the last change to the mirrored keys. The receiver is notified once a change is readable; changes in
-    /// quick succession may be coalesced.
+    /// quick succession may be coalesced. [`watch`](Self::watch) reports the changes themselves.
     pub fn changes(&self) -> watch::Receiver<i64> {
         self.shared.changes.subscribe()
     }

@@ -1,16 +1,19 @@
 //! Typed records: the keys with a prefix, whose values are JSON documents of one type.
 
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::events::EventKind;
-use super::{Client, Committed, Mirror, MirrorRead, MirrorView, Transaction, WatchEvent, revision_of};
+use super::{Changes, Client, Committed, Mirror, MirrorRead, MirrorView, Transaction, WatchEvent, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::Compare;
+use crate::util::log_limiter::LogLimiter;
 
 /// A stored value with its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,25 +31,27 @@ pub struct Record<T> {
 
 /// The records under a prefix, in the store or, if `S` is [`Mirror`], in a mirror. Created by [`Client::records`] and [`Mirror::records`].
 ///
-/// A read fails with [`Error::InvalidRecord`] if a key is not UTF-8 or its value is not a `T`. Other errors are those of the underlying
-/// call.
+/// A pair is invalid if its key is not UTF-8 or its value is not a `T`. Reading or updating it fails with [`Error::InvalidRecord`]; `put`
+/// and `delete` repair it. A list skips it and logs a warning, and `watch` reports it as [`Change::Invalid`](super::Change::Invalid). A
+/// value that could not be read back, such as a NaN, is refused with the same error. Other errors are those of the underlying call.
 pub struct Records<T, S = Client> {
     source: S,
     prefix: String,
+    skipped: Arc<LogLimiter>,
     value: PhantomData<fn() -> T>,
 }
 
 impl Client {
     /// The records under a prefix, such as `volumes/`.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T> {
-        Records { source: self.clone(), prefix: prefix.into(), value: PhantomData }
+        Records { source: self.clone(), prefix: prefix.into(), skipped: Arc::default(), value: PhantomData }
     }
 }
 
 impl Mirror {
     /// The mirrored records under a prefix.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T, Mirror> {
-        Records { source: self.clone(), prefix: prefix.into(), value: PhantomData }
+        Records { source: self.clone(), prefix: prefix.into(), skipped: Arc::default(), value: PhantomData }
     }
 }
 
@@ -77,8 +82,13 @@ impl<T: DeserializeOwned, S> Records<T, S> {
         kv.map(|kv| self.decode(&kv)).transpose()
     }
 
-    fn decode_all(&self, kvs: &[KeyValue]) -> Result<Vec<Record<T>>> {
-        kvs.iter().map(|kv| self.decode(kv)).collect()
+    fn decode_valid(&self, kvs: &[KeyValue]) -> Vec<Record<T>> {
+        let warn = |err: &Error| {
+            if let Some(unreported) = self.skipped.admit() {
+                tracing::warn!(error = %err, unreported, "skipped a record");
+            }
+        };
+        kvs.iter().filter_map(|kv| self.decode(kv).inspect_err(warn).ok()).collect()
     }
 }
 
@@ -88,9 +98,18 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         self.decode_found(self.source.get(self.key(name)).await?)
     }
 
-    /// All records at one revision, sorted by name.
+    /// All valid records at one revision, sorted by name.
     pub async fn list(&self) -> Result<Vec<Record<T>>> {
-        self.decode_all(&self.source.list(self.prefix.clone()).await?.kvs)
+        Ok(self.decode_valid(&self.source.list(self.prefix.clone()).await?.kvs))
+    }
+
+    /// The records, and then their changes.
+    pub fn watch(&self) -> Changes<Record<T>>
+    where
+        T: 'static,
+    {
+        let records = self.clone();
+        Changes::new(self.source.list_then_watch(self.prefix.clone()).boxed(), move |kv| records.decode(kv))
     }
 
     /// Writes a record, and returns the revision.
@@ -110,11 +129,16 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         self.source.update_with(self.key(name).into(), |old| Ok((Some(old.map_or(&new, |kv| &kv.value).clone()), old.is_none()))).await
     }
 
-    /// As [`Client::update`].
+    /// As [`Client::update`]. If `change` returns an equal value, nothing is written, so fields that `T` does not know are kept. Otherwise
+    /// they are lost, unless `T` collects them with `#[serde(flatten)]`.
     pub async fn update(&self, name: &str, mut change: impl FnMut(Option<T>) -> Option<T>) -> Result<Committed<Option<T>>> {
         let change = |old: Option<&KeyValue>| {
-            let new = change(old.map(|kv| self.decode(kv)).transpose()?.map(|record| record.value));
-            Ok((new.as_ref().map(|value| self.encode(name, value)).transpose()?, new))
+            let value = old.map(|kv| self.decode(kv)).transpose()?.map(|record| record.value);
+            let before = value.as_ref().and_then(|value| serde_json::to_vec(value).ok());
+            let new = change(value);
+            let encoded = new.as_ref().map(|value| self.encode(name, value)).transpose()?;
+            let is_equal = before.is_some() && encoded.as_deref() == before.as_deref();
+            Ok((if is_equal { old.map(|kv| kv.value.clone()) } else { encoded }, new))
         };
         self.source.update_with(self.key(name).into(), change).await
     }
@@ -122,6 +146,11 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     /// Reads a record in a transaction.
     pub async fn get_in(&self, transaction: &Transaction, name: &str) -> Result<Option<Record<T>>> {
         self.decode_found(transaction.get(self.key(name)).await?)
+    }
+
+    /// Lists the valid records in a transaction; see [`Transaction::list`].
+    pub async fn list_in(&self, transaction: &Transaction) -> Result<Vec<Record<T>>> {
+        Ok(self.decode_valid(&transaction.list(&self.prefix).await?))
     }
 
     /// Writes a record when the transaction commits.
@@ -141,7 +170,10 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
 
     /// Encodes a value, for a put or a [registration](Client::register).
     pub fn encode(&self, name: &str, value: &T) -> Result<Bytes> {
-        serde_json::to_vec(value).map(Bytes::from).map_err(|err| invalid(self.key(name).as_bytes(), err))
+        let refuse = |reason: String| invalid(self.key(name).as_bytes(), reason);
+        let encoded = serde_json::to_vec(value).map_err(|err| refuse(err.to_string()))?;
+        serde_json::from_slice::<T>(&encoded).map_err(|err| refuse(format!("the value could not be read back: {err}")))?;
+        Ok(encoded.into())
     }
 }
 
@@ -153,7 +185,16 @@ impl<T: DeserializeOwned> Records<T, Mirror> {
 
     /// As [`Mirror::list`].
     pub fn list(&self) -> Result<MirrorRead<Vec<Record<T>>>> {
-        self.source.list(&self.prefix)?.try_map(|kvs| self.decode_all(&kvs))
+        self.source.list(&self.prefix)?.try_map(|kvs| Ok(self.decode_valid(&kvs)))
+    }
+
+    /// As [`Mirror::watch`].
+    pub fn watch(&self) -> Changes<Record<T>>
+    where
+        T: 'static,
+    {
+        let records = self.clone();
+        Changes::new(self.source.updates(self.prefix.clone().into()), move |kv| records.decode(kv))
     }
 
     /// Reads a record at the revision of a [view](Mirror::read).
@@ -163,7 +204,7 @@ impl<T: DeserializeOwned> Records<T, Mirror> {
 
     /// Lists the records at the revision of a [view](Mirror::read).
     pub fn list_in(&self, view: &MirrorView<'_>) -> Result<Vec<Record<T>>> {
-        self.decode_all(&view.list(&self.prefix)?)
+        Ok(self.decode_valid(&view.list(&self.prefix)?))
     }
 }
 
@@ -173,7 +214,7 @@ fn invalid(key: &[u8], reason: impl ToString) -> Error {
 
 impl<T, S: Clone> Clone for Records<T, S> {
     fn clone(&self) -> Self {
-        Records { source: self.source.clone(), prefix: self.prefix.clone(), value: PhantomData }
+        Records { source: self.source.clone(), prefix: self.prefix.clone(), skipped: self.skipped.clone(), value: PhantomData }
     }
 }
 

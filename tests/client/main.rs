@@ -7,6 +7,7 @@
 mod admin;
 mod audit;
 mod builders;
+mod changes;
 mod conformance;
 mod endpoint;
 mod entrances;

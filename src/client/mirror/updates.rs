@@ -1,0 +1,120 @@
+//! The source of a mirror's [`Changes`]: a listing of the copy or the member that the mirror reads, and then its events. When the mirror
+//! switches to another source, that one is listed.
+//!
+//! # Invariants
+//! - An update is returned only when reads of the mirror see it.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use tokio::sync::watch;
+
+use super::{Mirror, MirrorView, Source};
+use crate::client::changes::Changes;
+use crate::client::events::{WatchMessage, confirm_creation, message_of};
+use crate::client::list::{ListUpdate, Listing};
+use crate::client::requests::copied;
+use crate::error::Result;
+use crate::mvcc::watch::Session;
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::util::sync::read;
+
+/// The pause after an error, so that a caller's loop does not spin.
+const ERROR_PAUSE: Duration = Duration::from_secs(1);
+
+/// The length of a sleep that only serves to notice that the client has stopped.
+const IDLE_SLEEP: Duration = Duration::from_secs(3600);
+
+impl Mirror {
+    /// The changes of the keys with a prefix. Each batch is readable in the mirror when it is returned. No server is needed.
+    pub fn watch(&self, prefix: impl AsRef<[u8]>) -> Changes<KeyValue> {
+        Changes::new(self.updates(copied(prefix)), |kv| Ok(kv.clone()))
+    }
+
+    pub(in crate::client) fn updates(&self, prefix: Bytes) -> BoxStream<'static, Result<ListUpdate>> {
+        let updates = Updates { mirror: self.clone(), prefix, changes: self.changes(), followed: None, has_failed: false };
+        let next = |mut updates: Updates| async move {
+            let update = updates.next().await;
+            updates.has_failed = update.is_err();
+            Some((update, updates))
+        };
+        stream::unfold(updates, next).boxed()
+    }
+}
+
+struct Updates {
+    mirror: Mirror,
+    prefix: Bytes,
+    /// Also signals a new source.
+    changes: watch::Receiver<i64>,
+    followed: Option<(Source, Session)>,
+    has_failed: bool,
+}
+
+impl Updates {
+    async fn next(&mut self) -> Result<ListUpdate> {
+        if self.has_failed {
+            self.followed = None;
+            self.mirror.shared.client.sleep(ERROR_PAUSE).await?;
+        }
+        loop {
+            let update = if self.followed.is_some() { self.receive().await? } else { self.list().await? };
+            // Reading the revision keeps the mirror from switching to a source that is behind this update.
+            let is_readable = self.mirror.revision().is_ok();
+            self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));
+            if let Some(update) = update.filter(|_| self.followed.is_some()) {
+                return Ok(update);
+            }
+        }
+    }
+
+    async fn list(&mut self) -> Result<Option<ListUpdate>> {
+        let mirror = &self.mirror;
+        mirror.wait_for(0).await?;
+        let source = read(&mirror.shared.source).clone();
+        let mut session = match &source {
+            Source::Copy(copy) => copy.replica.watch(),
+            Source::Member(member) => member.watch(),
+            Source::Loading | Source::TooLarge => return Ok(None),
+        };
+        let pin = session.store().pin(0)?;
+        let revision = pin.at();
+        let request = WatchCreateRequest::prefix(&self.prefix).with_start_revision(revision + 1);
+        session.create(&mirror.namespace.iter().fold(request, |request, namespace| namespace.watch(request)));
+        confirm_creation(&mut session)?;
+        let kvs = MirrorView { mirror, pin }.list(&self.prefix)?;
+        self.followed = Some((source, session));
+        Ok(Some(ListUpdate::Snapshot(Listing { revision, kvs })))
+    }
+
+    /// Waits for events, or for a sign that the source may have changed.
+    async fn receive(&mut self) -> Result<Option<ListUpdate>> {
+        let Some((_, session)) = &mut self.followed else { return Ok(None) };
+        let answer = tokio::select! {
+            biased;
+            answer = poll_fn(|cx| session.poll_next(cx)) => answer?,
+            _ = self.changes.changed() => return Ok(None),
+            slept = self.mirror.shared.client.sleep(IDLE_SLEEP) => return slept.map(|()| None),
+        };
+        let message = message_of(answer, session.store())?;
+        match self.mirror.namespace.iter().fold(message, |message, namespace| namespace.strip_message(message)) {
+            WatchMessage::Events(events) => return Ok(Some(ListUpdate::Events(events))),
+            WatchMessage::Compacted { .. } => self.followed = None,
+            WatchMessage::Progress { .. } => {}
+        }
+        Ok(None)
+    }
+}
+
+fn is_same(a: &Source, b: &Source) -> bool {
+    match (a, b) {
+        (Source::Copy(a), Source::Copy(b)) => Arc::ptr_eq(a, b),
+        (Source::Member(a), Source::Member(b)) => Arc::ptr_eq(a, b),
+        _ => false,
+    }
+}
