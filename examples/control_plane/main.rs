@@ -8,8 +8,7 @@
 //! JOIN=127.0.0.1 ADVERTISE_IP=127.0.0.2 HOSTNAME=n2 KV_DATA_DIR=n2-data cargo run --example control_plane    # a second node
 //! ```
 //!
-//! The program sets the mirror's prefixes itself. Besides quorate and tokio, it depends on serde, serde_json, tracing and
-//! tracing-subscriber.
+//! The program sets the mirror's prefixes itself. It depends on quorate, tokio, serde, serde_json, tracing and tracing-subscriber.
 //!
 //! The program reads one command per line from standard input, and answers each with a line of JSON. The commands are `create NAME GIB`,
 //! `grow NAME`, `delete NAME`, `view` and `leader`, plus the plain client operations `put KEY VALUE`, `get KEY`, `stale-get KEY`,
@@ -20,7 +19,7 @@ use std::error::Error;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use quorate::client::{Candidacy, ListUpdate, Mirror, Records, Registration, Tenure};
+use quorate::client::{Candidacy, Change, ListUpdate, Mirror, Records, Registration, Tenure};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::proto::etcdserverpb::RangeRequest;
 use serde::{Deserialize, Serialize};
@@ -28,6 +27,9 @@ use serde_json::{Value, json};
 
 /// Seconds after which an unresponsive node loses its volumes and its leadership.
 const TTL: i64 = 10;
+
+/// The scheduler does not act on an older mirror.
+const AGE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct Volume {
@@ -63,31 +65,48 @@ impl ControlPlane {
     /// Places volumes whenever this node is the scheduler.
     async fn schedule(&self) -> quorate::Result<()> {
         loop {
-            let (tenure, mut changes) = (self.scheduler.elected().await?, self.mirror.changes());
-            while !tenure.is_lost() {
-                changes.mark_unchanged();
-                let failure =
-                    self.place_volumes(&tenure).await.inspect_err(|error| tracing::warn!(%error, "failed to place volumes")).err();
-                tokio::select! {
-                    () = tenure.lost() => {}
-                    _ = changes.changed() => {}
-                    () = tokio::time::sleep(Duration::from_secs(1)), if failure.is_some() => {}
-                }
+            let tenure = self.scheduler.elected().await?;
+            tokio::select! {
+                () = tenure.lost() => continue,
+                Err(error) = self.follow_changes(&tenure) => tracing::warn!(%error, "failed to place volumes"),
+            }
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    }
+
+    /// Places volumes after each change that may have left one without a node. The first batches add all existing records.
+    async fn follow_changes(&self, tenure: &Tenure) -> quorate::Result<()> {
+        // Until the mirror has caught up to the election, it may be missing nodes or the previous scheduler's placements.
+        self.mirror.wait_for(tenure.began_at()).await?;
+        let mut volumes = self.mirror.records::<Volume>("volumes/").watch();
+        let mut machines = self.mirror.watch("nodes/");
+        loop {
+            let needs_placement = tokio::select! {
+                changes = volumes.next() => changes?.iter().any(|change| match change {
+                    Change::Added(_) => true,
+                    Change::Updated { old, new } => new.value.node.is_none() || new.value.node != old.value.node,
+                    _ => false,
+                }),
+                changes = machines.next() => !changes?.is_empty(),
+            };
+            if needs_placement {
+                self.place_volumes(tenure).await?;
             }
         }
     }
 
-    /// Assigns each volume that has no live node to the node with the fewest volumes.
+    /// Assigns each volume that has no live node to the node with the fewest volumes. Lists skip records that cannot be decoded.
     async fn place_volumes(&self, tenure: &Tenure) -> quorate::Result<()> {
-        // Until the mirror has caught up to the election, it may be missing nodes or the previous scheduler's placements.
-        self.mirror.wait_for(tenure.began_at()).await?;
-        let (volumes, machines) = (self.mirror.records::<Volume>("volumes/"), self.mirror.records::<Machine>("nodes/"));
-        let (volumes, machines) = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?)))?.value;
-        let mut load: BTreeMap<String, usize> = machines.into_iter().map(|machine| (machine.name, 0)).collect();
+        let volumes = self.mirror.records::<Volume>("volumes/");
+        let machines = self.mirror.records::<Machine>("nodes/");
+        let read = self.mirror.read(|view| Ok((volumes.list_in(view)?, machines.list_in(view)?, view.list("nodes/")?)))?;
+        let (volumes, readable, registered) = read.no_older_than(AGE_MAX)?.value;
+        let mut load: BTreeMap<String, usize> = readable.into_iter().map(|machine| (machine.name, 0)).collect();
         let mut unplaced = Vec::new();
         for volume in volumes {
-            match volume.value.node.as_ref().and_then(|node| load.get_mut(node)) {
-                Some(count) => *count += 1,
+            // A node whose record cannot be decoded gets no new volumes, but keeps its own.
+            match volume.value.node.as_ref().filter(|node| registered.iter().any(|kv| kv.key == machines.key(node))) {
+                Some(node) => load.get_mut(node).into_iter().for_each(|count| *count += 1),
                 None => unplaced.push(volume),
             }
         }
@@ -110,9 +129,7 @@ impl ControlPlane {
         Ok(match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["view"] => self.view()?,
             ["create", name, gib] => json!(self.volumes.create(name, &Volume { gib: gib.parse()?, node: None }).await?.value),
-            ["grow", name] => {
-                json!(self.volumes.update(name, |old| old.map(|old| Volume { gib: old.gib + 1, ..old })).await?.value.is_some())
-            }
+            ["grow", name] => json!(self.volumes.update(name, |old| old.map(|it| Volume { gib: it.gib + 1, ..it })).await?.value.is_some()),
             ["delete", name] => json!(self.volumes.delete(name).await?),
             ["leader"] => json!(client.leader_of("scheduler").await?.map(|leader| text(&leader.value))),
             ["put", key, value] => json!(client.key(key).put(value).await?.header.map(|header| header.revision)),

@@ -33,6 +33,9 @@ async fn volumes_are_placed_and_stay_readable_without_a_server() {
     let work = async {
         until_shown(&server, "nodes", json!(["n0", "n1"])).await;
         until_shown(&client, "nodes", json!(["n0", "n1"])).await;
+        for key in ["volumes/0", "nodes/0"] {
+            client.execute(&format!("put {key} undecodable")).await.unwrap();
+        }
         for (command, answer) in [("create a 1", true), ("create a 2", false), ("create b 1", true), ("grow a", true), ("grow c", false)] {
             assert_eq!(client.execute(command).await.unwrap(), answer, "{command}");
         }
