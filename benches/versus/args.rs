@@ -8,7 +8,7 @@ use clap::builder::RangedU64ValueParser;
 use harness::bench::positive;
 
 use crate::rows::{
-    CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, ROWS, Row, USER_ROWS,
+    CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, PROXY_ROWS, ROWS, Row, USER_ROWS,
 };
 use crate::sustained::{SOAK, WORKLOADS};
 use crate::wire::Result;
@@ -111,13 +111,16 @@ impl Args {
         let problem = match self.members {
             0 | 2 | 4.. => "--members: 1 or 3",
             3 if !self.server_threads.is_empty() => "--server-threads: only for a single member",
-            1 if self.rows.iter().any(|name| !single_member_names().chain(sustained_names()).any(|known| matches(name, known))) => {
+            1 if self.rows.iter().any(|name| !single_member_names().chain(optional_names()).any(|known| matches(name, known))) => {
                 "--rows: some of these need --members 3"
             }
             _ if self.has_endpoints()
-                && self.rows.iter().any(|name| ["delay", "nodes", "sustained", "soak"].iter().any(|own| name.starts_with(own))) =>
+                && self
+                    .rows
+                    .iter()
+                    .any(|name| ["delay", "nodes", "proxy", "sustained", "soak"].iter().any(|own| name.starts_with(own))) =>
             {
-                "--rows: delay, nodes, sustained and soak are for members that the harness starts"
+                "--rows: delay, nodes, proxy, sustained and soak are for members that the harness starts"
             }
             _ => return Ok(()),
         };
@@ -183,8 +186,9 @@ fn single_member_names() -> impl Iterator<Item = &'static str> {
     ROWS.iter().chain(EMBEDDED_ROWS).chain(USER_ROWS).map(|row| row.name).chain([LIMITS, MEMORY_AND_START]).chain(PAUSES)
 }
 
-fn sustained_names() -> impl Iterator<Item = &'static str> {
-    WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name)
+/// The rows that run only if they are named.
+fn optional_names() -> impl Iterator<Item = &'static str> {
+    WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name).chain(PROXY_ROWS)
 }
 
 /// `put` stands for `put-1`, `put-64` and so on.
@@ -193,7 +197,7 @@ fn matches(wanted: &str, name: &str) -> bool {
 }
 
 fn row_name(name: &str) -> Result<String> {
-    let names: BTreeSet<_> = single_member_names().chain(cluster_names()).chain(sustained_names()).collect();
+    let names: BTreeSet<_> = single_member_names().chain(cluster_names()).chain(optional_names()).collect();
     if !names.iter().any(|known| matches(name, known)) {
         return Err(format!("the rows are {}", Vec::from_iter(names).join(" ")).into());
     }

@@ -10,6 +10,7 @@
 //! cargo bench --bench versus -- --etcd etcd --rows put,get-64 --rounds 3    some rows
 //! cargo bench --bench versus -- --etcd etcd --rows sustained                five minutes a side for each of three value sizes
 //! cargo bench --bench versus -- --etcd etcd --rows soak --members 3         quorate alone, on small disks; needs root
+//! cargo bench --bench versus -- --etcd etcd --rows proxy                    each side behind its own grpc-proxy
 //! cargo bench --bench versus -- --etcd etcd --quick                         smoke test
 //! cargo bench --bench versus -- --etcd etcd --growth                        10k to 5M keys, 1 to 100 versions
 //! cargo bench --bench versus -- --etcd etcd --server-threads 1,2,4,8 --connections 64
@@ -31,6 +32,7 @@
 //! | `limits`, `floor` | transport and disk alone; three processes that only relay and sync |
 //! | `delay` | delayed links between members |
 //! | `nodes` | the clients of an embedded cluster, with TLS |
+//! | `proxy` | watches, leases and a mirror in `grpc-proxy` |
 //! | `stats`, `report`, `plot`, `machine` | statistics; Markdown, JSON, SVG; facts about the machine |
 //!
 //! # Fairness, and its limits
@@ -61,6 +63,7 @@ mod member;
 mod nodes;
 mod pause;
 mod plot;
+mod proxy;
 mod report;
 mod requests;
 mod rows;
@@ -224,6 +227,7 @@ impl Run {
         if PAUSES.iter().any(|name| self.args.wants(name)) {
             self.pauses()?;
         }
+        self.report.proxy = proxy::run(&self.args)?;
         self.sustained()
     }
 
@@ -556,6 +560,7 @@ impl Run {
         let text = self.report.markdown();
         let file = match &self.args {
             _ if !self.report.sustained.is_empty() => sustained,
+            _ if !self.report.proxy.is_empty() => "proxy",
             args if args.growth().is_some() => "growth",
             args if !args.server_threads.is_empty() => "threads",
             Args { members: 3, .. } => "three",

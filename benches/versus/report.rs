@@ -9,6 +9,7 @@ use crate::delay::{self, Delayed};
 use crate::limits::Syncs;
 use crate::load::Round;
 use crate::pause::{Event, PACE_PER_S, Phase, Point};
+use crate::proxy;
 use crate::rows::{Bound, Metric, Row};
 use crate::scaling::{self, Scaling, ThreadCosts};
 use crate::stats::{Spread, median};
@@ -208,6 +209,7 @@ pub struct Report {
     pub sizes: Vec<Size>,
     pub scaling: Vec<Scaling>,
     pub sustained: Vec<Sustained>,
+    pub proxy: Vec<proxy::Figure>,
     /// The files of the plots, for links.
     pub plots: Vec<&'static str>,
 }
@@ -251,6 +253,12 @@ impl Report {
             self.comparison(),
             self.details(),
             sustained::markdown(&self.sustained, &self.names),
+            section(
+                "Behind grpc-proxy",
+                proxy::INTRO,
+                &format!("workload | {a} | {b} | must | reached"),
+                self.proxy.iter().map(proxy::Figure::cells),
+            ),
             self.threads(),
             self.floor(),
             delay::markdown(&self.delayed, &self.names),
@@ -405,6 +413,7 @@ impl Report {
         json!({
             "a": self.names[0], "b": self.names[1], "is_quick": self.is_quick,
             "machine": self.facts.iter().map(|(name, fact)| ((*name).to_string(), json!(fact))).collect::<serde_json::Map<_, _>>(),
+            "proxy": self.proxy.iter().map(proxy::Figure::json).collect::<Vec<_>>(),
             "floor": rows(&self.floor), "nodes": rows(&self.nodes),
             "delayed": self.delayed.iter().map(|row| json!({ "round_trip_ms": row.round_trip_ms, "row": measured(&row.measured) })).collect::<Vec<_>>(),
             "comparison": self.findings().iter().map(Finding::json).collect::<Vec<_>>(),

@@ -255,6 +255,9 @@ pub const LIMITS: &str = "limits";
 pub const MEMORY_AND_START: &str = "memory";
 pub const PAUSES: [&str; 4] = ["pause-compaction", "pause-defragmentation", "pause-snapshot", "pause-logins"];
 
+/// The rows of `proxy.rs`.
+pub const PROXY_ROWS: [&str; 3] = ["proxy-watches", "proxy-leases", "proxy-mirror"];
+
 /// The default rows of `--growth`.
 pub const GROWTH_ROWS: &[&str] = &["put-64", "get-64", "sget-64", "range-16", "txn-64", "mixed-64"];
 

@@ -13,6 +13,7 @@ mod member;
 mod nodes;
 mod pause;
 mod plot;
+mod proxy;
 mod report;
 mod requests;
 mod rows;
