@@ -24,8 +24,8 @@ use futures_util::future::BoxFuture;
 use tokio::io::DuplexStream;
 use tonic::{Code, Status};
 
-use crate::error::{ApplyError, Error};
-use crate::member::{BEHIND, Member};
+use crate::error::{ApplyError, BEHIND, Error};
+use crate::member::Member;
 
 mod auth;
 mod body;
@@ -86,7 +86,7 @@ pub(crate) fn status(err: Error) -> Status {
         Error::Stopped => status(ApplyError::Stopped.into()),
         Error::Timeout => status(ApplyError::Timeout.into()),
         Error::Refused { code, message } => Status::new(Code::from_i32(code), message),
-        Error::Unavailable(text) if text == BEHIND => Status::unavailable(text),
+        err if err.is_behind() => Status::unavailable(BEHIND),
         Error::Corrupt { .. } => Status::new(Code::DataLoss, err.to_string()),
         err if err.is_disk_full() => status(ApplyError::NoSpace.into()),
         err => Status::new(Code::Unavailable, err.to_string()),

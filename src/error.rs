@@ -213,6 +213,9 @@ impl ErrorKind {
     }
 }
 
+/// The text of [`Error::behind`]. It is not etcd's `no leader`, on which etcd's Go client ends a watch instead of resuming it elsewhere.
+pub(crate) const BEHIND: &str = "this member has fallen behind the cluster; use another member";
+
 impl Error {
     /// What the error means to the caller.
     pub fn kind(&self) -> ErrorKind {
@@ -242,6 +245,15 @@ impl Error {
             | Error::InvalidRecord { .. }
             | Error::Refused { .. } => ErrorKind::Other,
         }
+    }
+
+    /// The error of a member that sheds its clients.
+    pub(crate) fn behind() -> Self {
+        Error::Unavailable(BEHIND.into())
+    }
+
+    pub(crate) fn is_behind(&self) -> bool {
+        matches!(self, Error::Unavailable(text) if text == BEHIND)
     }
 
     /// Whether an idempotent request may succeed if it is sent again.

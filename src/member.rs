@@ -73,7 +73,7 @@ use transfer::LeadershipTransfer;
 use users::Users;
 use write_pacer::WritePacer;
 
-pub(crate) use context::{BEHIND, Health, MemberOptions, UserOptions};
+pub(crate) use context::{Health, MemberOptions, UserOptions};
 pub(crate) use leadership::{Contact, is_learner};
 pub(crate) use membership::directory::MemberInfo;
 pub(crate) use peer_monitor::{drift_ms, wall_clock_ms};

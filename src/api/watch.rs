@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::error::{ApplyError, Error};
-use crate::member::{BEHIND, Member};
+use crate::member::Member;
 use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
@@ -110,7 +110,7 @@ impl Api {
                 biased;
                 () = stop.cancelled() => Error::Stopped,
                 () = leaderless => ApplyError::NoLeader.into(),
-                Some(()) = shed => Error::Unavailable(BEHIND.into()),
+                Some(()) = shed => Error::behind(),
                 error = injected => error,
             }
         })

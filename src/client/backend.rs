@@ -10,7 +10,6 @@ use super::remote::RemoteBackend;
 use super::runtime::Task;
 use super::{LeaseTime, Result};
 use crate::api::methods::{self, CallKind};
-use crate::error::Error;
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
@@ -45,7 +44,7 @@ macro_rules! calls {
                         let call = async {
                             if let Some(member) = route.local() {
                                 match member.$call($($arg.clone()),*).await {
-                                    Err(Error::Stopped) if router.can_fall_back(&route) => {}
+                                    Err(err) if router.can_fall_back(&route, &err) => {}
                                     outcome => return outcome,
                                 }
                             }

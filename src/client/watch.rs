@@ -190,7 +190,8 @@ impl Watch {
     /// Whether another server can take over after this error of the member in this process.
     fn can_recover_from(&self, err: &Error) -> bool {
         let (ClientBackend::Routed(router), Some(route)) = (&self.backend, &self.route) else { return false };
-        matches!(err, Error::Stopped | Error::Apply(ApplyError::Corrupt)) && router.can_fall_back(route)
+        // A corrupt member is left like one that has stopped.
+        router.can_fall_back(route, if matches!(err, Error::Apply(ApplyError::Corrupt)) { &Error::Stopped } else { err })
     }
 
     async fn started(&mut self) -> Result<i64> {

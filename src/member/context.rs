@@ -54,10 +54,6 @@ pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// disk is stalled, Raft queues a response to each report, and a member that lags this far gains nothing from the reports.
 const REPORTED_AHEAD_MAX: u64 = 256;
 
-/// The text of the error with which a member [sheds its clients](MemberContext::set_shedding). It is not etcd's `no leader`, on which
-/// etcd's Go client ends a watch instead of resuming it at another member.
-pub(crate) const BEHIND: &str = "this member has fallen behind the cluster; use another member";
-
 /// The part of the configuration that concerns users.
 #[derive(Clone, Debug)]
 pub(crate) struct UserOptions {
@@ -299,7 +295,7 @@ impl MemberContext {
     }
 
     pub fn check_not_shedding(&self) -> Result<()> {
-        if self.is_shedding.load(Ordering::Relaxed) { Err(Error::Unavailable(BEHIND.into())) } else { Ok(()) }
+        if self.is_shedding.load(Ordering::Relaxed) { Err(Error::behind()) } else { Ok(()) }
     }
 
     /// Rejects writes if this member's state is corrupt, if its node is read-only, or if it is unknown which members have the correct

@@ -16,6 +16,7 @@ use crate::client::Client;
 use crate::client::in_process::InProcess;
 use crate::client::remote::RemoteBackend;
 use crate::client::runtime::Timers;
+use crate::error::Error;
 use crate::util::sync::{read, write};
 
 /// Chooses the destination of a client's calls.
@@ -121,8 +122,12 @@ impl Router {
         read(&self.route).clone()
     }
 
-    /// Whether a call that a stopped member has rejected can succeed on another server, or after the member restarts.
-    pub(in crate::client) fn can_fall_back(&self, route: &Route) -> bool {
-        self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints())
+    /// Whether a call that the local member has ended with this error may go to the route's remote client.
+    pub(in crate::client) fn can_fall_back(&self, route: &Route, err: &Error) -> bool {
+        match err {
+            // If the member is being restarted, the remote client waits for the new route.
+            Error::Stopped => self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints()),
+            err => err.is_behind() && route.remote.has_endpoints(),
+        }
     }
 }

@@ -284,7 +284,9 @@ impl Follower<'_> {
         if !self.is_installed {
             return Ok(());
         }
-        if let Some((at, _)) = self.confirmation.take_if(|(_, revision)| *revision <= reached) {
+        // If the member in this process has fallen behind, the watches may have moved to another server.
+        let readable = reached.min(self.source.store_revision());
+        if let Some((at, _)) = self.confirmation.take_if(|(_, revision)| *revision <= readable) {
             shared.confirm(at);
             shared.set_error(None);
         }

@@ -63,7 +63,15 @@ impl Updates {
             self.mirror.shared.client.sleep(ERROR_PAUSE).await?;
         }
         loop {
-            let update = if self.followed.is_some() { self.receive().await? } else { self.list().await? };
+            let update = match if self.followed.is_some() { self.receive().await } else { self.list().await } {
+                // The member in this process will catch up, or the mirror will get another source.
+                Err(err) if err.is_behind() => {
+                    self.followed = None;
+                    self.mirror.shared.client.sleep(ERROR_PAUSE).await?;
+                    continue;
+                }
+                update => update?,
+            };
             // Reading the revision keeps the mirror from switching to a source that is behind this update.
             let is_readable = self.mirror.revision().is_ok();
             self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));

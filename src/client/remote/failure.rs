@@ -5,7 +5,7 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::api::services::OTHER_CLUSTER;
 use crate::client::READ_ONLY;
-use crate::error::{ApplyError, Error};
+use crate::error::{ApplyError, BEHIND, Error};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {
@@ -78,6 +78,9 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
     }
+    if status.code() == Code::Unavailable && text == BEHIND {
+        return CallFailure::NotExecuted(Error::behind());
+    }
     // A read-only node rejects the request without forwarding it.
     if let Some(start) = text.find(READ_ONLY).filter(|_| matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)) {
         return CallFailure::NotExecuted(Error::Unavailable(text[start..].into()));
@@ -148,6 +151,7 @@ mod tests {
             (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure", "unknown OutcomeUnknown"),
             (Code::Unavailable, "etcdserver: leader changed", "unknown OutcomeUnknown"),
             (Code::Unavailable, "etcdserver: server stopped", "unknown OutcomeUnknown"),
+            (Code::Unavailable, BEHIND, "not executed Unavailable"),
             (Code::Unavailable, "the member has failed", "unknown OutcomeUnknown"),
             (Code::Unknown, "etcdserver: too many requests", "final Overloaded"),
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted", "final Compacted"),
