@@ -68,6 +68,8 @@ impl Pages {
             let is_limited = self.is_sized && request.limit > 1;
             match self.client.range_within(request.clone(), if is_limited { PAGE_BYTES_MAX } else { usize::MAX }).await {
                 Err(Error::Apply(ApplyError::ResponseTooLarge)) if is_limited => request.limit = (request.limit / 8).max(1),
+                // A proxy receives a whole page before it sends any of it, so a page of unexpectedly large values looks like silence.
+                Err(Error::Timeout) if is_limited && request.limit > FIRST_PAGE_KEYS => request.limit = FIRST_PAGE_KEYS,
                 response => break response?,
             }
         };

@@ -270,11 +270,26 @@ impl KeeperTask {
         let Claim::Key { key, mut value } = claim else { return std::future::pending().await };
         let mut backoff = RETRY_BACKOFF;
         let mut has_warned = false;
+        let mut revision = tenure.revision;
         while value.changed().await.is_ok() {
             let put = PutRequest::new(&key, value.borrow_and_update().clone()).with_lease(tenure.session.lease());
-            match self.client.txn(TxnRequest::new().when(tenure.held_condition()).then(put)).await {
-                Ok(response) if !response.succeeded => return,
-                Ok(_) => backoff.reset(),
+            // The second condition keeps a write that has timed out from overwriting a later one.
+            let txn = TxnRequest::new().when(tenure.held_condition()).when(Compare::mod_revision_is(key.clone(), revision)).then(put);
+            let written = async {
+                let response = self.client.txn(txn).await?;
+                if response.succeeded {
+                    return Ok(Some(revision_of(&response.header)));
+                }
+                value.mark_changed();
+                let stored = self.client.range(RangeRequest::key(&key)).await?.key_values()?;
+                Ok::<_, Error>(stored.first().filter(|kv| kv.lease == tenure.session.lease()).map(|kv| kv.mod_revision))
+            };
+            match written.await {
+                Ok(None) => return,
+                Ok(Some(newest)) => {
+                    revision = newest;
+                    backoff.reset();
+                }
                 // The old value is still registered, so the tenure continues.
                 Err(err) => {
                     if !err.is_transient() && !std::mem::replace(&mut has_warned, true) {

@@ -42,6 +42,7 @@ pub(in crate::client) use inbox::Inbox;
 use progress::ProgressRequests;
 
 /// Maximum size of the unread events of one watch, and of all watches. A watch that receives more is paused until its caller has read them.
+/// The total pauses only watches with more than an equal share, so that one stalled caller does not slow the others.
 const INBOX_BYTES_MAX: usize = 4 << 20;
 const TOTAL_BYTES_MAX: usize = 256 << 20;
 
@@ -511,7 +512,8 @@ impl Engine {
             Ok((_, events)) if events.is_empty() => {}
             Ok((_, events)) => {
                 let unread = watch.inbox.bytes();
-                let is_full = unread > INBOX_BYTES_MAX || (unread > 0 && self.unread_bytes > TOTAL_BYTES_MAX);
+                let is_full =
+                    unread > INBOX_BYTES_MAX || (self.unread_bytes > TOTAL_BYTES_MAX && unread > TOTAL_BYTES_MAX / self.active.max(1));
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
                 watch.cursor.seen.listed = 0;
