@@ -31,10 +31,13 @@ const TTL: i64 = 10;
 /// The scheduler does not act on an older mirror.
 const AGE_MAX: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Volume {
     gib: u64,
     node: Option<String>,
+    /// Keeps the fields of a newer release.
+    #[serde(flatten)]
+    unknown: serde_json::Map<String, Value>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -128,7 +131,7 @@ impl ControlPlane {
         let (client, text) = (self.node.client(), |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
         Ok(match line.split_whitespace().collect::<Vec<_>>()[..] {
             ["view"] => self.view()?,
-            ["create", name, gib] => json!(self.volumes.create(name, &Volume { gib: gib.parse()?, node: None }).await?.value),
+            ["create", name, gib] => json!(self.volumes.create(name, &Volume { gib: gib.parse()?, ..Volume::default() }).await?.value),
             ["grow", name] => json!(self.volumes.update(name, |old| old.map(|it| Volume { gib: it.gib + 1, ..it })).await?.value.is_some()),
             ["delete", name] => json!(self.volumes.delete(name).await?),
             ["leader"] => json!(client.leader_of("scheduler").await?.map(|leader| text(&leader.value))),

@@ -149,7 +149,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     }
 
     /// Lists the valid records in a transaction; see [`Transaction::list`].
-    pub async fn list_in(&self, transaction: &Transaction) -> Result<Vec<Record<T>>> {
+    pub async fn list_in_transaction(&self, transaction: &Transaction) -> Result<Vec<Record<T>>> {
         Ok(self.decode_valid(&transaction.list(&self.prefix).await?))
     }
 

@@ -78,7 +78,7 @@ async fn undecodable_record_stops_no_list_and_no_stream() {
     put(client, "pools/b", "from a newer release").await;
     let mirror = client.mirror("pools/").await.unwrap();
     let mirrored = mirror.records::<Pool>("pools/");
-    let in_transaction = client.transact(async |transaction| pools.list_in(&transaction).await).await.unwrap().value;
+    let in_transaction = client.transact(async |transaction| pools.list_in_transaction(&transaction).await).await.unwrap().value;
     let in_view = mirror.read(|view| mirrored.list_in(view)).unwrap().value;
     for listed in [pools.list().await.unwrap(), mirrored.list().unwrap().value, in_view, in_transaction] {
         assert_eq!(listed.into_iter().map(pool).collect::<Vec<_>>(), ["a=0.5"]);

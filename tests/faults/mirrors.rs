@@ -59,8 +59,10 @@ impl Scene {
         let revision = eventually("the faulty member falls behind", TIMEOUT, async || {
             load::write_megabytes(healthy, 1, TIMEOUT).await;
             let revision = healthy.put("a/state", "new").await.map_err(|status| status.to_string())?;
-            let read = tokio::time::timeout(Duration::from_secs(1), self.cluster[self.faulty].client().get("a/state")).await;
-            if matches!(read, Ok(Ok(_))) { Err("it serves".to_owned()) } else { Ok(revision) }
+            let faulty = self.cluster[self.faulty].client();
+            let _ = tokio::time::timeout(Duration::from_secs(3), faulty.get("a/state")).await;
+            let (_, reached) = faulty.get_serializable("a/state").await.map_err(|status| status.to_string())?;
+            if reached >= revision { Err("it keeps up".to_owned()) } else { Ok(revision) }
         })
         .await;
         let written = SystemTime::now();
@@ -78,6 +80,9 @@ impl Scene {
             }
         };
         tokio::join!(free, confined, tokio::time::timeout(BOUND, watched)).2.expect("the watch moves on");
+        let warns_if_stale =
+            async || is_current(self.confined.mirror().unwrap(), revision, written).is_ok() || is_reported_stale(&self.confined);
+        harness::until("the confined mirror is current, or its node warns", warns_if_stale).await;
     }
 }
 
