@@ -67,6 +67,8 @@ pub(crate) struct Fitness {
     disks: Mutex<Disks>,
     /// The members with a problem, as of the last poll.
     problems: Mutex<BTreeMap<u64, Problem>>,
+    /// As the leader, the wait for each follower to acknowledge an entry.
+    replication: Mutex<BTreeMap<u64, StallDetector>>,
     /// The last term in which this member guessed because of poor links, and the number of such terms since its links were last good.
     link_guesses: Mutex<(u64, u32)>,
 }
@@ -102,6 +104,7 @@ impl Fitness {
             is_stopping,
             disks: Mutex::default(),
             problems: Mutex::default(),
+            replication: Mutex::default(),
             link_guesses: Mutex::default(),
         })
     }
@@ -303,13 +306,8 @@ impl Fitness {
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let is_quorum_of =
             |keep: &dyn Fn(&u64) -> bool| is_quorum(&in_contact.iter().copied().filter(keep).collect(), membership.get_joint_config());
-        // A new leader may still have its predecessor's list of the members that do not replicate.
-        let has_own_list = tenure >= REPLICATION_TIMEOUTS * self.ctx.options.election_timeout;
-        let takes_entries = |voter: &u64| match self.problem_of(*voter).filter(|_| *voter != self.ctx.id()) {
-            Some(Problem::DiskFull) => false,
-            Some(Problem::NotReplicating) => !has_own_list,
-            _ => true,
-        };
+        let is_full = |voter: &u64| *voter != self.ctx.id() && self.problem_of(*voter) == Some(Problem::DiskFull);
+        let takes_entries = |voter: &u64| !is_full(voter) && !self.has_stopped_replicating(*voter);
         let ping_gap = ping_gap_max(membership, self.ctx.id());
         Quorums {
             has_quorum: is_quorum_of(&|_| true),
@@ -354,7 +352,6 @@ impl Fitness {
         let timeout = self.ctx.options.election_timeout;
         let mut links = self.ctx.network.transport.changes();
         let mut period = timeout / POLLS;
-        let mut replication = BTreeMap::new();
         loop {
             self.lost_entries.clear_if_caught_up().await;
             self.announce();
@@ -377,7 +374,7 @@ impl Fitness {
                 disks.state.poll(state_at, period, timeout);
             }
             let is_waiting = self.service.poll(self.findings(), period);
-            self.publish(self.find_problems(&mut replication, period));
+            self.publish(self.find_problems(period));
             let is_busy = is_waiting || log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
             period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
         }
@@ -389,21 +386,20 @@ impl Fitness {
     }
 
     /// The problems that the members report, and the followers whose replication has stalled.
-    fn find_problems(&self, replication: &mut BTreeMap<u64, StallDetector>, period: Duration) -> BTreeMap<u64, Problem> {
+    fn find_problems(&self, period: Duration) -> BTreeMap<u64, Problem> {
         let own = Condition { problem: self.problem().into(), ..self.service.condition() };
         let timeout = self.ctx.options.election_timeout;
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
-        replication.retain(|id, _| membership.get_node(id).is_some());
+        lock(&self.replication).retain(|id, _| membership.get_node(id).is_some());
         let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
             let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
             let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
-            let stall = replication.entry(id).or_default();
-            stall.poll(waits.then(|| matched(&now, id)), period, timeout);
-            let is_stalled = stall.current() >= REPLICATION_TIMEOUTS * timeout || named_by_leader.contains(&id);
+            lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
+            let is_stalled = self.has_stopped_replicating(id) || named_by_leader.contains(&id);
             let problem = match reported.problem() {
                 Problem::None if is_stalled => Problem::NotReplicating,
                 Problem::None => outcome_problem(&reported).unwrap_or(Problem::None),
@@ -413,6 +409,11 @@ impl Fitness {
         });
         // A corrupt member is reported by its alarm, and stopping is not a fault.
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
+    }
+
+    /// Whether a follower responds to this leader but acknowledges no entries, whatever problem it reports.
+    fn has_stopped_replicating(&self, id: u64) -> bool {
+        lock(&self.replication).get(&id).is_some_and(|stall| stall.current() >= REPLICATION_TIMEOUTS * self.ctx.options.election_timeout)
     }
 
     /// Whether a large append or a snapshot to a follower is making progress. Without streams, any snapshot is assumed to.

@@ -45,6 +45,7 @@ use scenario::Report;
 
 /// Seeds that have found a bug, each with a short description. They run every time.
 const FAILED_BEFORE: &[(u64, &str)] = &[
+    (136, "a leader counted on a follower with a stalled disk, which answered heartbeats and took no entries"),
     (1762, "a member that was removed before it received anything kept running forever"),
     (3014, "a leader without streams kept its role with a full disk"),
     (3140, "a leader without streams kept its role while too few followers accepted entries"),
