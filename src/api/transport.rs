@@ -77,6 +77,7 @@ use crate::util::listening::Listening;
 use crate::util::sync::lock;
 
 mod authority;
+mod drain;
 mod frame;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;

@@ -17,3 +17,8 @@ pub(super) const FRAME_MAX: u32 = 16 << 10;
 /// large (HEADERS with endless CONTINUATION) closes the connection. The total across requests is limited too: see
 /// [`headers`](super::headers).
 pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
+
+/// The stream that a frame belongs to; 0 for the connection.
+pub(super) fn stream_id(&[.., a, b, c, d]: &[u8; FRAME_HEAD]) -> u32 {
+    u32::from_be_bytes([a & 0x7f, b, c, d])
+}

@@ -27,7 +27,8 @@ use std::io;
 use bytes::Buf;
 
 use super::super::limits::HeaderBytes;
-use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE};
+use super::drain::DrainFilter;
+use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE, stream_id};
 
 /// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
@@ -61,13 +62,28 @@ pub(super) struct HeaderMeter {
     /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
     held: HeaderBytes,
+    last_stream: u32,
+    /// The filter of a connection that drains. It starts at the meter's position in the frames.
+    pub drain: Option<DrainFilter>,
 }
 
 impl HeaderMeter {
     pub fn new(held: HeaderBytes) -> Self {
         // A connection starts with the preface, which is not a frame.
         let left = PREFACE.len();
-        HeaderMeter { head: [0; FRAME_HEAD], seen: 0, left, is_block: false, block: 0, is_open: false, waiting: 0, batch: (0, 0), held }
+        HeaderMeter {
+            head: [0; FRAME_HEAD],
+            seen: 0,
+            left,
+            is_block: false,
+            block: 0,
+            is_open: false,
+            waiting: 0,
+            batch: (0, 0),
+            held,
+            last_stream: 0,
+            drain: None,
+        }
     }
 
     /// # Errors
@@ -106,6 +122,7 @@ impl HeaderMeter {
             self.batch.1 += estimate(self.block);
             self.waiting += estimate(self.block);
             self.block = 0;
+            self.last_stream = self.last_stream.max(stream_id(&self.head));
         }
         if self.is_block {
             self.is_open = flags & END_HEADERS == 0;
@@ -128,6 +145,12 @@ impl HeaderMeter {
 
     pub fn resume(&mut self) {
         self.batch = (0, 0);
+    }
+
+    /// Starts to [filter](DrainFilter) the frames. Returns false if h2 has read part of a frame header; try again after the next read.
+    pub fn begin_drain(&mut self) -> bool {
+        self.drain = (self.seen == 0).then(|| DrainFilter::new(self.left, self.last_stream));
+        self.drain.is_some()
     }
 
     /// Whether any block is counted.

@@ -259,10 +259,7 @@ impl Http2Connection {
 
     /// Alternates between accepting requests and responding to them.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        if !self.stopping && self.stop.as_mut().poll(cx).is_ready() {
-            self.stopping = true;
-            self.conn.graceful_shutdown();
-        }
+        let is_stopped = !self.stopping && self.stop.as_mut().poll(cx).is_ready();
         // Start one request first: h2 may refill the socket at once, and no request is accepted while it is full, so small requests would
         // otherwise wait until the last large response is sent. Start only one per poll, so that a slow reader cannot make the server hold
         // ever more memory.
@@ -279,11 +276,12 @@ impl Http2Connection {
             // Accept all received requests before responding to any, because h2 writes each time it is polled for more.
             let may_accept = self.usage.may_accept();
             let ended = self.accept(cx);
+            let has_begun_drain = is_stopped && self.begin_drain();
             self.has_large_headers |= lock(&self.meter).is_counting();
             if !self.incoming.is_empty() {
                 self.is_eager = self.idle_since.elapsed() < LINGER;
             }
-            let mut progress = false;
+            let mut progress = has_begun_drain;
             // Recheck for each request, because the memory budget may allow only one more response.
             while self.usage.may_accept()
                 && let Some(request) = self.incoming.pop_front()
@@ -313,6 +311,16 @@ impl Http2Connection {
             self.idle_since = Instant::now();
         }
         Poll::Pending
+    }
+
+    /// Queues the first GOAWAY, unless that is already done or not yet possible. Returns whether this call has queued it.
+    fn begin_drain(&mut self) -> bool {
+        let begins = !self.stopping && lock(&self.meter).begin_drain();
+        if begins {
+            self.stopping = true;
+            self.conn.graceful_shutdown();
+        }
+        begins
     }
 
     fn begin(&mut self, (request, respond): (Request<RecvStream>, SendResponse<Bytes>), cx: &mut Context<'_>) {

@@ -17,10 +17,12 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
+use tokio::time::{Sleep, sleep};
 
 use super::super::limits::{ConnectionUsage, HeaderBytes};
 use super::authority::AuthorityFilter;
@@ -35,6 +37,10 @@ const GATHER_MAX: usize = 64 << 10;
 
 /// Buffer capacity that is retained between turns.
 const GATHER_KEPT: usize = 8 << 10;
+
+/// How long a drained connection waits for the peer to close it. Bytes that reach a closed socket reset the connection, and the peer may
+/// then lose responses that it has not read yet.
+pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connected socket.
 pub(super) enum SocketStream {
@@ -157,6 +163,16 @@ impl WriteBuffer {
         }
         Poll::Ready(Ok(self.gathered.len() - before))
     }
+
+    fn poll_shutdown(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_flush(cx))?;
+        match &mut self.half {
+            WriteHalf::Tcp(half) => Pin::new(half).poll_shutdown(cx),
+            WriteHalf::Unix(half) => Pin::new(half).poll_shutdown(cx),
+            WriteHalf::Tls(both) => Pin::new(&mut *lock(both)).poll_shutdown(cx),
+            WriteHalf::Pipe(half) => Pin::new(half).poll_shutdown(cx),
+        }
+    }
 }
 
 /// Writes the unsent part of `bytes`, and flushes the resulting TLS records.
@@ -184,6 +200,8 @@ pub(super) struct ConnectionIo {
     /// The authority filter (`None` once it is no longer needed), and its unread output.
     filter: Option<AuthorityFilter>,
     filtered: BytesMut,
+    /// Runs once a drained connection is shut down for writing.
+    close_timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl ConnectionIo {
@@ -207,7 +225,16 @@ impl ConnectionIo {
             }
         };
         let out = Arc::new(Mutex::new(WriteBuffer { half: out, gathered: Vec::new(), sent: 0, usage }));
-        ConnectionIo { sniffed: Bytes::new(), half, out, is_gathering: false, meter: None, filter: None, filtered: BytesMut::new() }
+        ConnectionIo {
+            sniffed: Bytes::new(),
+            half,
+            out,
+            is_gathering: false,
+            meter: None,
+            filter: None,
+            filtered: BytesMut::new(),
+            close_timer: None,
+        }
     }
 
     pub fn is_tls(&self) -> bool {
@@ -260,8 +287,20 @@ impl AsyncRead for ConnectionIo {
             return Poll::Pending;
         }
         let before = buf.filled().len();
-        ready!(this.poll_filtered(cx, buf))?;
-        Poll::Ready(meter.read(buf.filled().get(before..).unwrap_or_default()))
+        loop {
+            if let Some(drain) = &mut meter.drain {
+                drain.pop(buf);
+                if buf.filled().len() > before {
+                    return Poll::Ready(Ok(()));
+                }
+            }
+            ready!(this.poll_filtered(cx, buf))?;
+            let read = buf.filled().get(before..).unwrap_or_default();
+            meter.read(read)?;
+            let (Some(drain), [_, ..]) = (&mut meter.drain, read) else { return Poll::Ready(Ok(())) };
+            drain.push(read);
+            buf.set_filled(before);
+        }
     }
 }
 
@@ -281,6 +320,18 @@ impl ConnectionIo {
             self.filtered = BytesMut::new();
         }
         Poll::Ready(Ok(()))
+    }
+
+    /// Discards input until the peer closes the connection, for at most [`CLOSE_TIMEOUT`].
+    fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut discarded = [0; 1024];
+        while self.close_timer.get_or_insert_with(|| Box::pin(sleep(CLOSE_TIMEOUT))).as_mut().poll(cx).is_pending() {
+            let mut buf = ReadBuf::new(&mut discarded);
+            if ready!(self.poll_fill(cx, &mut buf)).is_err() || buf.filled().is_empty() {
+                break;
+            }
+        }
+        Poll::Ready(())
     }
 
     fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -315,14 +366,13 @@ impl AsyncWrite for ConnectionIo {
         if self.is_gathering { Poll::Ready(Ok(())) } else { lock(&self.out).poll_flush(cx) }
     }
 
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut out = lock(&self.out);
-        ready!(out.poll_flush(cx))?;
-        match &mut out.half {
-            WriteHalf::Tcp(half) => Pin::new(half).poll_shutdown(cx),
-            WriteHalf::Unix(half) => Pin::new(half).poll_shutdown(cx),
-            WriteHalf::Tls(both) => Pin::new(&mut *lock(both)).poll_shutdown(cx),
-            WriteHalf::Pipe(half) => Pin::new(half).poll_shutdown(cx),
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.close_timer.is_none() {
+            ready!(lock(&self.out).poll_shutdown(cx))?;
         }
+        if !self.is_pipe() && self.meter.as_ref().is_some_and(|meter| lock(meter).drain.is_some()) {
+            ready!(self.poll_peer_closed(cx));
+        }
+        Poll::Ready(Ok(()))
     }
 }

@@ -507,6 +507,41 @@ async fn stop_drains_requests() {
     drop(idle);
 }
 
+async fn next_frame(stream: &mut TcpStream) -> (u8, Vec<u8>) {
+    let mut head = [0; 9];
+    stream.read_exact(&mut head).await.expect("the connection stays open");
+    let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+    stream.read_exact(&mut payload).await.unwrap();
+    (head[3], payload)
+}
+
+/// gRPC's C library may answer the ping of a stopping server first, and then open a stream that it had queued.
+#[tokio::test]
+async fn stream_opened_after_goaway_does_not_fail_calls_in_flight() {
+    const GOAWAY: u8 = 7;
+    let server = TestServer::start().await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    stream.write_all(&[hello(&[]), frame(HEADERS, END_HEADERS, 1, &headers(PUT))].concat()).await.unwrap();
+    server.until(|server| server.limits.streams() == 1).await;
+    let client = async move {
+        while next_frame(&mut stream).await.0 != GOAWAY {}
+        let (kind, ping) = next_frame(&mut stream).await;
+        assert_eq!(kind, PING);
+        let late = [frame(PING, 1, 0, &ping), frame(HEADERS, END_HEADERS, 3, &headers(PUT)), frame(WINDOW_UPDATE, 0, 3, &[0, 0, 0, 5])];
+        stream.write_all(&late.concat()).await.unwrap();
+        assert_eq!(next_frame(&mut stream).await, (GOAWAY, vec![0, 0, 0, 1, 0, 0, 0, 0]), "stream 1 is the last, and there is no error");
+        stream.write_all(&frame(DATA, END_STREAM, 1, &put("k"))).await.unwrap();
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).await.unwrap();
+        assert_eq!(frames(&received).iter().map(|(kind, _)| *kind).take(3).collect::<Vec<_>>(), [HEADERS, DATA, HEADERS]);
+        stream
+    };
+    // The server waits for the client to close the connection, but not for long.
+    let began = Instant::now();
+    let (_still_open, _) = tokio::join!(client, server.serving.stop(Duration::from_secs(3600)));
+    assert!(began.elapsed() >= socket::CLOSE_TIMEOUT);
+}
+
 #[tokio::test]
 async fn stop_aborts_requests_after_drain_timeout() {
     let server = TestServer::start().await;
