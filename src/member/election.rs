@@ -13,7 +13,8 @@
 //!   rarely split.
 //! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
 //!   late are still counted.
-//! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be the only member that can win.
+//! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be
+//!   the only member that can win.
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, for the same reason.
 //!
 //! # Invariants
@@ -29,13 +30,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 
 use super::context::MemberContext;
 use super::fitness::{Fitness, IDLE_POLLS};
+use super::leadership::is_quorum;
 use crate::error::{Error, Result};
 use crate::proto::peer::{VoteRequest, VoteResponse};
 use crate::proto::stream::Problem;
+use crate::raft::network::PreVotes;
 use crate::raft::{LogId, TypeConfig, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::util::environment;
 use crate::util::sync::lock;
@@ -64,13 +66,8 @@ struct State {
     voted: Option<Instant>,
     /// This member does not stand until this time, so that a candidate with its pre-vote, or any successor, can go first.
     yields_until: Option<Instant>,
-    round: Option<PreVoteRound>,
-}
-
-/// This member's round of pre-votes.
-struct PreVoteRound {
-    rank: Rank,
-    abandon: CancellationToken,
+    /// This member's latest round of pre-votes.
+    round: Option<Arc<PreVotes>>,
 }
 
 /// A candidate's last log id and member id. Of two simultaneous candidates, the greater proceeds.
@@ -202,30 +199,44 @@ impl Election {
     /// Runs a round of pre-votes until the term advances or the round is abandoned. The term advances when openraft starts the election, or
     /// learns of a later term from a voter.
     async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Result<()> {
-        let abandon = self.ctx.network.begin_pre_vote();
-        let _round = abandon.clone().drop_guard();
-        lock(&self.state).round = Some(PreVoteRound { rank: (last, Reverse(self.ctx.id())), abandon: abandon.clone() });
+        let round = self.ctx.network.begin_pre_vote(last);
+        let _round = round.abandon.clone().drop_guard();
+        lock(&self.state).round = Some(round.clone());
         self.end_lease(vote).await?;
+        self.ctx.raft.trigger().elect(true).await.map_err(Error::failed)?;
         // openraft drops the round silently if it accepts an append, which also renews the vote's timestamp.
         let vote_time = async || self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await.map_err(Error::failed);
-        let began = vote_time().await?;
-        self.ctx.raft.trigger().elect(true).await.map_err(Error::failed)?;
+        let first_vote_time = vote_time().await?;
+        let began = Instant::now();
         // Limit the round, because pre-votes go stale and the membership may change.
-        let expiry = Instant::now() + 2 * self.fitness.election_timeout();
+        let expiry = began + 2 * self.fitness.election_timeout();
         let mut metrics = self.ctx.raft.metrics();
         while metrics.borrow_and_update().current_term <= vote.leader_id.term && is_due() && Instant::now() < expiry {
             tokio::select! {
                 biased;
-                () = abandon.cancelled() => break,
+                () = round.abandon.cancelled() => break,
                 changed = metrics.changed() => changed.map_err(|_| Error::Stopped)?,
                 () = self.ctx.next_tick(self.ctx.options.heartbeat) => {
-                    if vote_time().await? != began {
+                    let is_dropped = vote_time().await? != first_vote_time;
+                    let (current, last) = self.position().await?;
+                    if current != vote {
                         break;
+                    }
+                    *lock(&round.last) = last;
+                    // Although the leader was heard, an election is still due if this member cannot call it.
+                    let is_one_way = self.ctx.leadership.heard() > Some(began) && is_due();
+                    if is_dropped && is_one_way && self.has_quorum(&round) && !round.abandon.is_cancelled() {
+                        return self.ctx.raft.trigger().elect(false).await.map_err(Error::failed);
                     }
                 }
             }
         }
         Ok(())
+    }
+
+    fn has_quorum(&self, round: &PreVotes) -> bool {
+        let granted = lock(&round.granted).iter().copied().chain([self.ctx.id()]).collect();
+        is_quorum(&granted, self.ctx.raft.metrics().borrow_watched().membership_config.membership().get_joint_config())
     }
 
     /// Ends openraft's lease on the leader that `vote` names, if any, so that openraft takes part in an election.
@@ -318,7 +329,7 @@ impl Election {
 
     /// Abandons this member's round of pre-votes if a candidate of this rank goes first.
     fn abandon_round_below(&self, rank: Rank) {
-        if let Some(round) = lock(&self.state).round.as_ref().filter(|round| round.rank < rank) {
+        if let Some(round) = lock(&self.state).round.as_ref().filter(|round| (*lock(&round.last), Reverse(self.ctx.id())) < rank) {
             round.abandon.cancel();
         }
     }

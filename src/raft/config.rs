@@ -12,6 +12,8 @@
 //! - A transfer's vote request overrides the voter's lease, whichever leader authorized it, because the released message has only a flag.
 //! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. It returns a
 //!   grant from a later term as a refusal, because earlier releases ignore the term (`rpc::vote`).
+//! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it then counts the
+//!   grants itself (`Election::pre_vote`).
 //! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft can be told to step down only when it
 //!   is removed: it keeps leading without a quorum, and ends a failed transfer only by its election timer.
 //!

@@ -1,7 +1,7 @@
 //! Clients of the other members, for Raft and for the requests that members forward to each other. The [transport](crate::peer) carries
 //! their calls.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -27,7 +27,18 @@ pub(crate) struct Network {
     /// See [`Network::abandon_entries`].
     abandoned: watch::Sender<u64>,
     /// The latest round of pre-votes; see [`Network::begin_pre_vote`].
-    pub(super) pre_vote_round: Arc<Mutex<CancellationToken>>,
+    pub(super) pre_vote_round: Arc<Mutex<Arc<PreVotes>>>,
+}
+
+/// The requests of one round of pre-votes.
+#[derive(Default)]
+pub(crate) struct PreVotes {
+    /// Abandons the requests, so that no later grant starts an election.
+    pub abandon: CancellationToken,
+    /// The candidate's last log id, for repeated requests. Its log grows during the round if it still hears a leader.
+    pub last: Mutex<Option<LogId>>,
+    /// The voters that have granted their pre-vote.
+    pub granted: Mutex<BTreeSet<u64>>,
 }
 
 /// Summarizes the replies in which one member accepted this member as the leader of a term.
@@ -72,11 +83,10 @@ impl Network {
         MemberClient { network: self.clone(), link: self.transport.link(id, &member.peer_urls), sends_heartbeats: false }
     }
 
-    /// Begins a round of pre-votes. openraft's requests are repeated until they are granted. Cancelling the returned token abandons them,
-    /// so that no later grant starts an election.
-    pub fn begin_pre_vote(&self) -> CancellationToken {
-        let round = CancellationToken::new();
-        std::mem::replace(&mut *lock(&self.pre_vote_round), round.clone()).cancel();
+    /// Begins a round of pre-votes, and abandons the previous one. openraft's requests are repeated until they are granted.
+    pub fn begin_pre_vote(&self, last: Option<LogId>) -> Arc<PreVotes> {
+        let round = Arc::new(PreVotes { last: Mutex::new(last), ..PreVotes::default() });
+        std::mem::replace(&mut *lock(&self.pre_vote_round), round.clone()).abandon.cancel();
         round
     }
 

@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::unreachable;
 use crate::proto::peer;
-use crate::raft::network::MemberClient;
+use crate::raft::network::{MemberClient, PreVotes};
 use crate::raft::{TypeConfig, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::util::backoff::Backoff;
 use crate::util::environment::{self, Fault};
@@ -31,18 +31,21 @@ impl NetVote<TypeConfig> for MemberClient {
         let round = lock(&self.network.pre_vote_round).clone();
         tokio::select! {
             biased;
-            () = round.cancelled() => Err(unreachable(self.id(), &Status::cancelled("the round of pre-votes has ended"))),
-            response = self.poll_pre_vote(&rpc) => Ok(response),
+            () = round.abandon.cancelled() => Err(unreachable(self.id(), &Status::cancelled("the round of pre-votes has ended"))),
+            response = self.poll_pre_vote(rpc, &round) => {
+                lock(&round.granted).extend(response.vote_granted.then_some(self.id()));
+                Ok(response)
+            }
         }
     }
 }
 
 impl MemberClient {
     /// Asks for a pre-vote until the voter grants it, or has already reached the proposed term.
-    async fn poll_pre_vote(&self, rpc: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+    async fn poll_pre_vote(&self, mut rpc: VoteRequest<TypeConfig>, round: &PreVotes) -> VoteResponse<TypeConfig> {
         let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
         loop {
-            match self.request_vote(rpc, true).await {
+            match self.request_vote(&rpc, true).await {
                 // Releases up to 0.1.2 grant a pre-vote for any term, but openraft adopts a voter's term only from a refusal.
                 Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
                     return VoteResponse { vote_granted: false, ..response };
@@ -50,6 +53,7 @@ impl MemberClient {
                 Ok(response) if response.vote_granted => return response,
                 _ => sleep(backoff.next_delay()).await,
             }
+            rpc.last_log_id = *lock(&round.last);
         }
     }
 
