@@ -232,8 +232,8 @@ impl Client {
     /// that runtime exists.
     ///
     /// # Errors
-    /// `Config` without a runtime, for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files. Unreachable endpoints
-    /// are reported only by later calls.
+    /// `Config` without a runtime, for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files. Unreachable
+    /// endpoints are reported only by later calls.
     pub fn remote(endpoints: impl Into<Endpoints>, options: RemoteOptions) -> Result<Client> {
         Self::remote_with_shutdown(endpoints, options, RuntimeShutdown::default())
     }

@@ -351,7 +351,7 @@ async fn run(
         "election-timeout" = config.election_timeout_ms,
         "snapshot-catchup-entries" = config.snapshot_catchup_entries,
         "threads" = config.threads(),
-        "quota-backend-bytes" = config.quota_backend_bytes,
+        "quota-backend-bytes" = config.quota().map_or(config.quota_backend_bytes, |bytes| bytes as i64),
         "auto-compaction-retention" = config.auto_compaction_retention,
         "starting"
     );

@@ -163,8 +163,6 @@ const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-a
 /// Maps the path of each method to its handler.
 pub(crate) struct Router {
     methods: BTreeMap<String, Handler>,
-    /// The paths of the methods that take a stream of requests.
-    request_streams: Vec<String>,
     services: Routes,
     guard: Option<Guard>,
     pub(super) interceptor: Option<Arc<dyn Interceptor>>,
@@ -182,7 +180,7 @@ type StreamEnd = Arc<dyn Fn(&str, &HeaderMap) -> BoxFuture<'static, Error> + Sen
 
 enum Handler {
     Direct(MethodKind, Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>),
-    /// A method that a tonic service handles.
+    /// A bidirectional stream that a tonic service handles.
     Service(Arc<MethodMetrics>),
 }
 
@@ -192,17 +190,7 @@ impl Router {
     pub fn new(limit: usize, slow: Duration, metrics: Arc<Metrics>) -> Self {
         let slow = Arc::new(SlowRequests { threshold: slow, log: LogLimiter::default() });
         let stream_end: StreamEnd = Arc::new(|_: &str, _: &HeaderMap| -> BoxFuture<'static, Error> { Box::pin(std::future::pending()) });
-        Router {
-            methods: BTreeMap::new(),
-            request_streams: Vec::new(),
-            services: Routes::default(),
-            guard: None,
-            interceptor: None,
-            stream_end,
-            limit,
-            metrics,
-            slow,
-        }
+        Router { methods: BTreeMap::new(), services: Routes::default(), guard: None, interceptor: None, stream_end, limit, metrics, slow }
     }
 
     /// Adds a unary method.
@@ -265,7 +253,7 @@ impl Router {
 
     /// Adds a method that responds once to each message of a stream, in order. The handler receives the credentials with each message and
     /// checks them each time.
-    pub fn bidi_stream<S, F, Req, Fut, Resp, E>(mut self, service: &'static str, method: &'static str, state: &S, handler: F) -> Self
+    pub fn bidi_stream<S, F, Req, Fut, Resp, E>(self, service: &'static str, method: &'static str, state: &S, handler: F) -> Self
     where
         S: Clone + Send + Sync + 'static,
         F: Fn(S, Arc<Credentials>, Req) -> Fut + Clone + Send + Sync + 'static,
@@ -275,7 +263,6 @@ impl Router {
         E: Into<Failure> + Send + 'static,
     {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
-        self.request_streams.push(format!("/{service}/{method}"));
         let state = state.clone();
         let stream_end = self.stream_end.clone();
         let path = format!("/{service}/{method}");
@@ -294,7 +281,6 @@ impl Router {
     /// [`Credentials`] in the request's extensions.
     pub fn service_stream(mut self, service: &'static str, method: &'static str) -> Self {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
-        self.request_streams.push(format!("/{service}/{method}"));
         self.methods.insert(format!("/{service}/{method}"), Handler::Service(metrics));
         self
     }
@@ -343,7 +329,7 @@ impl Router {
 
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
-        if self.request_streams.iter().any(|path| path == head.uri.path()) {
+        if matches!(self.methods.get(head.uri.path()), Some(Handler::Direct(MethodKind::BidiStream, _) | Handler::Service(_))) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
             {

@@ -24,7 +24,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
 use crate::raft::transfer::write::SnapshotWriter;
-use crate::util::throttle::Activity;
+use crate::util::throttle::IdleDetector;
 
 use super::Api;
 use super::grpc::Responses;
@@ -184,7 +184,7 @@ pub(crate) struct Backup {
     size: u64,
     ready: VecDeque<Bytes>,
     /// Detects client writes from changes in the store's revision.
-    activity: Activity,
+    activity: IdleDetector,
 }
 
 impl Backup {
@@ -220,7 +220,7 @@ impl Backup {
     }
 
     fn new(member: Arc<Member>, began: Duration, writer: Writer, size: u64) -> Backup {
-        Backup { member, began, writer: Some(writer), size, ready: VecDeque::new(), activity: Activity::default() }
+        Backup { member, began, writer: Some(writer), size, ready: VecDeque::new(), activity: IdleDetector::default() }
     }
 
     fn size(&self) -> u64 {

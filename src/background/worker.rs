@@ -39,7 +39,7 @@ use crate::mvcc::Store;
 use crate::storage::Backend;
 use crate::util::environment::scaled;
 use crate::util::sync::lock;
-use crate::util::throttle::{Activity, SHARE_MAX, throttled, yield_if_throttled};
+use crate::util::throttle::{IdleDetector, SHARE_MAX, throttled, yield_if_throttled};
 
 /// How often the thread checks for work.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -102,7 +102,7 @@ pub(super) struct Worker {
     unwritten: bool,
     failed: bool,
     /// Detects client writes by watching the store's revision.
-    activity: Activity,
+    activity: IdleDetector,
     /// The times of the last sync and of the last write.
     synced: Duration,
     written: Duration,
@@ -128,7 +128,7 @@ impl Worker {
             paused_until: Duration::ZERO,
             unwritten: false,
             failed: false,
-            activity: Activity::default(),
+            activity: IdleDetector::default(),
             written: Duration::ZERO,
             synced_bytes: 0,
         }

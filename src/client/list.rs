@@ -97,8 +97,8 @@ pub(super) fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Client {
-    /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per page.
-    /// Without a limit, a page has at most 1000 keys and, if it comes from a remote member, 4 MiB.
+    /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per
+    /// page. Without a limit, a page has at most 1000 keys and, if it comes from a remote member, 4 MiB.
     ///
     /// # Errors
     /// `Config` if the request has another sort order.

@@ -301,7 +301,7 @@ impl Transaction {
         let attempt = &*self.0;
         let key = copied(key);
         if let Some(write) = lock(&attempt.changes).writes.get(&key).cloned() {
-            return Ok(write.map(|(value, lease)| KeyValue { key, value, lease, ..KeyValue::default() }));
+            return Ok(write.map(|put| buffered_pair(key, put)));
         }
         let request = RangeRequest::key(&key);
         let read = |revision| async move {
@@ -331,7 +331,7 @@ impl Transaction {
         changes.reads.extend(found.values().map(|kv| (kv.key.clone(), kv.mod_revision)));
         for (key, write) in changes.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {
             match write.clone() {
-                Some((value, lease)) => found.insert(key.clone(), KeyValue { key: key.clone(), value, lease, ..KeyValue::default() }),
+                Some(put) => found.insert(key.clone(), buffered_pair(key.clone(), put)),
                 None => found.remove(key),
             };
         }
@@ -354,8 +354,8 @@ impl Transaction {
         self.write(copied(key), None);
     }
 
-    /// Adds a condition for the commit, such as [`Lock::held_condition`](super::Lock::held_condition). If it is false, the transaction fails with
-    /// [`Error::ConditionFailed`], and is not retried.
+    /// Adds a condition for the commit, such as [`Lock::held_condition`](super::Lock::held_condition). If it is false, the transaction
+    /// fails with [`Error::ConditionFailed`], and is not retried.
     pub fn require(&self, condition: Compare) {
         lock(&self.0.changes).conditions.push(condition);
     }
@@ -363,4 +363,9 @@ impl Transaction {
     fn write(&self, key: Bytes, write: Option<(Bytes, i64)>) {
         lock(&self.0.changes).writes.insert(key, write);
     }
+}
+
+/// The pair that a read returns for a buffered put.
+fn buffered_pair(key: Bytes, (value, lease): (Bytes, i64)) -> KeyValue {
+    KeyValue { key, value, lease, ..KeyValue::default() }
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Parses a duration in Go's notation: `5m30s`, `1.5h`, `100ms`, `0`. It is exact to the nanosecond, up to Go's maximum of some 292 years. The
-/// error does not repeat the input.
+/// Parses a duration in Go's notation: `5m30s`, `1.5h`, `100ms`, `0`. It is exact to the nanosecond, up to Go's maximum of some 292 years.
+/// The error does not repeat the input.
 pub(crate) fn parse_duration(text: &str) -> std::result::Result<Duration, String> {
     const UNITS: [(&str, u128); 8] = [
         ("ns", 1),

@@ -37,8 +37,8 @@
 //! clusters is then unreachable. A node that has joined never forgets its cluster, even when it stops being a server.
 //!
 //! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
-//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/embed/bootstrap/life.rs` covers
-//! growth, replacement, removal and wiped disks.
+//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/embed/bootstrap/life.rs`
+//! covers growth, replacement, removal and wiped disks.
 //!
 //! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
 //! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be

@@ -580,8 +580,8 @@ impl EmbedConfig {
         node_url(&address, self.is_tls()).parse()
     }
 
-    /// The address of the local [endpoint](crate::embed::lifecycle::endpoint). A node that listens on a loopback IP uses that IP, so that nodes on one
-    /// machine do not collide.
+    /// The address of the local [endpoint](crate::embed::lifecycle::endpoint). A node that listens on a loopback IP uses that IP, so that
+    /// nodes on one machine do not collide.
     pub(super) fn endpoint_address(&self) -> SocketAddr {
         let own = self.listen_ip.or_else(|| self.listening_ip().ok()).filter(IpAddr::is_loopback);
         SocketAddr::new(own.unwrap_or(Ipv4Addr::LOCALHOST.into()), self.client_port)

@@ -393,8 +393,8 @@ pub(crate) fn converted_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> R
 /// Returns the target of `member/wal` if it is a symbolic link.
 ///
 /// # Errors
-/// `Config` if `member/wal` is a mount point. The mount would be moved aside with the previous files, and after the next boot it would be mounted
-/// over the new log.
+/// `Config` if `member/wal` is a mount point. The mount would be moved aside with the previous files, and after the next boot it would be
+/// mounted over the new log.
 pub(crate) fn linked_log(data_dir: &Path) -> Result<Option<PathBuf>> {
     let wal = data_dir.join(LOG);
     if wal.is_symlink() {

@@ -27,7 +27,7 @@ pub(super) enum Sent<T> {
 
 /// The calls of one kind since the previous poll.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Activity {
+pub(super) struct CallActivity {
     /// Whether a call is in flight, or the last one has failed.
     pub is_waiting: bool,
     pub has_answer: bool,
@@ -38,7 +38,7 @@ struct Calls {
     /// Counts the times that the calls were [forgotten](LeaderClient::forget_calls).
     generation: u64,
     in_flight: usize,
-    ended: Activity,
+    ended: CallActivity,
 }
 
 /// Counts a call as in flight. It has failed if it is dropped without an answer.
@@ -53,7 +53,7 @@ impl Drop for RecordedCall<'_> {
         let mut calls = lock(self.calls);
         if calls.generation == self.generation {
             calls.in_flight -= 1;
-            calls.ended = Activity { is_waiting: !self.is_answered, has_answer: self.is_answered || calls.ended.has_answer };
+            calls.ended = CallActivity { is_waiting: !self.is_answered, has_answer: self.is_answered || calls.ended.has_answer };
         }
     }
 }
@@ -69,11 +69,11 @@ impl LeaderClient {
     }
 
     /// The activity of each kind of call since this was last called.
-    pub fn take_activity(&self) -> [Activity; CALL_KINDS] {
+    pub fn take_activity(&self) -> [CallActivity; CALL_KINDS] {
         self.calls.each_ref().map(|calls| {
             let mut calls = lock(calls);
             let ended = std::mem::take(&mut calls.ended);
-            Activity { is_waiting: ended.is_waiting || calls.in_flight > 0, ..ended }
+            CallActivity { is_waiting: ended.is_waiting || calls.in_flight > 0, ..ended }
         })
     }
 

@@ -13,7 +13,8 @@
 //!
 //! # Invariants
 //! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. Apart from that, it
-//!   counts as early as in etcd: a majority of the listed voters can serve. etcd's checks apply to the member list that clients see.
+//!   counts as early as in etcd, except for one commit after a removal, and while one voter is down and two are pending. etcd's checks
+//!   apply to the member list that clients see.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.

@@ -1,8 +1,8 @@
 //! An in-memory [`Store`] that replicates a subset of another store's keys, with their original revisions.
 //!
-//! A replica starts from a [listing](loader) of the keys, and is treated as compacted at the listing's revision. It then applies the events of the
-//! source store. Its history has gaps at the revisions that wrote only other keys. Ranges and watches work on a replica as they do on a
-//! member's store. Reads of a single key try a [hash table](current) first.
+//! A replica starts from a [listing](loader) of the keys, and is treated as compacted at the listing's revision. It then applies the events
+//! of the source store. Its history has gaps at the revisions that wrote only other keys. Ranges and watches work on a replica as they do
+//! on a member's store. Reads of a single key try a [hash table](current) first.
 //!
 //! # Invariants
 //! - The history and the hash table each use at most half of the room that the pairs leave below the replica's limit, except that some

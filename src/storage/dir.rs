@@ -119,7 +119,7 @@ impl DataDir {
         }
         let identity = identity_in(&member)?;
         if identity.is_none()
-            && let Some(foreign) = ["snap/db", "snap", "wal", "state"].into_iter().find(|name| has_data(&member.join(name)))
+            && let Some(foreign) = first_with_data(&member, ["snap/db", "snap", "wal", "state"])?
         {
             let hint = if foreign == "snap/db" { ". It belongs to etcd; convert it with `quorate import`" } else { "" };
             let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a quorate data directory{hint}");
@@ -288,9 +288,15 @@ pub(crate) fn is_rebuilding(member: &Path) -> bool {
     member.join(REBUILDING).exists()
 }
 
-/// Whether a path is a file, or a directory with content. Deployment tools create and mount empty directories in advance.
-fn has_data(path: &Path) -> bool {
-    path.is_file() || list_with_prefix(path, "").is_ok_and(|entries| entries.iter().any(|(name, _)| name != "lost+found"))
+/// The first of `names` that is a file, or a directory with content. Deployment tools create and mount empty directories in advance.
+fn first_with_data<'a>(dir: &Path, names: impl IntoIterator<Item = &'a str>) -> Result<Option<&'a str>> {
+    for name in names {
+        let path = dir.join(name);
+        if path.is_file() || (path.is_dir() && list_with_prefix(&path, "")?.iter().any(|(name, _)| name != "lost+found")) {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }
 
 /// Reads the identity in a `member` directory, without locking it. Returns `None` if there is no such file.

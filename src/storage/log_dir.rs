@@ -6,6 +6,7 @@
 //! ```text
 //! <data-dir>/member/wal-dir    /fast/wal                             where the log was at the last start
 //! /fast/wal/owner              8e9e05c52164694d 6a1f00c2d3b4e597     the member's id and its incarnation
+//! /fast/wal/not-for-etcd.wal                                         keeps etcd from starting in this directory
 //! ```
 //!
 //! # Invariants
@@ -140,8 +141,7 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
 /// # Errors
 /// `Io`.
 pub(crate) fn remove_log(wal: &Path) -> Result<()> {
-    let mut files = segments(wal)?.into_iter().chain([wal.join(OWNER_NAME), wal.join(GUARD_NAME)]);
-    files.try_for_each(|path| if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)))
+    log_files(wal)?.try_for_each(|path| if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)))
 }
 
 /// Moves a log, if there is one, into the directory `aside`. Other files stay.
@@ -149,7 +149,7 @@ pub(crate) fn remove_log(wal: &Path) -> Result<()> {
 /// # Errors
 /// `Io`.
 pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
-    move_into(segments(wal)?.into_iter().chain([wal.join(OWNER_NAME), wal.join(GUARD_NAME)]).filter(|path| path.exists()), aside)
+    move_into(log_files(wal)?.filter(|path| path.exists()), aside)
 }
 
 /// Whether there are segments in a directory.
@@ -158,6 +158,11 @@ pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
 /// `Io`.
 pub(crate) fn has_log(dir: &Path) -> Result<bool> {
     Ok(!segments(dir)?.is_empty())
+}
+
+/// The files that belong to a log, whether or not they all exist.
+fn log_files(wal: &Path) -> Result<impl Iterator<Item = PathBuf>> {
+    Ok(segments(wal)?.into_iter().chain([wal.join(OWNER_NAME), wal.join(GUARD_NAME)]))
 }
 
 fn segments(dir: &Path) -> Result<Vec<PathBuf>> {

@@ -38,7 +38,7 @@ const BURST_MAX: Duration = Duration::from_millis(50);
 /// Comparisons between clock reads during a sort; a clock read costs more than a comparison.
 const COMPARISONS_PER_CHECK: u32 = 4096;
 
-/// How long the observed number must stay unchanged before an [`Activity`] counts as idle.
+/// How long the observed number must stay unchanged before an [`IdleDetector`] reports idleness.
 const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -94,12 +94,12 @@ pub(crate) fn sort_yielding<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Orde
 
 /// Detects recent activity from changes to a number, such as a revision.
 #[derive(Default)]
-pub(crate) struct Activity {
+pub(crate) struct IdleDetector {
     number: Option<i64>,
     changed: Option<Duration>,
 }
 
-impl Activity {
+impl IdleDetector {
     /// Compares `number` with its previous value. Returns whether a change was seen within [`IDLE_AFTER`].
     pub fn is_recent(&mut self, now: Duration, number: i64) -> bool {
         if self.number.replace(number).is_some_and(|before| before != number) {
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn activity_expires_after_idle_second() {
-        let mut activity = Activity::default();
+        let mut activity = IdleDetector::default();
         let at = Duration::from_millis;
         let samples = [(100, 7), (200, 7), (300, 8), (400, 9), (1399, 9), (1400, 9), (2000, 10)];
         assert_eq!(samples.map(|(ms, number)| activity.is_recent(at(ms), number)), [false, false, true, true, true, false, true]);

@@ -35,7 +35,8 @@ pub(in crate::client) struct Route {
     uses_member: bool,
     /// The other servers.
     pub remote: RemoteBackend,
-    /// This node's server over a socket, and then the others: for forwarded calls that have no in-process form. `None` with an external etcd.
+    /// This node's server over a socket, and then the others: for forwarded calls that have no in-process form. `None` with an external
+    /// etcd.
     own_first: Option<RemoteBackend>,
     pub replaced: CancellationToken,
 }

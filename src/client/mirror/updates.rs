@@ -59,15 +59,13 @@ struct Updates {
 impl Updates {
     async fn next(&mut self) -> Result<ListUpdate> {
         if self.has_failed {
-            self.followed = None;
-            self.mirror.shared.client.sleep(ERROR_PAUSE).await?;
+            self.pause().await?;
         }
         loop {
             let update = match if self.followed.is_some() { self.receive().await } else { self.list().await } {
                 // The member in this process will catch up, or the mirror will get another source.
                 Err(err) if err.is_behind() => {
-                    self.followed = None;
-                    self.mirror.shared.client.sleep(ERROR_PAUSE).await?;
+                    self.pause().await?;
                     continue;
                 }
                 update => update?,
@@ -79,6 +77,12 @@ impl Updates {
                 return Ok(update);
             }
         }
+    }
+
+    /// Drops the source after an error, and waits before the next listing.
+    async fn pause(&mut self) -> Result<()> {
+        self.followed = None;
+        self.mirror.shared.client.sleep(ERROR_PAUSE).await
     }
 
     async fn list(&mut self) -> Result<Option<ListUpdate>> {

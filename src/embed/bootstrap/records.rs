@@ -50,7 +50,8 @@ fn is_name(entry: &str) -> bool {
     entry.parse::<SocketAddr>().is_err()
 }
 
-/// Removes the loopback addresses, unless there are no others. Many machines resolve their own name to one, which is useless to other nodes.
+/// Removes the loopback addresses, unless there are no others. Many machines resolve their own name to one, which is useless to other
+/// nodes.
 fn drop_loopback<T>(addresses: &mut Vec<T>, is_loopback: impl Fn(&T) -> bool) {
     if !addresses.iter().all(&is_loopback) {
         addresses.retain(|address| !is_loopback(address));

@@ -1,4 +1,5 @@
-//! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads nowhere.
+//! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads
+//! nowhere.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

@@ -78,8 +78,8 @@ pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
 }
 
 /// Waits until the machine has lost the detected address and has another one, which it returns. While a link is merely down there is no
-/// other address, so the node stays as it is. A node that `has_moved` before may have fallen back to another interface, so it also moves when
-/// all other nodes are reached from another address.
+/// other address, so the node stays as it is. A node that `has_moved` before may have fallen back to another interface, so it also moves
+/// when all other nodes are reached from another address.
 pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
     let Some(detected) = detected else { return std::future::pending().await };
     loop {

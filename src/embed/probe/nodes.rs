@@ -5,10 +5,10 @@
 //! the entries of JOIN.
 //!
 //! # Schedule
-//! The addresses are the entries of JOIN and their DNS records, the servers, and every address that a node of the cluster has reported. Each is polled every ten
-//! seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node at one of those addresses learns
-//! of the cluster before it bootstraps another. A client follows one server, which it polls more often, for as long as that server answers.
-//! A client that reaches no server, and a server that knows no leader, poll all addresses every second:
+//! The addresses are the entries of JOIN and their DNS records, the servers, and every address that a node of the cluster has reported.
+//! Each is polled every ten seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node at one of
+//! those addresses learns of the cluster before it bootstraps another. A client follows one server, which it polls more often, for as long
+//! as that server answers. A client that reaches no server, and a server that knows no leader, poll all addresses every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::super::leader_client::Activity;
+use super::super::leader_client::CallActivity;
 
 /// While no request waits, the measured waits shrink by the elapsed time divided by this value. Rare requests that all fail still add up.
 const DECAY: u32 = 4;
@@ -36,7 +36,7 @@ pub(super) struct FailureDetector {
 }
 
 impl FailureDetector {
-    pub fn poll(&mut self, activity: Activity, is_transferring: bool, period: Duration, limits: WaitLimits) {
+    pub fn poll(&mut self, activity: CallActivity, is_transferring: bool, period: Duration, limits: WaitLimits) {
         self.failing_for = self.failing_for.saturating_sub(period);
         if activity.has_answer {
             *self = FailureDetector { failing_for: self.failing_for, ..FailureDetector::default() };
@@ -105,7 +105,7 @@ mod tests {
         let limits = WaitLimits { stalled: 2 * SECOND, total: 6 * SECOND };
         let mut detector = FailureDetector::default();
         let poll = |kind| {
-            detector.poll(Activity { is_waiting: "wtb".contains(kind), has_answer: "ab".contains(kind) }, kind == 't', SECOND, limits);
+            detector.poll(CallActivity { is_waiting: "wtb".contains(kind), has_answer: "ab".contains(kind) }, kind == 't', SECOND, limits);
             if detector.is_failing() { 'F' } else { '-' }
         };
         polls.chars().map(poll).collect()

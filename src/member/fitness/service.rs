@@ -18,7 +18,7 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::super::context::MemberContext;
-use super::super::leader_client::{Activity, CALL_KINDS, LeaderClient};
+use super::super::leader_client::{CALL_KINDS, CallActivity, LeaderClient};
 use super::lag::LagDetector;
 use super::outcome::{FailureDetector, Suspects, WaitLimits};
 use crate::proto::stream::Condition;
@@ -126,8 +126,8 @@ impl Service {
         state.lag.poll(applied, known, period);
 
         let own_log =
-            Activity { is_waiting: last > committed, has_answer: std::mem::replace(&mut state.committed, committed) != committed };
-        let activities = if is_leader { [own_log, Activity::default()] } else { self.leader.take_activity() };
+            CallActivity { is_waiting: last > committed, has_answer: std::mem::replace(&mut state.committed, committed) != committed };
+        let activities = if is_leader { [own_log, CallActivity::default()] } else { self.leader.take_activity() };
         let limits =
             WaitLimits { stalled: STALL_MIN.max(STALL_TIMEOUTS * findings.election_timeout), total: ctx.request_timeout() - timeout };
         for (detector, activity) in state.requests.iter_mut().zip(activities) {

@@ -152,7 +152,8 @@ impl LeaderView {
         follower.condition.problem() == Problem::None && !follower.condition.is_lagging && is_quorum(&reached, &self.voter_sets)
     }
 
-    /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the voters reached and served, then by log length.
+    /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the voters reached and served, then by log
+    /// length.
     fn best(&self, is_eligible: impl Fn(&Follower) -> bool) -> Option<u64> {
         let eligible = self.followers.iter().filter(|follower| follower.condition.problem().may_lead() && is_eligible(follower));
         let rank = |follower: &&Follower| {

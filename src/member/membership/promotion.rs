@@ -222,7 +222,8 @@ impl MembershipView {
     }
 
     /// A member that was added as a voter and is ready for promotion. If it raises the quorum, it must be up, and either have the log or be
-    /// followed by a second one that is up, because the two together let the cluster survive one more failure.
+    /// followed by a second one that is up, because the two together let the cluster survive one more failure. The latter needs all
+    /// voters to be up.
     fn ready_voter(&self) -> Option<u64> {
         let voters = self.voters();
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));

@@ -10,7 +10,7 @@
 //! - **A full disk wedges sled** until it is reopened, and leaves a partial batch in memory. Space is therefore reserved (fallocate past
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
-//!   handle can no longer be used for reads or writes.
+//!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
 //! - **sled leaves a half-written summary of its pages** (`snap.*.generating`) if it is killed or runs out of space while opening the
 //!   database. The next open treats the summary as corrupt. Such files are removed before every open.
 //! - **sled's cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:

@@ -1,8 +1,10 @@
 use std::time::Duration;
 
+use super::responses::INBOX_BYTES_MAX;
 use super::*;
 use crate::client::resume::SeenHistory;
-use crate::proto::etcdserverpb::ResponseHeader;
+use crate::mvcc::watch::NO_WATCH;
+use crate::proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::proto::{EncodedKv, KeyValue};
 
