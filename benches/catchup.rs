@@ -77,10 +77,10 @@ async fn catch_up(args: Args) -> Result<()> {
     let writers = Writers::start(&[&cluster[leader], &cluster[other]]);
     tokio::time::sleep(BEFORE).await;
     let (before, writes_before) = writers.take_pause();
-    let resident = Usage::reset_peak(cluster[leader].pid())?.resident_mb;
+    let resident = Usage::reset_peak(cluster[leader].process().id())?.resident_mb;
     let wanted = revision(&cluster[leader]).await?;
     let began = Instant::now();
-    cluster[behind].start();
+    cluster[behind].spawn();
     eventually("the member catches up", LIMIT, async || match revision(&cluster[behind]).await? {
         revision if revision >= wanted => Result::Ok(()),
         revision => Err(format!("revision {revision} of {wanted}").into()),
@@ -94,9 +94,9 @@ async fn catch_up(args: Args) -> Result<()> {
     println!("A member that lacks {keys} keys of {value} bytes gets a snapshot, version {version}; {} writers.\n", 2 * WRITERS);
     println!("| | |\n|---|---:|");
     println!("| until it has caught up | {:.1} s |", took.as_secs_f64());
-    println!("| sender: most memory resident meanwhile | {:.0} MB |", Usage::of(cluster[leader].pid())?.peak_mb);
+    println!("| sender: most memory resident meanwhile | {:.0} MB |", Usage::of(cluster[leader].process().id())?.peak_mb);
     println!("| sender: memory resident before | {resident:.0} MB |");
-    println!("| receiver: most memory resident | {:.0} MB |", Usage::of(cluster[behind].pid())?.peak_mb);
+    println!("| receiver: most memory resident | {:.0} MB |", Usage::of(cluster[behind].process().id())?.peak_mb);
     println!("| longest time without an acknowledged write, meanwhile | {} ms |", during.as_millis());
     println!("| the same, {} s before | {} ms |", BEFORE.as_secs(), before.as_millis());
     println!("| writes a second, meanwhile | {:.0} |", writes_during as f64 / took.as_secs_f64());

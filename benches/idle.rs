@@ -4,17 +4,16 @@
 //! cargo bench --bench idle -- 200 1        200 single members; each reserves some 15 MB of the disk
 //! cargo bench --bench idle -- 1 3          one cluster of three
 //! ```
-//!
-//! It uses only the API of the first release, so that a copy of this file can measure that release.
 #![forbid(unsafe_code)]
 
 use std::error::Error;
-use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use quorate::{Config, Server};
+use harness::in_process::member_config;
+use harness::ports::free_port;
+use quorate::Server;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -47,21 +46,14 @@ async fn main() -> Result<()> {
 
 /// Starts a cluster without client ports, and writes a key.
 async fn start(dir: &Path, members: usize) -> Result<Vec<Server>> {
-    let listeners = (0..members).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<std::io::Result<Vec<_>>>()?;
-    let urls = listeners.into_iter().map(|listener| Ok(format!("http://{}", listener.local_addr()?))).collect::<Result<Vec<_>>>()?;
-    let all: Vec<_> = urls.iter().enumerate().map(|(number, url)| format!("m{number}={url}")).collect();
-    let mut starts = Vec::new();
-    for (number, url) in urls.iter().enumerate() {
-        let mut config = Config::default();
-        config.name = format!("m{number}");
-        config.data_dir = Some(dir.join(&config.name));
+    let names: Vec<_> = (0..members).map(|number| format!("m{number}")).collect();
+    let all: Vec<_> = names.iter().map(|name| (name.as_str(), free_port())).collect();
+    let start = |(name, port): &(&str, u16)| {
+        let mut config = member_config(&dir.join(name), name, *port, &all);
         config.listen_client_urls.clear();
-        config.listen_peer_urls = vec![url.parse()?];
-        config.initial_advertise_peer_urls = vec![url.parse()?];
-        config.initial_cluster = all.join(",");
-        starts.push(Server::start(config));
-    }
-    let servers = try_join_all(starts).await?;
+        Server::start(config)
+    };
+    let servers = try_join_all(all.iter().map(start)).await?;
     servers[0].client().put("key", "value").await?;
     Ok(servers)
 }

@@ -24,8 +24,8 @@
 //! wall-clock time.
 //!
 //! # Excluded costs
-//! - Stores are in the state of a member that compacts often: each write changes an existing key, and from time to time everything is compacted
-//!   and written out, *while the clock is stopped*. That work belongs to the background thread, and would need its own benchmark.
+//! - Stores are in the state of a member that compacts often: each write changes an existing key, and from time to time everything is
+//!   compacted and written out, *while the clock is stopped*. That work belongs to the background thread, and would need its own benchmark.
 //! - Keys are visited in a scattered order, so that the processor's caches and branch prediction are no better than in production. Both
 //!   still perform well, because nothing else runs in between.
 //! - The group `log` uses the disk that holds `TMPDIR`. On a RAM disk its result is meaningless.

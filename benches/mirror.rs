@@ -10,12 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use harness::bench::{self, percentile};
-use harness::{Process, Usage, eventually};
+use harness::{Fleet, Usage, eventually};
 use quorate::embed::{Access, EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{PutRequest, TxnRequest};
 use rand::RngExt;
@@ -34,28 +33,22 @@ const MEASURED: Duration = Duration::from_secs(160);
 
 /// Three servers. Every node has a loopback address of its own.
 struct Servers {
-    processes: Vec<Option<Process>>,
+    fleet: Fleet,
     network: u8,
     is_tls: bool,
-    dir: tempfile::TempDir,
 }
 
 impl Servers {
     fn start(is_tls: bool) -> Servers {
-        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("the target directory is writable");
-        let mut servers = Servers { processes: Vec::new(), network: rand::random_range(1..255), is_tls, dir };
-        let binary = harness::binary().display().to_string();
-        for node in 0..3 {
-            let variables = servers.variables(node).into_iter().map(|(name, value)| format!("{name}={value}"));
-            let args: Vec<String> = variables.chain([binary.clone(), "embed".into()]).collect();
-            let log = servers.dir.path().join(format!("{node}.log"));
-            servers.processes.push(Some(Process::spawn(Path::new("env"), &args, &log)));
-        }
+        let fleet = Fleet::on_loopback(harness::binary(), env!("CARGO_TARGET_TMPDIR"), 3, 3);
+        let mut servers = Servers { fleet, network: rand::random_range(1..255), is_tls };
+        (0..3).for_each(|node| servers.variables(node).iter().for_each(|(name, value)| servers.fleet.set(node, name, value)));
+        servers.fleet.start(&[0, 1, 2]);
         servers
     }
 
     fn variables(&self, node: usize) -> Vec<(String, String)> {
-        let mut variables = bench::node_variables(self.network, node, self.dir.path(), self.is_tls);
+        let mut variables = bench::node_variables(self.network, node, &self.fleet.dir(0), self.is_tls);
         variables.push(("KV_MIRROR".into(), "volumes/".into()));
         variables
     }
@@ -67,7 +60,7 @@ impl Servers {
 
     /// The seconds of CPU time that each running server has used.
     fn cpu_seconds(&self) -> Vec<f64> {
-        self.processes.iter().flatten().map(|process| Usage::thread_cpu_s(&[process.id()]).values().sum()).collect()
+        (0..3).filter_map(|node| self.fleet.process(node)).map(|process| Usage::thread_cpu_s(&[process.id()]).values().sum()).collect()
     }
 }
 
@@ -128,7 +121,7 @@ async fn speed() {
         println!("from the {name} to the mirror, 1000 writes a second: p50 {p50:.2} ms, p99 {p99:.2} ms");
     }
 
-    servers.processes.clear();
+    servers.fleet.kill(&[0, 1, 2]);
     node.shutdown().await.unwrap();
     let mut starts = Vec::new();
     for _ in 0..ROUNDS {
@@ -182,7 +175,7 @@ async fn nodes(count: usize, is_tls: bool) {
     sleep(SETTLE).await;
     let fetches = || nodes.iter().map(|node| node.health_json()["mirror"]["fetches"].as_u64().unwrap()).sum::<u64>();
     let (fetched, term, leader) = (fetches(), client.member_status().await.unwrap().raft_term, client.leader().await.unwrap().unwrap());
-    servers.processes[leader.name.parse::<usize>().unwrap()] = None;
+    servers.fleet.kill(&[leader.name.parse().unwrap()]);
     let killed = Instant::now();
     all_see("after").await;
     let took = killed.elapsed().as_secs_f64();

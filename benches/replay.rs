@@ -1,7 +1,8 @@
 //! The effect on puts of watchers that start at an old revision: `cargo bench --bench replay -- --etcd PATH`.
 //!
-//! A member has [`HISTORY`] revisions of a hundred keys. One client puts these keys, first alone, and then while [`WATCHERS`] watchers, each on a
-//! connection of its own, read everything from revision [`FROM`] on. Their events are counted but not decoded, to leave the cores to the member.
+//! A member has [`HISTORY`] revisions of a hundred keys. One client puts these keys, first alone, and then while [`WATCHERS`] watchers,
+//! each on a connection of its own, read everything from revision [`FROM`] on. Their events are counted but not decoded, to leave the cores
+//! to the member.
 #![forbid(unsafe_code)]
 
 use std::path::{Path, PathBuf};

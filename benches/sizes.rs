@@ -95,7 +95,7 @@ async fn measure(binary: &Path, row: &str, items: usize, limit: Duration) -> Res
     let member = &cluster[0];
     // Let the startup work finish.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    let pid = member.pid();
+    let pid = member.process().id();
     let (before, began) = (Usage::of(pid)?, Instant::now());
     tokio::time::timeout(limit, work(member, row, items)).await.map_err(|_| format!("not within {limit:?}"))??;
     Ok((began.elapsed().as_secs_f64(), Usage::of(pid)?.since(before)))

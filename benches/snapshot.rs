@@ -11,9 +11,7 @@ use std::time::{Duration, Instant};
 
 use harness::bench::{self, Result, fill, percentile};
 use harness::build::put;
-use harness::ports::free_port;
-use harness::trio::url;
-use harness::{Process, TIMEOUT, Usage, retry};
+use harness::{Fleet, Kind, Member, Process, TIMEOUT, Usage, retry};
 use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use tonic::transport::Channel;
@@ -64,19 +62,19 @@ async fn compare(args: &Args) -> Result<()> {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let mut sources = Vec::new();
     for program in [Program::Etcd, Program::Quorate] {
-        let member = Single::new(args, program, dir.path().join(format!("{program:?}")));
-        let (process, channel) = member.start().await?;
-        fill(channel, args.keys, 256).await?;
-        sources.push((member, process));
+        let mut member = args.member(program, dir.path());
+        member.spawn();
+        fill(first_write(member.url()).await?, args.keys, 256).await?;
+        sources.push(member);
     }
     tokio::time::sleep(SETTLE).await;
     // The result of each round, indexed by row and by migration.
     let mut table: BTreeMap<(usize, &str), [Vec<f64>; 4]> = BTreeMap::new();
     for _ in 0..args.rounds {
         for (column, (from, to)) in MOVES.into_iter().enumerate() {
-            let (source, process) = &sources[usize::from(from != Program::Etcd)];
+            let source = &sources[usize::from(from != Program::Etcd)];
             let scratch = tempfile::tempdir_in(dir.path())?;
-            for (row, (name, figure)) in move_once(source, process, to, scratch.path()).await?.into_iter().enumerate() {
+            for (row, (name, figure)) in move_once(args, source, to, scratch.path()).await?.into_iter().enumerate() {
                 table.entry((row, name)).or_default()[column].push(figure);
             }
         }
@@ -91,17 +89,32 @@ async fn compare(args: &Args) -> Result<()> {
     Ok(())
 }
 
-async fn move_once(from: &Single<'_>, server: &Process, to: Program, dir: &Path) -> Result<Vec<(&'static str, f64)>> {
-    let (args, file) = (from.args, dir.join("snapshot.db"));
-    let before = Usage::reset_peak(server.id())?;
-    let (save, _) =
-        run(Command::new(args.etcd.join("etcdctl")).args(["--endpoints", &url(from.client), "snapshot", "save"]).arg(&file)).await?;
-    let sender = Usage::of(server.id())?;
-    let to = Single::new(args, to, dir.join("data"));
-    let (restore, restorer) = run(to.restore().arg(&file)).await?;
+async fn move_once(args: &Args, from: &Member, to: Program, dir: &Path) -> Result<Vec<(&'static str, f64)>> {
+    let file = dir.join("snapshot.db");
+    let before = Usage::reset_peak(from.process().id())?;
+    let (save, _) = run(Command::new(args.etcd.join("etcdctl")).args(["--endpoints", &from.url(), "snapshot", "save"]).arg(&file)).await?;
+    let sender = Usage::of(from.process().id())?;
+    let mut member = args.member(to, dir);
+    let mut fleet = Fleet::on_loopback(&args.quorate, dir, 1, 1);
+    let (restore, restorer) = match to {
+        Program::Etcd => {
+            run(Command::new(args.etcd.join("etcdutl")).args(["snapshot", "restore"]).args(member.identity()).arg(&file)).await?
+        }
+        Program::Quorate => {
+            run(Command::new(&args.quorate).args(["restore", "--bump-revision=0"]).args(member.identity()).arg(&file)).await?
+        }
+        Program::Node => run(fleet.node_command(0).args(["restore", "--bump-revision=0", "--node"]).arg(&file)).await?,
+    };
     let began = Instant::now();
-    let (process, channel) = to.start().await?;
-    let (start, started) = (began.elapsed().as_secs_f64(), Usage::of(process.id())?);
+    let url = if to == Program::Node { fleet.client_url(0) } else { member.url() };
+    if to == Program::Node {
+        fleet.start(&[0])
+    } else {
+        member.spawn()
+    }
+    let channel = first_write(url).await?;
+    let start = began.elapsed().as_secs_f64();
+    let started = Usage::of(fleet.process(0).unwrap_or_else(|| member.process()).id())?;
     let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), count_only: true, ..Default::default() };
     let keys = KvClient::new(channel).range(all).await?.into_inner().count;
     if keys != args.keys as i64 {
@@ -138,57 +151,16 @@ async fn run(command: &mut Command) -> Result<(f64, Usage)> {
     }
 }
 
-/// The only member of a cluster.
-struct Single<'a> {
-    args: &'a Args,
-    program: Program,
-    dir: PathBuf,
-    client: u16,
-    peer: u16,
+/// Waits until the member at `url` has acknowledged a write.
+async fn first_write(url: String) -> Result<Channel> {
+    let channel = Channel::from_shared(url)?.timeout(TIMEOUT).connect_lazy();
+    retry(TIMEOUT, POLL, async || KvClient::new(channel.clone()).put(put("ready", "")).await).await?;
+    Ok(channel)
 }
 
-impl<'a> Single<'a> {
-    fn new(args: &'a Args, program: Program, dir: PathBuf) -> Single<'a> {
-        Single { args, program, dir, client: free_port(), peer: free_port() }
-    }
-
-    /// A command with the settings that a restore and a start share.
-    fn command(&self, binary: &Path, words: &[&str]) -> Command {
-        let (mut command, peer) = (Command::new(binary), url(self.peer));
-        command.env_clear().args(words);
-        if self.program == Program::Node {
-            command.env("JOIN", "127.0.0.1").env("KV_DATA_DIR", &self.dir);
-            command.env("KV_PEER_PORT", self.peer.to_string()).env("KV_CLIENT_PORT", self.client.to_string());
-        } else {
-            command.args(["--initial-cluster", &format!("default={peer}"), "--initial-advertise-peer-urls", &peer]);
-            command.arg("--data-dir").arg(&self.dir);
-        }
-        command
-    }
-
-    fn restore(&self) -> Command {
-        match self.program {
-            Program::Etcd => self.command(&self.args.etcd.join("etcdutl"), &["snapshot", "restore"]),
-            Program::Quorate => self.command(&self.args.quorate, &["restore", "--bump-revision=0"]),
-            Program::Node => self.command(&self.args.quorate, &["restore", "--bump-revision=0", "--node"]),
-        }
-    }
-
-    /// Starts the member, and returns once it has acknowledged a write.
-    async fn start(&self) -> Result<(Process, Channel)> {
-        let (client, peer) = (url(self.client), url(self.peer));
-        let listen = ["--listen-client-urls", &client, "--advertise-client-urls", &client, "--listen-peer-urls", &peer];
-        let mut command = match self.program {
-            Program::Etcd => self.command(&self.args.etcd.join("etcd"), &listen),
-            Program::Quorate => self.command(&self.args.quorate, &listen),
-            Program::Node => self.command(&self.args.quorate, &["embed"]),
-        };
-        let process = Process::silent(&mut command);
-        let write = async || -> Result<Channel> {
-            let channel = Channel::from_shared(client.clone())?.timeout(TIMEOUT).connect().await?;
-            KvClient::new(channel.clone()).put(put("ready", "")).await?;
-            Ok(channel)
-        };
-        Ok((process, retry(TIMEOUT, POLL, write).await.map_err(|error| format!("{command:?} does not respond: {error}"))?))
+impl Args {
+    fn member(&self, program: Program, dir: &Path) -> Member {
+        let kind = if program == Program::Etcd { Kind::Etcd(self.etcd.join("etcd")) } else { Kind::Quorate(self.quorate.clone()) };
+        Member::in_dir(&kind, dir, &dir.join(format!("{program:?}")), &[])
     }
 }

@@ -10,11 +10,10 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::bench::{self, percentile};
-use harness::{Client, Process, TestServer, Usage, free_addresses, retry};
+use harness::{Client, Cluster, Member, TestServer, Usage, retry};
 
 /// Long enough for the background work after startup to finish.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -85,20 +84,12 @@ async fn measure_test_server(samples: &mut Samples, binary: &Path, members: usiz
 }
 
 async fn measure_members(samples: &mut Samples, program: &'static str, binary: &Path, members: usize, flags: &[&str]) {
-    let (dir, addresses) = (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"), free_addresses(2 * members));
-    let cluster: Vec<_> = (0..members).map(|at| format!("m{at}=http://{}", addresses[members + at])).collect();
-    let spawn = |at: usize| {
-        let mut command = Command::new(binary);
-        command.args([format!("--name=m{at}"), format!("--initial-cluster={}", cluster.join(","))]).args(flags);
-        command.args(["listen-client-urls", "advertise-client-urls"].map(|flag| format!("--{flag}=http://{}", addresses[at])));
-        command
-            .args(["listen-peer-urls", "initial-advertise-peer-urls"].map(|flag| format!("--{flag}=http://{}", addresses[members + at])));
-        Process::silent(command.current_dir(&dir))
-    };
+    let builder = Cluster::builder(binary).parent_dir(env!("CARGO_TARGET_TMPDIR")).size(members);
+    let mut cluster = flags.iter().fold(builder, |builder, flag| builder.flag(*flag)).build();
     let began = Instant::now();
-    let children: Vec<Process> = (0..members).map(spawn).collect();
-    first_put(addresses[0]).await;
-    samples.add_start(program, members, began, &children.iter().map(Process::id).collect::<Vec<_>>()).await;
+    cluster.iter_mut().for_each(Member::spawn);
+    first_put(cluster[0].client().address()).await;
+    samples.add_start(program, members, began, &cluster.iter().map(|member| member.process().id()).collect::<Vec<_>>()).await;
 }
 
 async fn first_put(address: SocketAddr) {

@@ -1,4 +1,4 @@
-//! The modules in `src/` have no import cycles.
+//! The modules in `src/` and `benches/versus/` have no import cycles.
 //!
 //! A top-level module uses only the layers below it. The layers are the rows of the table in `docs/architecture.md`, lowest first. A new
 //! top-level module must be added there.
@@ -53,7 +53,7 @@ fn modules_use_only_lower_layers() {
 #[test]
 fn sibling_modules_have_no_cycles() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    for (root, dir) in [("lib.rs", src.clone()), ("main.rs", src.join("bin/quorate"))] {
+    for (root, dir) in [("lib.rs", src.clone()), ("main.rs", src.join("bin/quorate")), ("main.rs", src.with_file_name("benches/versus"))] {
         let edges = sibling_imports(&dir, &fs::read_to_string(dir.join(root)).unwrap());
         let cyclic = edges.iter().filter(|(edge, _)| is_in_cycle(&edges, edge));
         let lines: Vec<_> = cyclic.map(|((from, to), example)| format!("{from} -> {to} ({example})")).collect();

@@ -148,7 +148,7 @@ impl Fault {
             Fault::Kill | Fault::KillWithSlowSyncs | Fault::KillWithDns(_) | Fault::KillBehindFirewall | Fault::KillAfterStall => {
                 cluster[target].kill()
             }
-            Fault::Terminate => drop(cluster[target].terminate().await),
+            Fault::Terminate => drop(cluster[target].stop().await),
             Fault::PacketLoss => cluster.network().change_all(|link| link.loss = 0.05),
             Fault::SlowLink => {
                 let (leader, _) = cluster.roles().await;
@@ -176,7 +176,7 @@ impl Fault {
                 }
                 cluster[leader].kill();
                 cluster.network().heal();
-                cluster[leader].start();
+                cluster[leader].spawn();
             }
             Fault::KillDuringReplacement => {
                 cluster.network().throttle(others[0], 24_000_000);
@@ -184,7 +184,7 @@ impl Fault {
                 sleep(Duration::from_secs(3)).await;
                 cluster[target].kill();
             }
-            Fault::ReturnAfterRestore => cluster[target].start(),
+            Fault::ReturnAfterRestore => cluster[target].spawn(),
             Fault::WrongMtu => cluster.network().limit_packets(target, 1400),
             Fault::Stall(Disk::Log) => cluster[target].syncs().stall(Disk::Log),
             Fault::Stall(Disk::State) => {

@@ -6,9 +6,9 @@
 //! cargo test --bench failover -- --etcd PATH --quorate PATH                    without a release build of this program
 //! ```
 //!
-//! Each measurement starts a new cluster, injects one fault and leaves it in place, while a [`harness::Probe`] writes to the members that the
-//! fault spares. The two binaries alternate, with the same flags and their data on the same disk. Rows that mostly wait run concurrently,
-//! each in its own namespaces; rows that load the machine or need a fine resolution run alone.
+//! Each measurement starts a new cluster, injects one fault and leaves it in place, while a [`harness::Probe`] writes to the members that
+//! the fault spares. The two binaries alternate, with the same flags and their data on the same disk. Rows that mostly wait run
+//! concurrently, each in its own namespaces; rows that load the machine or need a fine resolution run alone.
 //!
 //! Election timeouts are random, so a difference within the spread means nothing.
 #![forbid(unsafe_code)]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::builder::RangedU64ValueParser;
 use harness::bench::positive;
 
+use crate::member::Side;
 use crate::rows::{
     CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, PROXY_ROWS, ROWS, Row, USER_ROWS,
 };
@@ -93,16 +94,6 @@ pub struct Args {
     /// Directory for versus.md, versus.json and the plots
     #[arg(long, default_value = "target/versus")]
     pub out: PathBuf,
-}
-
-/// The arguments for A or B. The binary and the flags are used only if there are no endpoints.
-pub struct Side {
-    pub binary: PathBuf,
-    pub flags: Vec<String>,
-    pub endpoints: Vec<String>,
-    pub pids: Vec<u32>,
-    /// If set, each member gets a file system of this size. Needs root.
-    pub disk_bytes: Option<u64>,
 }
 
 impl Args {

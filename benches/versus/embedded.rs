@@ -13,7 +13,7 @@ use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::{Config, Server};
 use tokio::runtime::Runtime;
 
-use crate::load::Client;
+use crate::client::Client;
 use crate::member::Cluster;
 use crate::requests::{quick_key, value};
 use crate::rows::Work;

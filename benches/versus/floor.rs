@@ -20,7 +20,7 @@ use std::thread;
 use rustix::fs::OFlags;
 
 use crate::limits::{APPEND_BYTES, FILE_BYTES, serve_nothing, start_self, zeroed_file};
-use crate::member::{Cluster, Guard};
+use crate::member::Cluster;
 use crate::wire::{Result, lock};
 
 /// The argument that makes this program a relay. It is followed by a directory and, for the leader, the followers' peer ports.
@@ -34,7 +34,7 @@ const SYNC: u8 = 1;
 const REPLICATE: u8 = 2;
 const REVERSE: u8 = 3;
 
-pub struct Relay {
+struct Relay {
     log: Mutex<Log>,
     /// At the leader: each follower, and the number of its acknowledgements that have not been read.
     followers: Mutex<Vec<(TcpStream, usize)>>,
@@ -58,7 +58,7 @@ fn await_reply(mut peer: &TcpStream) -> io::Result<()> {
 
 impl Relay {
     /// Does the work of one request of a client.
-    pub fn execute(&self, is_read: bool) -> io::Result<()> {
+    fn execute(&self, is_read: bool) -> io::Result<()> {
         if let Some(leader) = self.leader.get() {
             return send(leader, if is_read { ECHO } else { REPLICATE }).and_then(|()| await_reply(leader));
         }
@@ -123,14 +123,14 @@ pub fn serve(args: &[String]) -> Result<()> {
     let (listener, accepting) = (TcpListener::bind("127.0.0.1:0")?, relay.clone());
     writeln!(io::stdout(), "{}", listener.local_addr()?.port())?;
     thread::spawn(move || listener.incoming().flatten().for_each(|peer| drop(serve_peer(accepting.clone(), peer))));
-    serve_nothing(Some(relay))
+    serve_nothing(Some(Arc::new(move |is_read| relay.execute(is_read))))
 }
 
 /// Three running relays.
 pub struct Relays {
     pub leader: Cluster,
     pub follower: Cluster,
-    _processes: Vec<Guard>,
+    _processes: Vec<harness::Process>,
     _dir: tempfile::TempDir,
 }
 
@@ -145,7 +145,7 @@ impl Relays {
         };
         let ([first, follower], [second, _]) = (start(&[])?, start(&[])?);
         let [_, leader] = start(&[&first, &second])?;
-        let pids: Vec<u32> = processes.iter().map(|process| process.0.id()).collect();
+        let pids: Vec<u32> = processes.iter().map(harness::Process::id).collect();
         let (leader, follower) = (Cluster::join("floor", &[leader], &pids)?, Cluster::join("floor", &[follower], &pids)?);
         Ok(Relays { leader, follower, _processes: processes, _dir: dir })
     }

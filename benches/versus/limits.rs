@@ -1,15 +1,15 @@
 //! The limits of transport and disk, measured in the same run.
 //!
-//! - *Transport*: the load of the put rows against [`serve_nothing`], an HTTP/2 server that reads each request and answers it from memory, on
-//!   one thread in its own process, so that its CPU time is separate from the generator's. No server on this transport is faster with the same
-//!   generator on the same cores.
-//! - *Disk*: one thread that repeatedly appends to a zero-filled file and calls `fdatasync`. A server that makes one client's put durable before
-//!   it responds is no faster than this.
+//! - *Transport*: the load of the put rows against [`serve_nothing`], an HTTP/2 server that reads each request and answers it from memory,
+//!   on one thread in its own process, so that its CPU time is separate from the generator's. No server on this transport is faster with
+//!   the same generator on the same cores.
+//! - *Disk*: one thread that repeatedly appends to a zero-filled file and calls `fdatasync`. A server that makes one client's put durable
+//!   before it responds is no faster than this.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,7 @@ use quorate::proto::etcdserverpb::{PutResponse, RangeResponse, ResponseHeader};
 use quorate::proto::{EncodedKv, KeyValue};
 use tempfile::NamedTempFile;
 
-use crate::floor::Relay;
-use crate::member::{Cluster, Guard};
+use crate::member::Cluster;
 use crate::requests::{RANGE, key, value};
 use crate::rows::RANGE_KEYS;
 use crate::stats::{Histogram, Latency};
@@ -35,6 +34,9 @@ pub const APPEND_BYTES: usize = 320;
 pub const FILE_BYTES: usize = 64 << 20;
 /// Bytes of a response to send at once: one HTTP/2 frame of default size.
 const CHUNK_BYTES: usize = 16 << 10;
+
+/// The work of a relay for one request, given whether it is a read.
+pub type Relay = dyn Fn(bool) -> std::io::Result<()> + Send + Sync;
 
 /// Runs the server without a store: prints its port to the standard output, then responds until it is killed. With a `relay`, it acts as
 /// one of the three relay processes of the floor.
@@ -68,7 +70,7 @@ async fn serve(listener: tokio::net::TcpListener, relay: Option<Arc<Relay>>) -> 
             while let Some(Ok((request, respond))) = connection.accept().await {
                 let is_read = request.uri().path() == RANGE;
                 // This blocks the thread, which saves a wake-up and suffices for one client.
-                if relay.as_ref().is_some_and(|relay| relay.execute(is_read).is_err()) {
+                if relay.as_ref().is_some_and(|relay| relay(is_read).is_err()) {
                     return;
                 }
                 let answer = if is_read { range.clone() } else { put.clone() };
@@ -92,18 +94,17 @@ async fn answer_one(mut body: h2::RecvStream, mut respond: h2::server::SendRespo
 }
 
 /// Starts the server without a store in its own process.
-pub fn start_nothing() -> Result<(Cluster, Guard)> {
-    let (guard, mut ports) = start_self(&[SERVE_NOTHING])?;
+pub fn start_nothing() -> Result<(Cluster, Process)> {
+    let (process, mut ports) = start_self(&[SERVE_NOTHING])?;
     let endpoint = format!("http://127.0.0.1:{}", ports.next().ok_or("no port")??);
-    Ok((Cluster::join("nothing", &[endpoint], &[guard.0.id()])?, guard))
+    Ok((Cluster::join("nothing", &[endpoint], &[process.id()])?, process))
 }
 
 /// Starts this program with other arguments, and returns the lines of its output.
-pub fn start_self(args: &[&str]) -> Result<(Guard, Lines<BufReader<ChildStdout>>)> {
-    let mut command = Command::new(std::env::current_exe()?);
-    let mut guard = Guard::start(|| Process::start(command.args(args).stdin(Stdio::null()).stdout(Stdio::piped())));
-    let output = BufReader::new(guard.0.child().stdout.take().ok_or("no output")?).lines();
-    Ok((guard, output))
+pub fn start_self(args: &[&str]) -> Result<(Process, Lines<BufReader<ChildStdout>>)> {
+    let mut process = Process::start(Process::command(&std::env::current_exe()?).args(args).stdin(Stdio::null()).stdout(Stdio::piped()));
+    let output = BufReader::new(process.child().stdout.take().ok_or("no output")?).lines();
+    Ok((process, output))
 }
 
 /// Creates a file of [`FILE_BYTES`] zeros below `dir`, so that a sync need not update the file system's metadata.

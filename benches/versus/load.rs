@@ -1,8 +1,8 @@
 //! The generator: clients on their own threads, each with one request at a time.
 //!
 //! [`run`] runs one round. Every client sets itself up (a stream, a lease), all wait for each other, then the load begins: a warm-up, the
-//! measured time, and the end, when each client completes its current request. CPU time and bytes are read again a moment after the end, and
-//! divided by all operations since the first reading; work that a server defers for longer falls into its next round.
+//! measured time, and the end, when each client completes its current request. CPU time and bytes are read again a moment after the end,
+//! and divided by all operations since the first reading; work that a server defers for longer falls into its next round.
 //!
 //! ```text
 //! set up | warm | measured: latencies and operations count | last answers | settle | over
@@ -12,11 +12,11 @@
 //! The load is closed-loop: a slow server gets fewer requests, and its quantiles apply to the request rate that it sustains.
 //! The load of [`pause`](crate::pause) does not wait for responses, and is used to measure stalls.
 //!
-//! The clients of one thread share a few connections and one current-thread runtime. Every response is checked; an unexpected one counts as an
-//! error, and a row with errors has no result.
+//! The clients of one thread share a few connections and one current-thread runtime. Every response is checked; an unexpected one counts as
+//! an error, and a row with errors has no result.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -27,6 +27,7 @@ use http::Request;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::client::{Client, Phase, Shared, Signal, Tally, drive};
 use crate::embedded::Direct;
 use crate::machine;
 use crate::member::Cluster;
@@ -44,8 +45,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SETTLE: Duration = Duration::from_millis(250);
 /// Time limit for loading data before a measurement.
 const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The pause of a client after an error, so that a dead server does not get a million requests.
-const AFTER_ERROR: Duration = Duration::from_millis(10);
 /// Concurrent transactions while data is loaded.
 const LOAD_CLIENTS: u64 = 16;
 /// Connections for these transactions.
@@ -93,106 +92,6 @@ impl Round {
     pub fn per_operation(&self, sum: f64) -> f64 {
         if self.accounted_operations == 0 { f64::NAN } else { sum / self.accounted_operations as f64 }
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Phase {
-    SetUp,
-    Warm,
-    Measured,
-    Last,
-    Over,
-}
-
-/// The shared counters of a thread's clients.
-#[derive(Default)]
-struct Tally {
-    histogram: Histogram,
-    operations: u64,
-    /// Operations that ended after the measured time.
-    late: u64,
-    errors: Errors,
-}
-
-enum Signal {
-    Ready,
-    Finished,
-    /// The thread could not even connect.
-    Failed(String),
-}
-
-/// The shared state of one thread's clients.
-pub struct Shared {
-    phase: watch::Receiver<Phase>,
-    tally: Mutex<Tally>,
-    signals: Sender<Signal>,
-    /// The interval between the starts of two clients, and the number of clients that have started.
-    stagger: Duration,
-    started: AtomicU32,
-}
-
-impl Shared {
-    pub fn fail(&self, error: impl ToString) {
-        lock(&self.tally).errors.record(error);
-    }
-
-    fn count(&self, operations: u64, latency: Duration) {
-        let phase = *self.phase.borrow();
-        let mut tally = lock(&self.tally);
-        match phase {
-            Phase::SetUp | Phase::Warm => {}
-            Phase::Measured => {
-                tally.operations += operations;
-                tally.histogram.record(latency);
-            }
-            Phase::Last | Phase::Over => {
-                // The operation started within the measured time but ended after it. Its latency is recorded, but it does not count towards
-                // throughput.
-                tally.late += operations;
-                tally.histogram.record(latency);
-            }
-        }
-    }
-}
-
-/// A client, which always has one operation in progress.
-pub trait Client: Send + 'static {
-    fn set_up(&mut self) -> impl Future<Output = Result<()>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Performs one operation as the row defines it, or several operations that share one latency. Returns the number of operations.
-    fn step(&mut self) -> impl Future<Output = Result<u64>> + Send;
-}
-
-async fn drive(mut client: impl Client, shared: Arc<Shared>) {
-    let mut phase = shared.phase.clone();
-    let set_up = client.set_up().await;
-    let _ = shared.signals.send(Signal::Ready);
-    match set_up {
-        Err(error) => shared.fail(error),
-        Ok(()) => {
-            if phase.wait_for(|phase| *phase > Phase::SetUp).await.is_err() {
-                return;
-            }
-            if !shared.stagger.is_zero() {
-                tokio::time::sleep(shared.stagger * shared.started.fetch_add(1, Ordering::Relaxed)).await;
-            }
-            while *phase.borrow() < Phase::Last {
-                let began = Instant::now();
-                match client.step().await {
-                    Ok(operations) => shared.count(operations, began.elapsed()),
-                    Err(error) => {
-                        shared.fail(error);
-                        tokio::time::sleep(AFTER_ERROR).await;
-                    }
-                }
-            }
-        }
-    }
-    let _ = shared.signals.send(Signal::Finished);
-    // Streams stay open until CPU time and bytes are read, because closing a thousand streams is work for the server.
-    let _ = phase.wait_for(|phase| *phase == Phase::Over).await;
 }
 
 /// Runs one round of one row against one side.

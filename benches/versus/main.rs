@@ -1,8 +1,8 @@
 //! Quorate and etcd, side by side: `cargo bench --bench versus -- --etcd PATH`.
 //!
 //! Both start as new members on loopback with their data on the same disk, get the same keys, and are driven by the same generator in turn:
-//! A, B, A, B. Each row of the comparison has the required (`must`) and the desired (`aim`) ratio of B to A, and the table shows whether it
-//! is reached. The report also shows the limits that the transport and the disk impose on any server.
+//! A, B, A, B. The report shows the ratio of B to A, and names the rows that miss their bounds. It also shows the limits that the transport
+//! and the disk impose on any server.
 //!
 //! ```text
 //! cargo bench --bench versus -- --etcd etcd                                 everything, about half an hour
@@ -17,23 +17,15 @@
 //! cargo bench --bench versus -- --endpoints-a http://10.0.0.1:2379 --endpoints-b http://10.0.0.2:2379
 //! ```
 //!
-//! | file | purpose |
+//! The files form layers, lowest first. `tests/layers.rs` checks that they import each other without cycles.
+//!
+//! | layer | files |
 //! |---|---|
-//! | `args` | the command line |
-//! | `rows` | the rows, and their bounds |
-//! | `member`, `threads` | starting, stopping and measuring servers |
-//! | `wire`, `requests` | gRPC on bare HTTP/2; the requests and the expected responses |
-//! | `load`, `streams` | the generator: closed loops of clients |
-//! | `scaling` | the second server with different numbers of threads |
-//! | `embedded` | the library in the process, compared with itself over gRPC |
-//! | `users` | users with passwords, compared with the same server without |
-//! | `pause` | latency during compaction, defragmentation, snapshot, logins: an open-loop load |
-//! | `sustained` | minutes of puts and compactions, sampled over time |
-//! | `limits`, `floor` | transport and disk alone; three processes that only relay and sync |
-//! | `delay` | delayed links between members |
-//! | `nodes` | the clients of an embedded cluster, with TLS |
-//! | `proxy` | watches, leases and a mirror in `grpc-proxy` |
-//! | `stats`, `report`, `plot`, `machine` | statistics; Markdown, JSON, SVG; facts about the machine |
+//! | basics | `wire` (gRPC on bare HTTP/2), `requests`, `rows`, `stats`, `format`, `machine`, `threads` |
+//! | servers | `member`, `users`, `nodes`; `limits` and `floor`, which have no store |
+//! | generator | `client`, `streams`, `embedded`, `load` |
+//! | measurements | `finding`, `pause`, `sustained`, `scaling`, `delay`, `args`, `proxy` |
+//! | output | `report`, `plot` |
 //!
 //! # Fairness, and its limits
 //!
@@ -53,9 +45,12 @@
 #![forbid(unsafe_code)]
 
 mod args;
+mod client;
 mod delay;
 mod embedded;
+mod finding;
 mod floor;
+mod format;
 mod limits;
 mod load;
 mod machine;
@@ -86,15 +81,17 @@ use quorate::proto::etcdserverpb::{
 };
 use rustix::process::Signal;
 
-use crate::args::{Args, Side};
+use crate::args::Args;
 use crate::delay::{Delayed, ROUND_TRIPS_MS};
 use crate::embedded::Embedded;
+use crate::finding::{Finding, Measured};
 use crate::floor::Relays;
+use crate::format::{count, time, whole};
 use crate::load::{Round, Settings};
-use crate::member::Cluster;
+use crate::member::{Cluster, Side};
 use crate::nodes::Nodes;
 use crate::pause::Event;
-use crate::report::{Finding, Measured, Report, Size, count, time, whole};
+use crate::report::{Report, Size};
 use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, RANGE, STATUS, key};
 use crate::rows::{
     CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS,
@@ -377,7 +374,7 @@ impl Run {
         for round_trip_ms in ROUND_TRIPS_MS {
             self.log(&format!("a round trip of {round_trip_ms} ms"));
             let round_trip = Duration::from_millis(round_trip_ms);
-            clusters.iter().flat_map(|cluster| &cluster.proxies).for_each(|proxies| proxies.set_round_trip(round_trip));
+            clusters.iter().flat_map(|cluster| &cluster.links).for_each(|links| links.set_round_trip(round_trip));
             std::thread::sleep(DELAY_SETTLE);
             for row in &rows {
                 let (warm, measured) = (usual.warm.max(2 * round_trip), usual.measured.max(6 * round_trip));

@@ -1,8 +1,8 @@
 //! The two compared servers: starting, stopping and measuring them.
 //!
-//! A [`Cluster`] is one side of the comparison: one or three members of one program, started with etcd's flags on free loopback ports with an
-//! empty directory each, or the endpoints of an external server. Its resource usage is read from `/proc`: CPU time of all threads, resident
-//! memory, bytes written to the disk.
+//! A [`Cluster`] is one side of the comparison: one or three members of one program, started with etcd's flags on free loopback ports with
+//! an empty directory each, or the endpoints of an external server. Its resource usage is read from `/proc`: CPU time of all threads,
+//! resident memory, bytes written to the disk.
 //!
 //! All started processes are killed with the harness: on drop, and on SIGINT and SIGTERM (see [`exit_on_signals`]).
 //!
@@ -12,27 +12,21 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use futures_util::future::join_all;
-use harness::disk::PowerDisk;
+use harness::gate::Gate;
 use harness::load::directory_bytes;
-use harness::ports::free_port;
-use harness::trio::url;
-use harness::{Process, Usage, log_tail, read_log, retry};
+use harness::{Member, Process, Usage, log_tail, retry};
 use quorate::proto::etcdserverpb::{StatusRequest, StatusResponse};
-use rustix::process::{Pid, Signal, kill_process};
-use tempfile::TempDir;
+use rustix::process::Signal;
+use tokio::runtime::Runtime;
 
-use crate::args::Side;
-use crate::delay::Proxies;
 use crate::machine::device_written;
 use crate::requests::{RANGE, STATUS, Stamp};
 use crate::rows::Target;
-use crate::wire::{Channel, Result, block_on, call, lock, within};
+use crate::wire::{Channel, Result, block_on, call, within};
 
 /// Time limit for a member's first response; when it expires, the start fails. The limit is generous, because restarts may replay much
 /// data.
@@ -46,10 +40,7 @@ const ATTEMPT_LIMIT: Duration = Duration::from_secs(10);
 /// Space quota of every member. The default of 2 GiB is too small for the larger rows.
 const QUOTA_BYTES: u64 = 16 << 30;
 
-/// The running processes, for the signal handler.
-static LIVE: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
-
-/// On SIGINT and SIGTERM: kills the members, removes `dir` and exits with 130.
+/// On SIGINT and SIGTERM: removes `dir` and exits with 130, which kills the members.
 pub fn exit_on_signals(dir: PathBuf) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -61,16 +52,22 @@ pub fn exit_on_signals(dir: PathBuf) -> Result<()> {
         runtime.block_on(async {
             tokio::select! { _ = signals.0.recv() => {}, _ = signals.1.recv() => {} }
         });
-        // The lock stays held, so that no more processes are started.
-        let live = lock(&LIVE);
-        for pid in live.iter() {
-            let _ = kill_process(*pid, Signal::KILL);
-        }
-        let _ = fs::remove_dir_all(dir);
+        // A member may create a file meanwhile.
+        let _ = (0..10).find(|_| fs::remove_dir_all(&dir).is_ok());
         eprintln!("versus: interrupted");
         std::process::exit(130);
     })?;
     Ok(())
+}
+
+/// The arguments for A or B. The binary and the flags are used only if there are no endpoints.
+pub struct Side {
+    pub binary: PathBuf,
+    pub flags: Vec<String>,
+    pub endpoints: Vec<String>,
+    pub pids: Vec<u32>,
+    /// If set, each member gets a file system of this size. Needs root.
+    pub disk_bytes: Option<u64>,
 }
 
 /// One side of the comparison, running and responding.
@@ -80,39 +77,32 @@ pub struct Cluster {
     pub endpoints: Vec<String>,
     /// The processes to measure. Empty for endpoints without process ids: then CPU time, memory and bytes are unknown.
     pub pids: Vec<u32>,
-    members: Vec<Member>,
-    /// These two are declared after the members, so that they are dropped after them.
-    _disks: Vec<PowerDisk>,
-    dir: Option<TempDir>,
+    /// The members, if the harness has started them, and the directory that contains theirs.
+    own: Option<(harness::Cluster, PathBuf)>,
     /// Set when the member runs in this process and is called directly.
     pub direct: Option<quorate::Client>,
-    pub proxies: Option<Proxies>,
+    pub links: Option<DelayedLinks>,
 }
 
-struct Member {
-    command: Command,
-    log: PathBuf,
-    data: PathBuf,
-    process: Option<Guard>,
+/// A [`Gate`] in front of each of some ports, which holds all bytes back for half a round trip. They share the cores with the servers.
+pub struct DelayedLinks {
+    gates: Vec<Gate>,
+    _runtime: Runtime,
 }
 
-/// A process that the signal handler kills too.
-pub struct Guard(pub Process);
-
-impl Guard {
-    /// Starts a process. If a signal has arrived before, this blocks until the harness exits.
-    pub fn start(start: impl FnOnce() -> Process) -> Self {
-        let mut live = lock(&LIVE);
-        let process = start();
-        live.push(process.pid());
-        Self(process)
+impl DelayedLinks {
+    pub fn start(ports: &[u16]) -> Result<DelayedLinks> {
+        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+        let gates = runtime.block_on(join_all(ports.iter().map(|port| Gate::new(([127, 0, 0, 1], *port).into()))));
+        Ok(DelayedLinks { gates, _runtime: runtime })
     }
-}
 
-impl Drop for Guard {
-    fn drop(&mut self) {
-        self.0.signal(Signal::KILL);
-        lock(&LIVE).retain(|pid| *pid != self.0.pid());
+    pub fn urls(&self) -> Vec<String> {
+        self.gates.iter().map(Gate::url).collect()
+    }
+
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        self.gates.iter().for_each(|gate| gate.change(0, |flows| flows.iter_mut().for_each(|flow| flow.delay = round_trip / 2)));
     }
 }
 
@@ -127,37 +117,19 @@ impl Drop for Paused<'_> {
 
 impl Cluster {
     /// Starts `size` new members in a new directory below `parent` and waits until they respond. If `is_proxied`, they reach each other
-    /// through [`Proxies`].
+    /// through [`DelayedLinks`].
     pub fn start(name: &str, side: &Side, size: usize, is_proxied: bool, parent: &Path) -> Result<Self> {
-        let dir = tempfile::tempdir_in(parent)?;
-        let (endpoints, peer_ports): (Vec<_>, Vec<_>) = (0..size).map(|_| (url(free_port()), free_port())).unzip();
-        let proxies = is_proxied.then(|| Proxies::start(&peer_ports)).transpose()?;
-        let advertised = proxies.as_ref().map_or(&peer_ports, |proxies| &proxies.ports);
-        let everyone: Vec<_> = advertised.iter().enumerate().map(|(index, port)| format!("m{index}={}", url(*port))).collect();
-        let mut disks = Vec::new();
-        for (index, bytes) in (0..size).zip(side.disk_bytes.into_iter().cycle()) {
-            let home = dir.path().join(format!("m{index}"));
-            fs::create_dir(&home)?;
-            disks.push(PowerDisk::new(&home, bytes)?);
+        let builder = harness::Cluster::builder(&side.binary).parent_dir(parent).size(size).flag("--log-level=error");
+        let builder = builder.flag(format!("--quota-backend-bytes={QUOTA_BYTES}"));
+        let mut members = side.flags.iter().fold(builder, harness::Builder::flag).build();
+        if let Some(bytes) = side.disk_bytes {
+            members.iter_mut().try_for_each(|member| member.mount_disk(bytes))?;
         }
-        let member = |index: usize| {
-            let mut command = Command::new(&side.binary);
-            let home = dir.path().join(format!("m{index}"));
-            let data = disks.get(index).map_or(home.clone(), |disk| disk.mount.path.join("data"));
-            command.args([
-                format!("--name=m{index}"),
-                format!("--listen-client-urls={}", endpoints[index]),
-                format!("--advertise-client-urls={}", endpoints[index]),
-                format!("--listen-peer-urls={}", url(peer_ports[index])),
-                format!("--initial-advertise-peer-urls={}", url(advertised[index])),
-                format!("--initial-cluster={}", everyone.join(",")),
-                format!("--quota-backend-bytes={QUOTA_BYTES}"),
-            ]);
-            command.args(["--initial-cluster-state=new", "--log-level=error"]).args(&side.flags).arg("--data-dir").arg(&data);
-            Member { command, log: home.with_extension("log"), data, process: None }
-        };
-        let members = (0..size).map(member).collect();
-        let mut cluster = Self { name: name.into(), endpoints, members, _disks: disks, dir: Some(dir), proxies, ..Self::default() };
+        let peer_ports: Vec<u16> = members.iter().map(|member| member.peer_port).collect();
+        let links = is_proxied.then(|| DelayedLinks::start(&peer_ports)).transpose()?;
+        links.iter().for_each(|links| members.advertise(links.urls()));
+        let endpoints = members.iter().map(Member::url).collect();
+        let mut cluster = Self { name: name.into(), endpoints, own: Some((members, parent.into())), links, ..Self::default() };
         cluster.run()?;
         Ok(cluster)
     }
@@ -176,16 +148,18 @@ impl Cluster {
 
     /// Whether the harness started the members, and so may stop them.
     pub fn is_own(&self) -> bool {
-        !self.members.is_empty()
+        self.own.is_some()
+    }
+
+    fn members(&self) -> &[Member] {
+        self.own.as_ref().map_or(&[], |(members, _)| members)
     }
 
     /// Starts the members on their existing data; returns the time until every member has served a linearizable read.
     pub fn run(&mut self) -> Result<Duration> {
         let began = Instant::now();
-        for member in &mut self.members {
-            member.process = Some(Guard::start(|| Process::logged(&mut member.command, &member.log)));
-        }
-        self.pids = self.members.iter().flat_map(|member| &member.process).map(|process| process.0.id()).collect();
+        self.own.iter_mut().flat_map(|(members, _)| members.iter_mut()).for_each(Member::spawn);
+        self.pids = self.members().iter().map(|member| member.process().id()).collect();
         self.first_read()?;
         Ok(began.elapsed())
     }
@@ -193,17 +167,18 @@ impl Cluster {
     /// Stops a single member with SIGSTOP, if the harness has started it, until the returned guard is dropped. A cluster of several members
     /// keeps running, because it would hold an election when resumed.
     pub fn pause(&self) -> Option<Paused<'_>> {
-        let [member] = self.members.as_slice() else { return None };
-        let process = &member.process.as_ref()?.0;
-        process.signal(Signal::STOP);
-        Some(Paused(process))
+        let [member] = self.members() else { return None };
+        member.process().signal(Signal::STOP);
+        Some(Paused(member.process()))
     }
 
     /// Asks the members to stop, or kills them, and waits until they have exited.
     pub fn stop(&mut self, signal: Signal) -> Result<()> {
-        let mut processes: Vec<_> = self.members.iter_mut().filter_map(|member| member.process.take()).collect();
-        processes.iter().for_each(|process| process.0.signal(signal));
-        block_on(async { Ok(join_all(processes.iter_mut().map(|process| process.0.exit_within(STOP_LIMIT))).await) })?;
+        self.members().iter().for_each(|member| member.process().signal(signal));
+        for member in self.own.iter_mut().flat_map(|(members, _)| members.iter_mut()) {
+            let _ = block_on(retry(STOP_LIMIT, POLL, async || Ok(member.exited().ok_or("running")?)));
+            member.kill();
+        }
         self.pids.clear();
         Ok(())
     }
@@ -216,13 +191,13 @@ impl Cluster {
             return None;
         }
         let usage = Usage::of_all(&self.pids).ok()?;
-        let written = self.dir.as_ref().and_then(|dir| device_written(dir.path()));
+        let written = self.own.as_ref().and_then(|(_, parent)| device_written(parent));
         Some(Usage { written_mb: written.map_or(usage.written_mb, |bytes| bytes / 1e6), ..usage })
     }
 
     /// The disk usage of the members' data directories; `None` for external members.
     pub fn disk_bytes(&self) -> Option<f64> {
-        self.is_own().then(|| self.members.iter().map(|member| directory_bytes(&member.data) as f64).sum())
+        self.is_own().then(|| self.members().iter().map(|member| directory_bytes(member.data_dir()) as f64).sum())
     }
 
     /// Makes one unmeasured call to the first endpoint.
@@ -251,7 +226,7 @@ impl Cluster {
 
     /// Waits until every endpoint has served a read, or a member has exited.
     fn first_read(&mut self) -> Result<()> {
-        let mut exited = || self.members.iter_mut().find_map(|member| member.process.as_mut()?.0.exit_status().map(|_| member.log.clone()));
+        let mut exited = || self.own.as_mut()?.0.iter_mut().find_map(|member| member.exited().map(|_| member.log()));
         for endpoint in &self.endpoints {
             let attempt = async || match exited() {
                 None => within(ATTEMPT_LIMIT, "read", read_once(endpoint)).await.map(|()| None),
@@ -259,7 +234,7 @@ impl Cluster {
             };
             match block_on(retry(START_LIMIT, POLL, attempt)) {
                 Ok(None) => {}
-                Ok(Some(log)) => return Err(format!("{} exited early:\n{}", self.name, log_tail(&read_log(&log))).into()),
+                Ok(Some(log)) => return Err(format!("{} exited early:\n{}", self.name, log_tail(&log)).into()),
                 Err(error) => return Err(format!("{} at {endpoint} does not respond: {error}", self.name).into()),
             }
         }
@@ -271,4 +246,28 @@ async fn read_once(endpoint: &str) -> Result<()> {
     let mut channel = Channel::connect(endpoint).await?;
     let method = channel.method(RANGE);
     channel.unary(&method, Stamp::get(false).fill(&mut BytesMut::new(), 0, 0, 0)).await.map(drop)
+}
+
+#[cfg(test)]
+#[allow(unused)] // See main.rs.
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn proxy_delays_both_directions() {
+        let (listener, round_trip) = (TcpListener::bind("127.0.0.1:0").unwrap(), Duration::from_millis(40));
+        let proxies = DelayedLinks::start(&[listener.local_addr().unwrap().port()]).unwrap();
+        proxies.set_round_trip(round_trip);
+        let (mut caller, began, mut byte) = (TcpStream::connect(&proxies.urls()[0]["http://".len()..]).unwrap(), Instant::now(), [0]);
+        caller.write_all(b"a").unwrap();
+        let (mut member, _) = listener.accept().unwrap();
+        member.read_exact(&mut byte).unwrap();
+        member.write_all(&[byte[0] + 1]).unwrap();
+        caller.read_exact(&mut byte).unwrap();
+        assert_eq!(byte, *b"b");
+        assert!(began.elapsed() >= round_trip);
+    }
 }

@@ -7,8 +7,9 @@ use plotters::coord::ranged1d::{DefaultFormatting, KeyPointHint};
 use plotters::coord::types::RangedCoordf64;
 use plotters::prelude::*;
 
+use crate::format::{size, time, whole};
 use crate::pause::Event;
-use crate::report::{Report, Size, size, time, whole};
+use crate::report::{Report, Size};
 use crate::rows::{DELAY_ROWS, Metric, Work};
 use crate::scaling::{Scaling, ThreadCosts};
 use crate::sustained::{Level, Series, Window};
@@ -254,9 +255,9 @@ impl Ranged for Scale {
 #[allow(unused)] // See main.rs.
 mod tests {
     use super::*;
+    use crate::finding::Measured;
     use crate::load::Round;
     use crate::pause::{Phase, Point};
-    use crate::report::Measured;
     use crate::rows::ROWS;
     use crate::stats::Latency;
 

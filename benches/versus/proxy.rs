@@ -3,7 +3,6 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use harness::bench::percentile;
 use harness::ports::free_port;
-use harness::trio::url;
+use harness::ports::url;
 use harness::{Process, Usage, http1, log_tail, read_log, retry};
 use quorate::Client;
 use quorate::client::RemoteOptions;
@@ -23,9 +22,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::args::{Args, Side};
-use crate::delay::Proxies;
-use crate::member::{Cluster, Guard};
+use crate::args::Args;
+use crate::member::{Cluster, DelayedLinks, Side};
 use crate::rows::PROXY_ROWS;
 use crate::wire::{Result, block_on};
 
@@ -91,7 +89,7 @@ pub fn run(args: &Args) -> Result<Vec<Figure>> {
 struct GrpcProxy {
     url: String,
     log: PathBuf,
-    process: Guard,
+    process: Process,
 }
 
 impl GrpcProxy {
@@ -99,7 +97,7 @@ impl GrpcProxy {
     async fn start(side: &Side, endpoints: &[String], home: &Path, flags: &[String]) -> Result<GrpcProxy> {
         let port = free_port();
         let log = home.join(format!("proxy-{port}.log"));
-        let mut command = Command::new(&side.binary);
+        let mut command = Process::command(&side.binary);
         let address = format!("127.0.0.1:{port}");
         // etcd's proxy connects to its own advertised address.
         command.args([
@@ -113,14 +111,14 @@ impl GrpcProxy {
             &address,
         ]);
         command.arg("--data-dir").arg(home.join("proxy")).args(flags);
-        let proxy = GrpcProxy { url: url(port), process: Guard::start(|| Process::logged(&mut command, &log)), log };
+        let proxy = GrpcProxy { url: url(port), process: Process::logged(&mut command, &log), log };
         let client = client(&proxy.url)?;
         retry(TIMEOUT, POLL, async || client.get("ready").await).await?;
         Ok(proxy)
     }
 
     fn peak_mb(&self) -> Result<f64> {
-        Ok(Usage::of(self.process.0.id())?.peak_mb)
+        Ok(Usage::of(self.process.id())?.peak_mb)
     }
 }
 
@@ -219,10 +217,10 @@ fn watchers_at(endpoint: &str) -> usize {
 fn expired_leases(side: &Side, count: usize, dir: &Path) -> Result<f64> {
     let cluster = Cluster::start("the member", side, 1, false, dir)?;
     let home = tempfile::tempdir_in(dir)?;
-    let link = Proxies::start(&[cluster.endpoints[0].parse::<quorate::Url>()?.port().ok_or("no port")?])?;
+    let link = DelayedLinks::start(&[cluster.endpoints[0].parse::<quorate::Url>()?.port().ok_or("no port")?])?;
     link.set_round_trip(LEASE_ROUND_TRIP);
     block_on(async {
-        let proxy = GrpcProxy::start(side, &[url(link.ports[0])], home.path(), &[]).await?;
+        let proxy = GrpcProxy::start(side, &link.urls(), home.path(), &[]).await?;
         let store = client(&cluster.endpoints[0])?;
         let ids = 1..=count as i64;
         let grants = stream::iter(ids.clone()).map(|id| store.lease_grant(id, LEASE_TTL.as_secs() as i64));

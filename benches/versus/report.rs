@@ -1,179 +1,19 @@
 //! The results as Markdown and as JSON.
-//!
-//! A [`Finding`] is one line of the first table: one metric of one row, with one value for each round and side. Rounds are paired: the ratio is
-//! the median of the rounds' ratios, with minimum and maximum, so that anything that slows down the whole machine cancels out.
 
 use serde_json::{Value, json};
 
 use crate::delay::{self, Delayed};
+use crate::finding::{Finding, Measured, Verdict, show_median, value, values};
+use crate::format::{count, section, size, three_digits, time, whole};
 use crate::limits::Syncs;
 use crate::load::Round;
 use crate::pause::{Event, PACE_PER_S, Phase, Point};
 use crate::proxy;
-use crate::rows::{Bound, Metric, Row};
+use crate::rows::{Metric, Row};
 use crate::scaling::{self, Scaling, ThreadCosts};
 use crate::stats::{Spread, median};
 use crate::sustained::{self, Sustained};
 use crate::threads::{CORES, ceiling};
-
-/// One row, with the rounds of both sides.
-pub struct Measured {
-    pub row: Row,
-    pub sides: [Vec<Round>; 2],
-}
-
-impl Measured {
-    /// Returns both sides' values, with the same round at the same index. A round that one side could not measure is omitted for both
-    /// sides, unless that side has no measurements at all.
-    fn pairs(&self, metric: Metric) -> [Vec<f64>; 2] {
-        let unpaired = self.sides.each_ref().map(|rounds| values(rounds, metric));
-        if unpaired.iter().any(Vec::is_empty) {
-            return unpaired;
-        }
-        let [a, b] = &self.sides;
-        let (a, b) = a.iter().zip(b).filter_map(|(a, b)| value(a, metric).zip(value(b, metric))).unzip();
-        [a, b]
-    }
-
-    /// The bytes written per operation over all rounds. A median would miss data that a server writes only occasionally, such as a new log
-    /// file.
-    fn written(&self) -> Option<[f64; 2]> {
-        let mean = |rounds: &[Round]| {
-            let bytes: f64 = rounds.iter().map(|round| round.server.map(|server| server.written_mb * 1e6)).sum::<Option<f64>>()?;
-            let operations: u64 = rounds.iter().map(|round| round.accounted_operations).sum();
-            (operations > 0).then(|| bytes / operations as f64)
-        };
-        Some([mean(&self.sides[0])?, mean(&self.sides[1])?])
-    }
-
-    pub fn median(&self, side: usize, metric: Metric) -> Option<f64> {
-        Spread::of(&values(&self.sides[side], metric)).map(|spread| spread.median)
-    }
-
-    pub fn errors(&self) -> u64 {
-        self.sides.iter().flatten().map(|round| round.errors.count).sum()
-    }
-
-    /// Returns one finding for each bound. A row without bounds gets a single finding for its throughput.
-    pub fn findings(&self) -> Vec<Finding> {
-        let finding = |metric, bound| Finding {
-            title: self.row.title.to_string(),
-            metric,
-            sides: self.pairs(metric),
-            overall: if metric == Metric::Written { self.written() } else { None },
-            bound,
-            errors: self.errors(),
-        };
-        match self.row.bounds {
-            [] => vec![finding(Metric::Throughput, None)],
-            bounds => bounds.iter().map(|bound| finding(bound.metric, Some(*bound))).collect(),
-        }
-    }
-}
-
-fn values(rounds: &[Round], metric: Metric) -> Vec<f64> {
-    rounds.iter().filter_map(|round| value(round, metric)).collect()
-}
-
-fn value(round: &Round, metric: Metric) -> Option<f64> {
-    match metric {
-        Metric::Throughput => Some(round.per_second()),
-        Metric::P50 => (round.operations > 0).then_some(round.latency.p50_us),
-        Metric::P99 => (round.operations > 0).then_some(round.latency.p99_us),
-        Metric::Cpu => Some(round.per_operation(round.server?.cpu_s * 1e6)),
-        Metric::Written => Some(round.per_operation(round.server?.written_mb * 1e6)),
-        Metric::Memory => Some(round.server?.resident_mb * 1e6),
-        Metric::Disk | Metric::StartTime | Metric::Pause => None,
-    }
-}
-
-/// One metric of both sides, and its bound.
-#[derive(Clone)]
-pub struct Finding {
-    pub title: String,
-    pub metric: Metric,
-    pub sides: [Vec<f64>; 2],
-    /// The values of both sides over all rounds. If set, they are used instead of the medians.
-    pub overall: Option<[f64; 2]>,
-    pub bound: Option<Bound>,
-    pub errors: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The aim is reached.
-    Aim,
-    Pass,
-    Miss,
-    /// Responses were wrong or missing, so the figures mean nothing.
-    Errors,
-    /// One side could not be measured.
-    Unknown,
-    /// There is no bound.
-    None,
-}
-
-impl Verdict {
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::Aim => "pass, aim reached",
-            Self::Pass => "pass",
-            Self::Miss => "**miss**",
-            Self::Errors => "**errors**",
-            Self::Unknown => "not measured",
-            Self::None => "",
-        }
-    }
-}
-
-impl Finding {
-    /// Returns the spread of the ratio of B to A. If `overall` is set, the ratio over all rounds replaces the median. For a metric that
-    /// compares a server with itself, returns the spread of B's values alone.
-    pub fn ratio(&self) -> Option<Spread> {
-        let [a, b] = &self.sides;
-        if self.metric == Metric::Pause {
-            return Spread::of(b);
-        }
-        let within = Spread::of(&a.iter().zip(b).map(|(a, b)| b / a).collect::<Vec<_>>())?;
-        Some(self.overall.map_or(within, |[a, b]| Spread { median: b / a, ..within }))
-    }
-
-    pub fn verdict(&self) -> Verdict {
-        let Some(bound) = self.bound else { return Verdict::None };
-        if self.errors > 0 {
-            return Verdict::Errors;
-        }
-        let Some(ratio) = self.ratio() else { return Verdict::Unknown };
-        let holds = |limit: f64| if self.metric.higher_is_better() { ratio.median >= limit } else { ratio.median <= limit };
-        match (holds(bound.must), holds(bound.aim)) {
-            (true, true) => Verdict::Aim,
-            (true, false) => Verdict::Pass,
-            (false, _) => Verdict::Miss,
-        }
-    }
-
-    /// Title, A, B, ratio, must, aim, verdict.
-    fn cells(&self) -> [String; 7] {
-        let ratio = self.ratio().map_or("?".into(), |ratio| {
-            format!("{} ({} to {})", three_digits(ratio.median), three_digits(ratio.min), three_digits(ratio.max))
-        });
-        let sign = if self.metric.higher_is_better() { "≥" } else { "≤" };
-        let bound = |limit: fn(Bound) -> f64| self.bound.map_or(String::new(), |bound| format!("{sign} {}", limit(bound)));
-        let (must, aim) = (bound(|bound| bound.must), bound(|bound| bound.aim));
-        let [a, b] =
-            [0, 1].map(|at| self.overall.map_or_else(|| show_median(self.metric, &self.sides[at]), |all| show(self.metric, all[at])));
-        [self.title.clone(), a, b, ratio, must, aim, self.verdict().text().to_string()]
-    }
-
-    fn json(&self) -> Value {
-        json!({
-            "title": self.title, "metric": self.metric.key(), "a": self.sides[0], "b": self.sides[1], "errors": self.errors,
-            "ratio": self.ratio().map(|ratio| json!({ "median": ratio.median, "min": ratio.min, "max": ratio.max })),
-            "must": self.bound.map(|bound| bound.must), "aim": self.bound.map(|bound| bound.aim),
-            "verdict": format!("{:?}", self.verdict()).to_lowercase(),
-        })
-    }
-}
 
 /// The rows at one size of the data.
 pub struct Size {
@@ -246,6 +86,7 @@ impl Report {
         let [a, b] = &self.names;
         let warning = if self.is_quick { "A quick run, to see that everything works. **The figures mean nothing.**\n\n" } else { "" };
         let embedded = "The library called directly, without a socket, against the same server over gRPC.";
+        let nodes = format!("Operations/s of one task with `Node::client`, with TLS, against the same client at {a} without TLS.");
         let users = "The second server with authentication, each request with a user's token, against the same server without.";
         [
             format!("# {b} and {a}\n\n{warning}"),
@@ -256,13 +97,13 @@ impl Report {
             section(
                 "Behind grpc-proxy",
                 proxy::INTRO,
-                &format!("workload | {a} | {b} | must | reached"),
+                &format!("workload | {a} | {b} | limit | within it"),
                 self.proxy.iter().map(proxy::Figure::cells),
             ),
             self.threads(),
             self.floor(),
             delay::markdown(&self.delayed, &self.names),
-            self.nodes(),
+            variants("Nodes", &nodes, &format!("{a} | node"), &self.nodes),
             variants("In the process", embedded, "over gRPC | in the process", &self.embedded),
             variants("Users", users, "without users | with users", &self.users),
             self.pause_table(),
@@ -282,13 +123,17 @@ impl Report {
         let intro = "Medians over the rounds; bytes written are those of all rounds, over their operations. The ratio is that of the \
                      second server to the first within a round, median (least to greatest); where a server is compared with itself it is \
                      the second server's own.";
-        let rows =
-            listed.iter().map(|finding| format!("{} | {} | {}", finding.title, finding.metric.title(), finding.cells()[1..].join(" | ")));
-        let table = section("Comparison", intro, &format!("workload | measure | {a} | {b} | ratio | must | aim |"), rows);
+        let rows = listed.iter().map(|finding| format!("{} | {} | {}", finding.title, finding.metric.title(), finding.cells()));
+        let table = section("Comparison", intro, &format!("workload | measure | {a} | {b} | ratio"), rows);
         let all: Vec<_> = listed.into_iter().chain(findings(&self.embedded)).chain(findings(&self.users)).collect();
         let count = |verdicts: &[Verdict]| all.iter().filter(|finding| verdicts.contains(&finding.verdict())).count();
-        let (bounded, held, aims) = (all.len() - count(&[Verdict::None]), count(&[Verdict::Pass, Verdict::Aim]), count(&[Verdict::Aim]));
-        format!("{table}\n{held} of {bounded} bounds hold, those in the process and with users among them; {aims} with the aim reached.\n")
+        let held = count(&[Verdict::Pass, Verdict::Aim]);
+        let missed = all.iter().filter(|finding| finding.verdict() == Verdict::Miss);
+        let missed: String = missed.map(|finding| format!(" Missed: {} ({}).", finding.title, finding.metric.title())).collect();
+        format!(
+            "{table}\n{held} of {} bounds hold, those in the process and with users among them.{missed}\n",
+            all.len() - count(&[Verdict::None])
+        )
     }
 
     fn details(&self) -> String {
@@ -324,13 +169,6 @@ impl Report {
         });
         let header = format!("workload | p50, floor | p50, {b} | multiple | CPU, floor | CPU, {b}");
         section("The floor", intro, &header, rows) + &errors(&self.floor)
-    }
-
-    fn nodes(&self) -> String {
-        let a = &self.names[0];
-        let intro = format!("Operations/s of one task with `Node::client`, with TLS, against the same client at {a} without TLS.");
-        let rows = findings(&self.nodes).map(|finding| finding.cells()[..4].join(" | "));
-        section("Nodes", &intro, &format!("workload | {a} | node | ratio"), rows) + &errors(&self.nodes)
     }
 
     fn pause_table(&self) -> String {
@@ -435,17 +273,10 @@ fn findings(rows: &[Measured]) -> impl Iterator<Item = Finding> {
     rows.iter().flat_map(Measured::findings)
 }
 
-/// A Markdown section with one table; empty if there are no rows. In the header and in each row, ` | ` separates the cells.
-pub fn section(title: &str, intro: &str, header: &str, rows: impl IntoIterator<Item = String>) -> String {
-    let rows: String = rows.into_iter().map(|row| format!("| {row} |\n")).collect();
-    let rule = "|---".repeat(header.split('|').count());
-    if rows.is_empty() { rows } else { format!("\n## {title}\n\n{intro}\n\n| {header} |\n{rule}|\n{rows}") }
-}
-
 /// A section that compares the second server with itself, in the two ways that `columns` names.
 fn variants(title: &str, intro: &str, columns: &str, rows: &[Measured]) -> String {
-    let (intro, header) = (format!("{intro} Medians over the rounds."), format!("workload | {columns} | ratio | must | aim |"));
-    section(title, &intro, &header, findings(rows).map(|finding| finding.cells().join(" | "))) + &errors(rows)
+    let (intro, header) = (format!("{intro} Medians over the rounds."), format!("workload | {columns} | ratio"));
+    section(title, &intro, &header, findings(rows).map(|finding| format!("{} | {}", finding.title, finding.cells()))) + &errors(rows)
 }
 
 /// One paragraph for each round with errors.
@@ -493,58 +324,6 @@ fn line(rounds: &[Round]) -> String {
         rounds.iter().map(|round| round.errors.count).sum::<u64>().to_string(),
     ]
     .join(" | ")
-}
-
-fn show_median(metric: Metric, values: &[f64]) -> String {
-    Spread::of(values).map_or("?".into(), |spread| show(metric, spread.median))
-}
-
-fn show(metric: Metric, value: f64) -> String {
-    match metric {
-        Metric::Throughput => count(value),
-        Metric::P50 | Metric::P99 | Metric::Cpu | Metric::StartTime => time(value),
-        Metric::Written | Metric::Memory | Metric::Disk => size(value),
-        Metric::Pause => format!("{} x", three_digits(value)),
-    }
-}
-
-/// Three significant digits: 1234 -> 1230, 12.345 -> 12.3.
-pub fn three_digits(value: f64) -> String {
-    match value.abs() {
-        size if size >= 100.0 => format!("{value:.0}"),
-        size if size >= 10.0 => format!("{value:.1}"),
-        _ => format!("{value:.2}"),
-    }
-}
-
-pub fn count(value: f64) -> String {
-    match value.abs() {
-        size if size >= 1e6 => format!("{}M", three_digits(value / 1e6)),
-        size if size >= 1e4 => format!("{}k", three_digits(value / 1e3)),
-        _ => format!("{value:.0}"),
-    }
-}
-
-/// Formats a configured number without decimals: 100k, not 100.0k.
-pub fn whole(number: u64) -> String {
-    count(number as f64).replace(".00M", "M").replace(".0M", "M").replace(".0k", "k")
-}
-
-pub fn time(us: f64) -> String {
-    match us.abs() {
-        size if size >= 1e6 => format!("{} s", three_digits(us / 1e6)),
-        size if size >= 1e3 => format!("{} ms", three_digits(us / 1e3)),
-        _ => format!("{} us", three_digits(us)),
-    }
-}
-
-pub fn size(bytes: f64) -> String {
-    match bytes.abs() {
-        size if size >= 1e9 => format!("{} GB", three_digits(bytes / 1e9)),
-        size if size >= 1e6 => format!("{} MB", three_digits(bytes / 1e6)),
-        size if size >= 1e4 => format!("{} kB", three_digits(bytes / 1e3)),
-        _ => format!("{bytes:.0} B"),
-    }
 }
 
 #[cfg(test)]
@@ -599,17 +378,6 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_formatted() {
-        assert_eq!((count(950.0), count(21_600.0), count(1_234_567.0)), ("950".into(), "21.6k".into(), "1.23M".into()));
-        assert_eq!(
-            (whole(2000), whole(100_000), whole(5_000_000), whole(1_050_000)),
-            ("2000".into(), "100k".into(), "5M".into(), "1.05M".into())
-        );
-        assert_eq!((time(7.5), time(4410.0), time(3.6e6)), ("7.50 us".into(), "4.41 ms".into(), "3.60 s".into()));
-        assert_eq!((size(612.0), size(582e6), size(1.5e9)), ("612 B".into(), "582 MB".into(), "1.50 GB".into()));
-    }
-
-    #[test]
     fn report_has_every_table_and_valid_json() {
         let report = Report {
             names: ["etcd".into(), "quorate".into()],
@@ -627,7 +395,8 @@ mod tests {
             "## Limits",
             "## Growth",
             "6 of 8 bounds hold",
-            "2.80 (2.80 to 2.80) | ≥ 2.6 | ≥ 3.5 | pass |",
+            "Missed: put, 64 clients (operations/s)",
+            "2.80 (2.80 to 2.80) |",
         ] {
             assert!(text.contains(part), "no {part} in\n{text}");
         }

@@ -3,8 +3,9 @@
 //!
 //! All thread counts, and the first server, take turns within each round.
 
+use crate::finding::Measured;
+use crate::format::{count, section, three_digits, time};
 use crate::load::Round;
-use crate::report::{Measured, count, section, three_digits, time};
 use crate::rows::Metric;
 use crate::stats::median;
 

@@ -3,7 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::report::time;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::format::time;
 
 /// Latencies in nanoseconds. A quantile has an error below 0.8 %; the maximum is exact.
 pub struct Histogram {
@@ -103,25 +106,21 @@ pub fn median(values: &[f64]) -> f64 {
     Spread::of(values).map_or(0.0, |spread| spread.median)
 }
 
-/// A small generator of uniform numbers (xorshift64*): the same seed gives the same load, and a number costs a nanosecond.
-pub struct Rng(u64);
+/// Uniform numbers: the same seed gives the same load, and a number costs a nanosecond.
+pub struct Rng(SmallRng);
 
 impl Rng {
     pub fn new(seed: u64) -> Self {
-        // Neighbouring seeds must not give similar sequences, and zero would stay zero.
-        Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+        Self(SmallRng::seed_from_u64(seed))
     }
 
     pub fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
+        self.0.random()
     }
 
     /// A number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
+        self.0.random_range(0..bound)
     }
 }
 

@@ -22,7 +22,7 @@ use quorate::proto::etcdserverpb::{
 };
 use tokio::sync::{Notify, oneshot};
 
-use crate::load::{Client, Shared};
+use crate::client::{Client, Shared};
 use crate::requests::{
     Check, FAN_PREFIX, LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE, PUT, RANGE, Stamp, TXN, WATCH, fan_key, key, number_of, value,
 };

@@ -12,8 +12,9 @@ use prost::Message;
 use quorate::proto::etcdserverpb::{CompactionRequest, PutResponse, StatusRequest, StatusResponse};
 use tokio::task::JoinSet;
 
+use crate::finding::Finding;
+use crate::format::{section, size};
 use crate::member::Cluster;
-use crate::report::{Finding, section, size};
 use crate::requests::{COMPACT, PUT, STATUS, Stamp};
 use crate::rows::{Bound, Metric, Target};
 use crate::stats::{Errors, Histogram, Rng};

@@ -3,9 +3,12 @@
 #![allow(dead_code)] // Much of the code is used only by `main.rs`.
 
 mod args;
+mod client;
 mod delay;
 mod embedded;
+mod finding;
 mod floor;
+mod format;
 mod limits;
 mod load;
 mod machine;

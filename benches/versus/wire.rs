@@ -11,8 +11,9 @@
 //!
 //! Caveats: no TLS, no compression, no deadlines; callers need their own timeouts.
 
+pub use harness::lock;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -275,11 +276,6 @@ pub async fn within<T>(limit: Duration, action: &str, work: impl Future<Output =
 /// Makes one unmeasured call on a new connection. `A` may be `()` if the response is not needed.
 pub fn call<A: Message + Default>(endpoint: &str, method: &str, request: &impl Message) -> Result<A> {
     block_on(within(CALL_TIMEOUT, method, async { Channel::connect(endpoint).await?.call(method, request).await }))
-}
-
-/// Locks a mutex even if it is poisoned, so that one panic does not cause more.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ mod windows;
 
 use std::path::Path;
 
-use harness::Standalone;
+use harness::Member;
 use harness::users::{ROOT_PASSWORD, User};
 use tonic::transport::Channel;
 
@@ -44,22 +44,22 @@ fn signing_keys(dir: &Path) -> String {
 }
 
 /// A member with a connection to it.
-struct Member {
-    process: Standalone,
+struct Connected {
+    process: Member,
     channel: Channel,
     is_old: bool,
 }
 
-impl Member {
-    async fn of(process: Standalone) -> Member {
-        Member { channel: process.clients().await.channel, is_old: is_old(&process.kind), process }
+impl Connected {
+    async fn of(process: Member) -> Connected {
+        Connected { channel: process.clients().await.channel, is_old: is_old(&process.kind), process }
     }
 
     /// Starts one member of the reference etcd, if it is configured, and one of the program under test.
-    async fn start_each(flags: &[&str]) -> Vec<Member> {
+    async fn start_each(flags: &[&str]) -> Vec<Connected> {
         let mut members = Vec::new();
         for kind in kinds() {
-            members.push(Member::of(Standalone::start(kind, flags).await).await);
+            members.push(Connected::of(Member::start(kind, flags).await).await);
         }
         members
     }

@@ -9,17 +9,17 @@ use harness::build::*;
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::watch::WatchStream;
-use harness::{Clients, Kind, Standalone, raw, render, until};
+use harness::{Clients, Kind, Member, raw, render, until};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{compare, is_old, note, quorate};
 
 /// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference if it is 3.7 or later. The output
 /// must equal `expected`, which was recorded from etcd 3.7.4.
-async fn expect(expected: &str, script: impl AsyncFn(&mut Standalone, &mut String)) {
+async fn expect(expected: &str, script: impl AsyncFn(&mut Member, &mut String)) {
     let etcd = harness::optional_reference().map(|reference| Kind::Etcd(reference.etcd)).filter(|etcd| !is_old(etcd));
     for kind in etcd.into_iter().chain(quorate()) {
-        let mut process = Standalone::start(kind, &[]).await;
+        let mut process = Member::start(kind, &[]).await;
         let mut out = String::new();
         script(&mut process, &mut out).await;
         assert_eq!(out.trim(), expected.trim(), "{:?}", process.kind);
@@ -150,9 +150,9 @@ async fn sizes() {
         let print = |r: &RangeResponse| format!("RANGE {} {}", render::header(&r.header), r.count);
         note!(out, "{}", render::outcome(c.kv.range(range(&long(), "")).await, print));
         note!(out, "{}", render::outcome(c.kv.delete_range(delete(&long(), "")).await, render::delete));
-        let read_only = txn([range(&long(), "").op()]);
+        let read_only = txn([range(&long(), "").into()]);
         note!(out, "{}", render::outcome(c.kv.txn(read_only).await, |r| format!("TXN {}", r.succeeded)));
-        let write = txn([put(&long(), "").op()]);
+        let write = txn([put(&long(), "").into()]);
         note!(out, "{}", render::outcome(c.kv.txn(write).await, |r| format!("TXN {}", r.succeeded)));
         // A response may be larger than any request.
         for i in 0..5 {
@@ -413,14 +413,17 @@ async fn alarms() {
             note!(out, "{name}: {}", render::outcome(c.kv.range(range("a", "")).await, |r| render::range(r, &range("a", ""))));
             let local = RangeRequest { serializable: true, ..range("a", "") };
             note!(out, "{name}: {}", render::outcome(c.kv.range(local.clone()).await, |r| render::range(r, &local)));
-            for ops in
-                [vec![range("a", "").op()], vec![put("a", "").op()], vec![put("", "").op()], vec![range("", "").op(), put("a", "").op()]]
-            {
+            for ops in [
+                vec![range("a", "").into()],
+                vec![put("a", "").into()],
+                vec![put("", "").into()],
+                vec![range("", "").into(), put("a", "").into()],
+            ] {
                 note!(out, "{name}: {}", render::outcome(c.kv.txn(txn(ops)).await, print_txn));
             }
-            let untaken = TxnRequest { failure: vec![put("a", "").op()], ..Default::default() };
+            let untaken = TxnRequest { failure: vec![put("a", "").into()], ..Default::default() };
             note!(out, "{name}: {}", render::outcome(c.kv.txn(untaken).await, print_txn));
-            note!(out, "{name}: {}", render::outcome(c.kv.txn(txn([delete("none", "").op()])).await, print_txn));
+            note!(out, "{name}: {}", render::outcome(c.kv.txn(txn([delete("none", "").into()])).await, print_txn));
             for (id, ttl) in [(2, 1000), (1, 1000), (2, i64::MAX)] {
                 let granted = c.lease.lease_grant(LeaseGrantRequest { id, ttl }).await;
                 note!(out, "{name}: {}", render::outcome(granted, |r| render::grant(r, true)));
@@ -538,7 +541,7 @@ renewed 2: 0
         note!(out, "PUT {}", answer.header.expect("a header").revision);
         let found = kv.range(range("big", "")).await.expect("a range").into_inner();
         note!(out, "RANGE {} bytes", harness::pb::kv(&found.kvs[0]).value.len());
-        note!(out, "TXN {}", kv.txn(txn([put("a", "").op()])).await.expect("a txn").into_inner().succeeded);
+        note!(out, "TXN {}", kv.txn(txn([put("a", "").into()])).await.expect("a txn").into_inner().succeeded);
         for (name, size) in [("too large", 2_000_000), ("larger than a message", 20_000_000)] {
             let refused = kv.put(big(size)).await.expect_err("the request is too large");
             note!(out, "{name}: {:?} {}", refused.code(), refused.message());

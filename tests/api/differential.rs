@@ -25,7 +25,7 @@ use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::users::User;
 use harness::watch::{WatchStream, is_progress};
-use harness::{Clients, Kind, Reference, Standalone, render, setting};
+use harness::{Clients, Kind, Member, Reference, render, setting};
 
 use crate::note;
 use crate::seeds::{self, FILLER, Report, Tally, run_seeds, track};
@@ -35,7 +35,7 @@ const SENTINEL: i64 = 1_000_000;
 
 /// One of the two members, with the test's open streams and watches on it.
 struct Side {
-    process: Standalone,
+    process: Member,
     clients: Clients,
     streams: Vec<WatchStream>,
     /// The newest revision that each watch has received, by stream and id, and whether a fragment is incomplete.
@@ -49,7 +49,7 @@ type MissingPrev = BTreeMap<(usize, i64), usize>;
 
 impl Side {
     async fn start(kind: Kind) -> Side {
-        let process = Standalone::start(kind, &[]).await;
+        let process = Member::start(kind, &[]).await;
         let clients = process.clients().await;
         let mut side = Side { process, clients, streams: Vec::new(), newest: Default::default(), fresh: BTreeSet::new() };
         side.open_streams().await;

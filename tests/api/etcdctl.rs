@@ -23,13 +23,13 @@
 //!
 //! Before the comparison, names, ids, addresses, sizes, times, terms and Raft indexes are replaced by placeholders; see [`Side::mask`].
 
-use std::io::{Read, Write};
-use std::process::{ChildStdin, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::collections::BTreeMap;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use harness::etcd_tools::Background;
 use harness::pb::{AlarmRequest, MemberListRequest, StatusRequest};
-use harness::{Kind, Process, Standalone};
+use harness::{Kind, Member};
 
 /// Timeout for a command. The slowest command needs a minute.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(150);
@@ -43,28 +43,14 @@ const ETCDCTL_VERSION: &str = "3.5.30";
 /// One member and the commands that run on it.
 struct Side {
     /// Declared before the members, so that the commands are killed first.
-    running: Vec<Running>,
-    process: Standalone,
+    running: BTreeMap<String, Background>,
+    process: Member,
     /// A second member, used as the destination of commands that copy data.
-    dest: Option<Standalone>,
+    dest: Option<Member>,
     /// The id that the last `lease grant` printed, in hexadecimal.
     lease: String,
     /// Texts to replace in the output, with their placeholders.
     names: Vec<(String, &'static str)>,
-}
-
-/// A command that runs in the background.
-struct Running {
-    name: String,
-    process: Process,
-    stdin: ChildStdin,
-    printed: Arc<Mutex<Vec<u8>>>,
-}
-
-impl Running {
-    fn printed(&self) -> String {
-        String::from_utf8_lossy(&self.printed.lock().expect("the mutex is not poisoned")).into_owned()
-    }
 }
 
 impl Side {
@@ -82,9 +68,9 @@ impl Side {
             (true, true) => flags.push("--experimental-watch-progress-notify-interval=1s"),
             (true, false) => flags.push("--watch-progress-notify-interval=1s"),
         }
-        let process = Standalone::start(kind.clone(), &flags).await;
+        let process = Member::start(kind.clone(), &flags).await;
         let wants_dest = section.lines.iter().any(|l| l.contains("{dest}"));
-        let dest = if wants_dest { Some(Standalone::start(kind, &[]).await) } else { None };
+        let dest = if wants_dest { Some(Member::start(kind, &[]).await) } else { None };
         let mut names = Vec::new();
         for (process, address, name) in [(Some(&process), "URL", "NAME"), (dest.as_ref(), "DEST-URL", "DEST-NAME")] {
             let Some(process) = process else { continue };
@@ -104,11 +90,10 @@ impl Side {
             names.push((version, "VERSION"));
         }
         names.push((ETCDCTL_VERSION.to_owned(), "VERSION"));
-        Side { process, dest, lease: String::new(), names, running: Vec::new() }
+        Side { process, dest, lease: String::new(), names, running: BTreeMap::new() }
     }
 
-    /// Starts etcdctl, and returns it with its input.
-    fn start_command(&self, line: &str) -> (Process, ChildStdin) {
+    fn start_command(&self, line: &str) -> Background {
         let mut command = Command::new(harness::reference().etcdctl);
         command.env_clear().env("ETCDCTL_API", "3").env("PATH", std::env::var_os("PATH").unwrap_or_default());
         if !line.contains("--endpoints") {
@@ -122,22 +107,18 @@ impl Side {
             let member = self.names.iter().filter(|n| n.1 == "MEMBER-ID").nth(1).map_or("", |n| &n.0);
             command.arg(word.replace("{member}", member).replace("{tmp}", &self.process.scratch().display().to_string()));
         }
-        let mut process = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()));
-        let stdin = process.child().stdin.take().expect("stdin is piped");
-        (process, stdin)
+        Background::start(&mut command)
     }
 
     /// Runs a command to completion and returns its output with placeholders.
     async fn run(&mut self, line: &str, input: &str, with_stderr: bool) -> String {
-        let (mut process, mut stdin) = self.start_command(line);
+        let mut command = self.start_command(line);
         // A command that reads no input may have exited already.
-        let _ = stdin.write_all(input.as_bytes());
-        drop(stdin);
-        let (out, err) = (collect(process.child().stdout.take()), collect(process.child().stderr.take()));
-        let status = process.exit_within(COMMAND_TIMEOUT).await;
+        let _ = command.write(input);
+        command.process.child().stdin.take();
+        let status = command.process.exit_within(COMMAND_TIMEOUT).await;
         let status = status.map_or_else(|| format!("timed out after {COMMAND_TIMEOUT:?}"), |status| status.to_string());
-        drop(process);
-        let (out, err) = (out.join().expect("collecting works"), err.join().expect("collecting works"));
+        let out = command.printed();
         if let Some(id) = out.strip_prefix("lease ").and_then(|o| o.split_once(" granted")) {
             self.lease = id.0.to_owned();
             self.names.push((id.0.to_owned(), "LEASE"));
@@ -145,42 +126,15 @@ impl Side {
                 self.names.push((number.to_string(), "LEASE"));
             }
         }
-        let err = if with_stderr { self.mask(&err) } else { String::new() };
+        let err = if with_stderr { self.mask(&command.errors()) } else { String::new() };
         format!("{}{err}[{status}]\n", self.mask(&out))
     }
 
-    fn spawn(&mut self, name: &str, line: &str) {
-        let (mut process, stdin) = self.start_command(line);
-        let printed = Arc::new(Mutex::new(Vec::new()));
-        let (to, mut stdout) = (printed.clone(), process.child().stdout.take().expect("stdout is piped"));
-        std::thread::spawn(move || {
-            let mut buffer = [0; 4096];
-            while let Ok(n @ 1..) = stdout.read(&mut buffer) {
-                to.lock().expect("the mutex is not poisoned").extend_from_slice(&buffer[..n]);
-            }
-        });
-        self.running.push(Running { name: name.to_owned(), process, stdin, printed });
-    }
-
-    fn running(&mut self, name: &str) -> &mut Running {
-        self.running.iter_mut().find(|r| r.name == name).unwrap_or_else(|| panic!("no command {name} is running"))
-    }
-
     /// Waits until a background command has printed `lines` lines, stops it and returns them.
-    fn finish(&mut self, name: &str, lines: usize) -> String {
-        let deadline = Instant::now() + OUTPUT_TIMEOUT;
-        let process = self.process.name.clone();
-        let running = self.running(name);
-        while running.printed().lines().count() < lines {
-            let printed = running.printed();
-            assert!(Instant::now() < deadline, "{process}: {name} has not printed {lines} lines within {OUTPUT_TIMEOUT:?}:\n{printed}");
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        // Send SIGTERM, because a shell's background processes and their children ignore SIGINT.
-        running.process.terminate();
-        running.process.wait();
-        let printed = running.printed();
-        self.mask(&printed)
+    async fn finish(&mut self, name: &str, lines: usize) -> String {
+        let running = self.running.remove(name).unwrap_or_else(|| panic!("no command {name} is running"));
+        running.wait_for_lines(lines).await;
+        self.mask(&running.interrupt())
     }
 
     /// Replaces everything that differs between any two members.
@@ -280,17 +234,6 @@ fn plain_table(line: &str) -> String {
     cells.join(separator)
 }
 
-/// Reads a pipe to its end on its own thread, so that the writer never blocks.
-fn collect(pipe: Option<impl Read + Send + 'static>) -> std::thread::JoinHandle<String> {
-    std::thread::spawn(move || {
-        let mut bytes = Vec::new();
-        if let Some(mut pipe) = pipe {
-            let _ = pipe.read_to_end(&mut bytes);
-        }
-        String::from_utf8_lossy(&bytes).into_owned()
-    })
-}
-
 /// Splits a line into words, as a shell does, with `'` and `"`.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
@@ -340,20 +283,19 @@ async fn step(side: &mut Side, line: &str, input: &str) -> String {
         "$%" => without_verdict(&side.run(rest, input, true).await),
         "&" => {
             let (name, words) = rest.split_once(' ').expect("& name words");
-            side.spawn(name, words);
-            for line in input.lines() {
-                writeln!(side.running(name).stdin, "{line}").expect("the command reads its input");
-            }
+            let mut command = side.start_command(words);
+            input.lines().for_each(|line| command.write(&format!("{line}\n")).expect("the command reads its input"));
+            side.running.insert(name.into(), command);
             String::new()
         }
         "@" => {
             let (name, text) = rest.split_once(' ').expect("@ name text");
-            writeln!(side.running(name).stdin, "{text}").expect("the command reads its input");
+            side.running.get_mut(name).expect("the command runs").write(&format!("{text}\n")).expect("the command reads its input");
             String::new()
         }
         "!" => {
             let (name, lines) = rest.split_once(' ').expect("! name lines");
-            side.finish(name, lines.parse().expect("a number of lines"))
+            side.finish(name, lines.parse().expect("a number of lines")).await
         }
         "?" => {
             let deadline = Instant::now() + OUTPUT_TIMEOUT;

@@ -10,7 +10,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use harness::{CALL_LIMIT, Kind, Standalone, setting};
+use harness::{CALL_LIMIT, Kind, Member, setting};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio_tungstenite::tungstenite::protocol::Role;
 use tokio_tungstenite::tungstenite::{Message, WebSocket};
@@ -47,7 +47,7 @@ struct Answer {
 }
 
 /// Connects and writes a request. `rest` follows the `Host` header.
-fn open(member: &Standalone, method: &str, path: &str, rest: &str) -> TcpStream {
+fn open(member: &Member, method: &str, path: &str, rest: &str) -> TcpStream {
     let address = format!("127.0.0.1:{}", member.client_port);
     let mut stream = TcpStream::connect(&address).expect("the member listens");
     stream.set_read_timeout(Some(CALL_LIMIT)).expect("a timeout can be set");
@@ -56,13 +56,13 @@ fn open(member: &Standalone, method: &str, path: &str, rest: &str) -> TcpStream 
 }
 
 /// Sends a request. For an open-ended stream, reads `lines` lines.
-fn send(member: &Standalone, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> Answer {
+fn send(member: &Member, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> Answer {
     let (code, kind, body) = exchange(member, method, path, headers, body, lines);
     Answer { code, kind, body: normalize(member, &body) }
 }
 
 /// Like [`send`], but returns the status, the content types and the raw body.
-fn exchange(member: &Standalone, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> (String, String, String) {
+fn exchange(member: &Member, method: &str, path: &str, headers: &str, body: &str, lines: usize) -> (String, String, String) {
     let length = body.len();
     let rest = format!("Connection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
     let mut stream = open(member, method, path, &rest);
@@ -99,7 +99,7 @@ fn unchunked(mut text: &str) -> String {
 }
 
 /// Removes member-specific values, and spaces between values, from a body.
-fn normalize(member: &Standalone, body: &str) -> String {
+fn normalize(member: &Member, body: &str) -> String {
     let mut text = String::new();
     let mut in_string = false;
     let mut previous = ' ';
@@ -145,13 +145,13 @@ fn replaced(text: &str, name: &str, by: impl Fn(&str) -> String) -> String {
 }
 
 /// The reference and the member under test.
-async fn both() -> [Standalone; 2] {
+async fn both() -> [Member; 2] {
     let reference = harness::reference();
-    [Standalone::start(Kind::Etcd(reference.etcd), &[]).await, Standalone::start(Kind::subject(), &[]).await]
+    [Member::start(Kind::Etcd(reference.etcd), &[]).await, Member::start(Kind::subject(), &[]).await]
 }
 
 /// Sends a request to both members, and records any difference.
-fn compare(members: &[Standalone; 2], request: (&str, &str, &str), headers: &str, lines: usize, differences: &mut Vec<String>) {
+fn compare(members: &[Member; 2], request: (&str, &str, &str), headers: &str, lines: usize, differences: &mut Vec<String>) {
     let (method, path, body) = request;
     let [expected, found] = members.each_ref().map(|member| send(member, method, path, headers, body, lines));
     if expected != found {
@@ -310,7 +310,7 @@ fn random_request(rng: &mut StdRng) -> (&'static str, String) {
 }
 
 /// Logs a user in at a member, and returns the HTTP header with the token.
-fn log_in(member: &Standalone, user: &str) -> String {
+fn log_in(member: &Member, user: &str) -> String {
     let body = format!(r#"{{"name":"{user}","password":"{user}"}}"#);
     let answer = exchange(member, "POST", "/v3/auth/authenticate", "", &body, 0).2;
     let token = answer.split("\"token\":").nth(1).and_then(|rest| rest.split('"').nth(1)).expect("a token");
@@ -389,7 +389,7 @@ async fn watches_and_snapshots() {
 }
 
 /// Sends messages over WebSocket. Returns the response head and the first `answers` messages received.
-fn over_websocket(member: &Standalone, path: &str, headers: &str, messages: &[&str], answers: usize) -> (String, Vec<String>) {
+fn over_websocket(member: &Member, path: &str, headers: &str, messages: &[&str], answers: usize) -> (String, Vec<String>) {
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==";
     let mut stream = open(member, "GET", path, &format!("{upgrade}\r\n{headers}\r\n"));
     let mut head = Vec::new();

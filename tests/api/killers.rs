@@ -11,7 +11,7 @@ use harness::build::*;
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::watch::WatchStream;
-use harness::{Clients, Kind, Standalone, raw, render, until};
+use harness::{Clients, Kind, Member, raw, render, until};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
@@ -62,7 +62,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
         return;
     }
     let etcd_crashes = subject.is_etcd() && expected.etcd != Etcd::Lives;
-    let mut member = Standalone::start(subject, &[]).await;
+    let mut member = Member::start(subject, &[]).await;
     let mut clients = member.clients().await;
     for key in ["a", "b", "c"] {
         clients.kv.put(put(key, key)).await.expect("a put before the attack");
@@ -101,7 +101,7 @@ async fn survive(expected: Expected, attack: impl AsyncFnOnce(Clients) -> String
 }
 
 /// Checks that the attack has the declared effect on etcd.
-async fn check_effect_on_etcd(mut member: Standalone, expected: Etcd, answer: &str) {
+async fn check_effect_on_etcd(mut member: Member, expected: Etcd, answer: &str) {
     if expected == Etcd::DoesNotStart {
         member.kill();
         assert!(member.try_launch().await.is_err(), "etcd starts again; its response was: {answer}");
@@ -214,36 +214,36 @@ attacks! {
 
     /// The put in the same Txn must have no effect.
     txn_with_unknown_sort_target: dies(&[INVALID]), async |c: Clients| {
-        send_txn(c, txn([put("new", "1").op(), RangeRequest { sort_target: 9, ..everything() }.op()])).await
+        send_txn(c, txn([put("new", "1").into(), RangeRequest { sort_target: 9, ..everything() }.into()])).await
     };
 
     nested_txn_with_unknown_sort_target: dies(&[INVALID]), async |c: Clients| {
-        let inner = txn([RangeRequest { sort_target: 9, sort_order: 1, ..everything() }.op()]);
-        send_txn(c, txn([put("new", "1").op(), txn([txn([]).op(), inner.op()]).op()])).await
+        let inner = txn([RangeRequest { sort_target: 9, sort_order: 1, ..everything() }.into()]);
+        send_txn(c, txn([put("new", "1").into(), txn([txn([]).into(), inner.into()]).into()])).await
     };
 
     /// etcd's overlap check misses that the open-ended delete covers the put's key, so `ignore_value` finds no value to keep.
     txn_keeps_the_value_of_a_key_it_deletes: does_not_start(&[INVALID]), async |c: Clients| {
-        send_txn(c, txn([delete("a", "\0").op(), PutRequest { ignore_value: true, ..put("b", "") }.op()])).await
+        send_txn(c, txn([delete("a", "\0").into(), PutRequest { ignore_value: true, ..put("b", "") }.into()])).await
     };
 
     txn_keeps_the_lease_of_a_key_it_deletes: does_not_start(&[INVALID]), async |c: Clients| {
-        let inner = txn([PutRequest { ignore_lease: true, ..put("b", "x") }.op()]);
-        send_txn(c, txn([delete("\0", "\0").op(), inner.op()])).await
+        let inner = txn([PutRequest { ignore_lease: true, ..put("b", "x") }.into()]);
+        send_txn(c, txn([delete("\0", "\0").into(), inner.into()])).await
     };
 
     /// Like the previous attack, but the delete is in the taken branch of a nested Txn, and the put follows it in the outer Txn.
     nested_txn_deletes_a_key_whose_value_is_kept: does_not_start(&[INVALID]), async |c: Clients| {
-        let inner = TxnRequest { failure: vec![delete("a", "").op()], ..txn([delete("b", "\0").op()]) };
-        send_txn(c, txn([inner.op(), PutRequest { ignore_value: true, ..put("c", "") }.op()])).await
+        let inner = TxnRequest { failure: vec![delete("a", "").into()], ..txn([delete("b", "\0").into()]) };
+        send_txn(c, txn([inner.into(), PutRequest { ignore_value: true, ..put("c", "") }.into()])).await
     };
 
-    /// etcd accepts this: the key is deleted and put in one revision. A compaction at that revision then drops the new value, and the next read
-    /// of the key is fatal.
+    /// etcd accepts this: the key is deleted and put in one revision. A compaction at that revision then drops the new value, and the next
+    /// read of the key is fatal.
     compaction_of_a_key_deleted_and_put_in_one_revision:
         Expected { leaves: Some("count=1 more=false\n  \"b\"=\"new\" create=5 mod=5 version=1 lease=0"), ..dies(&["RANGE", INVALID]) },
         async |mut c: Clients| {
-            let txn = c.kv.txn(txn([delete("a", "\0").op(), put("b", "new").op()])).await.expect("the Txn is answered").into_inner();
+            let txn = c.kv.txn(txn([delete("a", "\0").into(), put("b", "new").into()])).await.expect("the Txn is answered").into_inner();
             let revision = txn.header.expect("a header").revision;
             assert_eq!(revision, 5);
             c.kv.compact(CompactionRequest { revision, physical: true }).await.expect("the compaction is answered");
@@ -254,7 +254,7 @@ attacks! {
     compaction_of_a_key_put_and_deleted_in_one_revision:
         Expected { leaves: Some("count=0 more=false"), ..lives(&["RANGE"]) },
         async |mut c: Clients| {
-            let txn = c.kv.txn(txn([put("b", "new").op(), delete("a", "\0").op()])).await.expect("the Txn is answered").into_inner();
+            let txn = c.kv.txn(txn([put("b", "new").into(), delete("a", "\0").into()])).await.expect("the Txn is answered").into_inner();
             let revision = txn.header.expect("a header").revision;
             c.kv.compact(CompactionRequest { revision, physical: true }).await.expect("the compaction is answered");
             render::outcome(c.kv.range(range("b", "")).await, |r| render::range(r, &range("b", "")))
@@ -310,10 +310,10 @@ attacks! {
     /// Hundreds of responses of 4 MiB each. etcd stores the request in its log, and so runs it again at every start.
     txn_whose_reads_multiply: Expected { leaves: Some("count=0 more=false"), ..not_tried(&[ANY_ERROR]) }, async |mut c: Clients| {
         let before = four_big_pairs(&mut c).await;
-        let inner = txn(vec![everything().op(); 120]);
+        let inner = txn(vec![everything().into(); 120]);
         // The put makes the Txn a write, which blocks all other requests while it is evaluated.
-        let mut ops = vec![inner.op(); 7];
-        ops.push(put("big0", "gone").op());
+        let mut ops = vec![inner.into(); 7];
+        ops.push(put("big0", "gone").into());
         let answer = send_txn(c.clone(), txn(ops)).await;
         assert_eq!(revision(&mut c).await, before, "a refused Txn had an effect");
         c.kv.delete_range(delete("\0", "\0")).await.expect("a delete");
@@ -323,7 +323,7 @@ attacks! {
     /// Like the previous attack, but without a write and without nesting. The responses total 512 MiB.
     read_only_txn_whose_reads_multiply: Expected { leaves: Some("count=0 more=false"), ..not_tried(&["TXN", ANY_ERROR]) }, async |mut c: Clients| {
         four_big_pairs(&mut c).await;
-        let answer = send_txn(c.clone(), txn(vec![everything().op(); 128])).await;
+        let answer = send_txn(c.clone(), txn(vec![everything().into(); 128])).await;
         c.kv.delete_range(delete("\0", "\0")).await.expect("a delete");
         answer
     };
@@ -331,11 +331,11 @@ attacks! {
     /// 3600 compares, each over all keys.
     txn_whose_compares_multiply: not_tried(&["TXN", ANY_ERROR]), async |mut c: Clients| {
         for chunk in 0..20 {
-            c.kv.txn(txn((0..100).map(|i| put(&format!("many{chunk}/{i}"), "").op()))).await.expect("a Txn of puts");
+            c.kv.txn(txn((0..100).map(|i| put(&format!("many{chunk}/{i}"), "").into()))).await.expect("a Txn of puts");
         }
         let compare = Compare { key: "\0".into(), range_end: "\0".into(), target: 2, result: 1, ..Default::default() };
         let inner = TxnRequest { compare: vec![compare; 60], ..Default::default() };
-        let answer = send_txn(c.clone(), txn(vec![inner.op(); 60])).await;
+        let answer = send_txn(c.clone(), txn(vec![inner.into(); 60])).await;
         c.kv.delete_range(delete("many", "many~")).await.expect("a delete");
         answer
     };
@@ -388,7 +388,7 @@ attacks! {
             let _ = c.kv.range(RangeRequest { limit: revision, sort_order: 2, ..everything() }).await;
             let bounds = RangeRequest { min_mod_revision: revision, max_create_revision: revision, ..everything() };
             let _ = c.kv.range(bounds).await;
-            let _ = send_txn(c.clone(), txn([RangeRequest { revision, ..everything() }.op()])).await;
+            let _ = send_txn(c.clone(), txn([RangeRequest { revision, ..everything() }.into()])).await;
         }
         "done".into()
     };
@@ -466,9 +466,9 @@ attacks! {
         }
         for millis in [1, 2, 4, 8, 16] {
             for write in [false, true] {
-                let mut ops = vec![RangeRequest { serializable: true, ..everything() }.op(); 4];
+                let mut ops = vec![RangeRequest { serializable: true, ..everything() }.into(); 4];
                 if write {
-                    ops.push(put("x", "").op());
+                    ops.push(put("x", "").into());
                 }
                 let mut request = Request::new(txn(ops));
                 request.set_timeout(Duration::from_millis(millis));

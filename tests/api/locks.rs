@@ -3,11 +3,11 @@
 //!
 //! Each script runs on both members, so their revisions match. Intentional differences from etcd have their own tests.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use harness::build::*;
 use harness::pb::*;
-use harness::{Clients, Standalone, render};
+use harness::{Clients, Member, render};
 use quorate::proto::v3electionpb::election_client::ElectionClient;
 use quorate::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest};
 use quorate::proto::v3lockpb::lock_client::LockClient;
@@ -32,7 +32,7 @@ struct Services {
 type Locking = JoinHandle<Result<Response<LockResponse>, Status>>;
 
 impl Services {
-    async fn of(process: &Standalone) -> Services {
+    async fn of(process: &Member) -> Services {
         let etcd = process.clients().await;
         let (locks, elections) = (LockClient::new(etcd.channel.clone()), ElectionClient::new(etcd.channel.clone()));
         Services { etcd, locks, elections }
@@ -92,11 +92,7 @@ impl Services {
     }
 
     async fn until_queued(&mut self, name: &str, keys: usize) {
-        let began = Instant::now();
-        while self.queue(name).await.len() != keys {
-            assert!(began.elapsed() < TIMEOUT, "the queue {name} never has {keys} keys: {:?}", self.queue(name).await);
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        harness::until_within(&format!("the queue {name} has {keys} keys"), TIMEOUT, async || self.queue(name).await.len() == keys).await;
     }
 }
 
@@ -223,7 +219,7 @@ async fn elections_match_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 async fn candidate_with_revoked_lease_is_not_elected() {
     let Some(kind) = quorate() else { return };
-    let process = Standalone::start(kind, &[]).await;
+    let process = Member::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
     s.grant(&[7, 9]).await;
     s.campaign("e", 7, "a").await;
@@ -242,7 +238,7 @@ async fn candidate_with_revoked_lease_is_not_elected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn canceled_calls_leave_no_key() {
     let Some(kind) = quorate() else { return };
-    let process = Standalone::start(kind, &[]).await;
+    let process = Member::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
     s.grant(&[7, 9, 11]).await;
     s.lock("l", 7).await;
@@ -266,7 +262,7 @@ async fn canceled_calls_leave_no_key() {
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_calls_fail_on_shutdown() {
     let Some(kind) = quorate() else { return };
-    let mut process = Standalone::start(kind, &[]).await;
+    let mut process = Member::start(kind, &[]).await;
     let mut s = Services::of(&process).await;
     s.grant(&[7, 9]).await;
     s.lock("l", 7).await;

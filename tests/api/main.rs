@@ -11,7 +11,7 @@ mod locks;
 mod seeds;
 mod trio;
 
-use harness::{Kind, Standalone, Version};
+use harness::{Kind, Member, Version};
 
 /// Appends a line to the output of a script.
 macro_rules! note {
@@ -37,10 +37,10 @@ fn is_old(kind: &Kind) -> bool {
 }
 
 /// Runs a script on the reference etcd and on the member under test, and compares the output.
-async fn compare(script: impl AsyncFn(&mut Standalone, &mut String)) {
+async fn compare(script: impl AsyncFn(&mut Member, &mut String)) {
     let (mut expected, mut found) = (String::new(), String::new());
     for (kind, out) in [(Kind::Etcd(harness::reference().etcd), &mut expected), (Kind::subject(), &mut found)] {
-        script(&mut Standalone::start(kind, &[]).await, out).await;
+        script(&mut Member::start(kind, &[]).await, out).await;
     }
     assert!(expected == found, "the members differ\nETCD:\n{expected}\nFOUND:\n{found}");
     if std::env::var_os("QUORATE_PRINT").is_some() {

@@ -3,15 +3,17 @@
 
 use std::time::{Duration, Instant};
 
+use harness::Cluster;
+use harness::build::with_leader;
 use harness::etcd_tools::etcdctl;
-use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::ports::free_port;
-use harness::trio::{Trio, url};
-use harness::{Clients, Kind, TIMEOUT, until_some};
+use harness::ports::url;
+use harness::until;
+use harness::watch::Watch;
+use harness::{Kind, Member, TIMEOUT, until_some};
 use tokio_stream::StreamExt;
-use tonic::metadata::MetadataValue;
-use tonic::{Request, Status};
+use tonic::Status;
 
 use crate::{kinds, quorate};
 
@@ -39,13 +41,6 @@ fn status_text(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
-/// A request that fails when there is no leader.
-fn with_leader<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    request
-}
-
 fn put() -> PutRequest {
     PutRequest { key: "a".into(), value: "2".into(), ..Default::default() }
 }
@@ -54,34 +49,13 @@ fn get(serializable: bool) -> RangeRequest {
     RangeRequest { key: "a".into(), serializable, ..Default::default() }
 }
 
-/// A stream with one confirmed watch, and the sender that keeps it open.
-type Watching = (tonic::Streaming<WatchResponse>, tokio::sync::mpsc::Sender<WatchRequest>);
-
-async fn watch(trio: &Trio, at: usize, wants_leader: bool) -> Watching {
-    let (requests, receiver) = tokio::sync::mpsc::channel(1);
-    let create = WatchCreateRequest { key: "a".into(), ..Default::default() };
-    requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await.unwrap();
-    let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let request = if wants_leader { with_leader(stream) } else { Request::new(stream) };
-    let mut answers = trio.clients(at).await.watch.watch(request).await.unwrap().into_inner();
-    assert!(answers.message().await.unwrap().unwrap().created);
-    (answers, requests)
-}
-
 /// The lease that is granted before the quorum is lost.
 const LEASE: i64 = 77;
 
 /// The id of a member's cluster, and the number of its members.
-async fn cluster_of(trio: &Trio, at: usize) -> (u64, usize) {
-    let list = trio.clients(at).await.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
+async fn cluster_of(trio: &Cluster, at: usize) -> (u64, usize) {
+    let list = trio[at].clients().await.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
     (list.header.unwrap().cluster_id, list.members.len())
-}
-
-/// Reads a snapshot to its end.
-async fn snapshot(clients: &mut Clients) -> Result<(), Status> {
-    let mut parts = clients.maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
-    while parts.message().await?.is_some() {}
-    Ok(())
 }
 
 /// A response, normalized for comparison.
@@ -111,24 +85,23 @@ async fn in_time(operation: &str, limit: Duration, mut request: impl AsyncFnMut(
 /// Kills two of three members and sends requests to the survivor. Checks that the responses arrive in time, and returns their normalized
 /// texts.
 async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
-    let mut trio = Trio::start(kind).await;
+    let mut trio = Cluster::launch(kind).await;
     let leader = trio.leader_among(&[0, 1, 2]).await;
     let at = if leads { leader } else { (leader + 1) % 3 };
-    let mut clients = trio.clients(at).await;
+    let mut clients = trio[at].clients().await;
     clients.kv.put(put()).await.unwrap();
     clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
-    let (mut cut, _cut) = watch(&trio, at, true).await;
-    let (mut kept, _kept) = watch(&trio, at, false).await;
+    let mut cut = Watch::confirmed(clients.channel.clone(), WatchCreateRequest::key("a"), true).await;
+    let mut kept = Watch::confirmed(clients.channel.clone(), WatchCreateRequest::key("a"), false).await;
     let renewals = |lease| tokio_stream::iter([LeaseKeepAliveRequest { id: lease }]).chain(tokio_stream::pending());
     let mut renewed = clients.lease.lease_keep_alive(with_leader(renewals(LEASE))).await.unwrap().into_inner();
     assert_eq!(renewed.message().await.unwrap().unwrap().ttl, 600);
     for other in (0..3).filter(|other| *other != at) {
-        trio.kill(harness::trio::NAMES[other]);
+        trio[other].kill();
     }
     // A leader notices that it has no followers, and a follower that it has no leader.
-    let refused = async |_: &mut Trio| clients.clone().kv.range(with_leader(get(true))).await.is_err();
-    trio.until("no leader", refused).await;
-    let ended = tokio::time::timeout(TIMEOUT, cut.message()).await.expect("the watch is canceled").map(drop);
+    until("no leader", async || clients.kv.range(with_leader(get(true))).await.is_err()).await;
+    let ended = tokio::time::timeout(TIMEOUT, cut.answers.message()).await.expect("the watch is canceled").map(drop);
     let mut answers = vec![normalize("a watch that wants a leader", ended)];
     let ended = tokio::time::timeout(TIMEOUT, renewed.message()).await.expect("the renewals are canceled").map(drop);
     answers.push(normalize("renewals that want a leader", ended));
@@ -156,9 +129,9 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
         })
     };
     answers.push(in_time("the status", at_once, errors).await);
-    answers.push(in_time("a snapshot", at_once, async || snapshot(&mut clients).await).await);
+    answers.push(in_time("a snapshot", at_once, async || trio[at].client().snapshot().await).await);
     // No membership change can be committed without a quorum.
-    let (own, _) = trio.leader(at).await;
+    let (own, _) = trio[at].ids().await;
     for is_learner in [false, true] {
         let add = async || {
             let add = MemberAddRequest { peer_urls: vec![url(free_port())], is_learner };
@@ -187,9 +160,9 @@ async fn responses_of_survivor(kind: Kind, leads: bool) -> Vec<String> {
         }),
     );
     answers.extend(<[String; 6]>::from(slow));
-    answers.push(format!("its leader: {}", trio.leader(at).await.1));
+    answers.push(format!("its leader: {}", trio[at].ids().await.1));
     // A watch that does not require a leader continues.
-    let still = tokio::time::timeout(Duration::from_millis(100), kept.message()).await;
+    let still = tokio::time::timeout(Duration::from_millis(100), kept.answers.message()).await;
     answers.push(format!("a watch: {}", if still.is_err() { "still open" } else { "closed" }));
     answers
 }
@@ -215,39 +188,40 @@ async fn responses_without_a_quorum_match_etcd() {
 async fn foreign_members_are_refused() {
     let _one = ONE_AT_A_TIME.lock().await;
     let Some(subject) = quorate() else { return };
-    let mut trio = Trio::start(subject).await;
+    let mut trio = Cluster::launch(subject).await;
     let (cluster, _) = cluster_of(&trio, 0).await;
-    trio.kill("c");
-    let elsewhere = |trio: &Trio, name: &str| format!("--data-dir={}", trio.data_dir(name).display());
-    let dir = elsewhere(&trio, "another-token");
-    trio.spawn(2, &["--initial-cluster-token=another", &dir]);
+    trio[2].kill();
+    let dir = format!("--data-dir={}", trio.path("another-token").display());
+    trio[2].spawn_with(&["--initial-cluster-token=another", &dir]);
     let refusal = format!("belongs to cluster {cluster:x}, not to ");
-    trio.until("a logged refusal", async |trio| trio.log("c").contains(&refusal)).await;
+    until("a logged refusal", async || trio[2].log().contains(&refusal)).await;
     for at in [0, 1] {
-        let mut clients = trio.clients(at).await;
-        trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
+        let mut clients = trio[at].clients().await;
+        until("a write", async || clients.kv.put(put()).await.is_ok()).await;
     }
     // The foreign member has none of the cluster's data.
-    let mut stranger = trio.clients(2).await;
+    let mut stranger = trio[2].clients().await;
     let own = stranger.kv.range(get(true)).await;
     assert!(own.as_ref().is_err() || own.as_ref().is_ok_and(|own| own.get_ref().count == 0), "{own:?}");
     let refused = stranger.kv.range(with_leader(get(false))).await.unwrap_err();
     assert_eq!(status_text(&refused), "Unavailable: etcdserver: no leader");
-    trio.kill("c");
+    trio[2].kill();
 
     // Start an initial member with another name at a known address.
-    let all = format!("--initial-cluster=a={},b={},d={}", url(trio.peer_ports[0]), url(trio.peer_ports[1]), url(trio.peer_ports[2]));
-    let (dir, client, peer) = (elsewhere(&trio, "another-name"), trio.client_ports[2], trio.peer_ports[2]);
-    trio.spawn_other("d", client, peer, &[&all, &dir]);
-    trio.until("its exit", async |trio| trio.has_exited("d")).await;
-    assert!(trio.log("d").contains("has already been bootstrapped"), "{}", trio.log("d"));
-    // Start a member that is not in its own list of initial members.
-    trio.spawn_other("e", free_port(), free_port(), &[]);
-    trio.until("its exit", async |trio| trio.has_exited("e")).await;
-    assert!(trio.log("e").contains("it must contain this member, \\\"e\\\""), "{}", trio.log("e"));
+    let all = format!("--initial-cluster=m0={},m1={},d={}", trio[0].peer_url(), trio[1].peer_url(), trio[2].peer_url());
+    let dir = format!("--data-dir={}", trio.path("another-name").display());
+    // In the second start, the member is not in its own list of initial members.
+    for (flags, error) in [
+        (&["--name=d", &all, &dir][..], "has already been bootstrapped"),
+        (&["--name=e", &format!("{dir}-e")], "it must contain this member, \\\"e\\\""),
+    ] {
+        trio[2].spawn_with(flags);
+        trio[2].wait().await;
+        assert!(trio[2].recent_log().contains(error), "{}", trio[2].recent_log());
+    }
     // The original member can rejoin with its own data directory.
-    trio.spawn(2, &[]);
-    trio.until("an answer", async |trio| trio.answers(2).await).await;
+    trio[2].spawn();
+    trio[2].until_serving().await;
 }
 
 // ---- Operator commands
@@ -259,18 +233,13 @@ async fn etcdctl_sees_and_changes_three_processes() {
     let _one = ONE_AT_A_TIME.lock().await;
     let subject = Kind::subject();
     let is_etcd = subject.is_etcd();
-    let mut trio = Trio::start(subject).await;
+    let mut trio = Cluster::launch(subject).await;
     // Returns whether the command succeeded, its stdout and its stderr.
     let run = |url: &str, words: &str| {
-        let out = etcdctl(url).args(words.split(' ')).output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        (out.status.success(), text(&out.stdout), text(&out.stderr))
+        let (code, stdout, stderr) = harness::outcome(etcdctl(url).args(words.split(' ')));
+        (code == 0, stdout, stderr)
     };
-    let works = |url: &str, words: &str| {
-        let (success, stdout, stderr) = run(url, words);
-        assert!(success, "{words}: {stdout}{stderr}");
-        stdout
-    };
+    let works = |url: &str, words: &str| harness::run(etcdctl(url).args(words.split(' ')));
     let refused = |url: &str, words: &str, why: &str| {
         let (success, _, stderr) = run(url, words);
         !success && stderr.contains(&format!("Error: {why}"))
@@ -292,15 +261,15 @@ async fn etcdctl_sees_and_changes_three_processes() {
         }
         None
     };
-    let urls = [trio.url(0), trio.url(1), trio.url(2)];
-    trio.until("a write", async |_| run(&urls[0], "put key value").0).await;
-    trio.until("all are published", async |_| works(&urls[0], "member list").matches(", started, ").count() == 3).await;
+    let urls = [trio[0].url(), trio[1].url(), trio[2].url()];
+    until("a write", async || run(&urls[0], "put key value").0).await;
+    until("all are published", async || works(&urls[0], "member list").matches(", started, ").count() == 3).await;
     for url in &urls {
         assert_eq!(works(url, "member list -w table").lines().count(), 7);
         assert_eq!(works(url, "member list -w json").matches("\"clientURLs\"").count(), 3);
         assert_eq!(works(url, "endpoint health --cluster").matches("is healthy").count(), 3);
         // The leader may change between the answers of two members.
-        trio.until("one leader", async |_| {
+        until("one leader", async || {
             let statuses = works(url, "endpoint status --cluster");
             assert_eq!(statuses.lines().count(), 3, "{statuses}");
             statuses.matches(", true, false, ").count() == 1
@@ -311,8 +280,8 @@ async fn etcdctl_sees_and_changes_three_processes() {
         assert!(hashes.len() == 3 && hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
     }
     // The leader transfers its leadership to the next member, unless the leader has changed meanwhile.
-    trio.until("a leadership transfer", async |trio| {
-        let ids = [trio.leader(0).await, trio.leader(1).await, trio.leader(2).await];
+    until("a leadership transfer", async || {
+        let ids = [trio[0].ids().await, trio[1].ids().await, trio[2].ids().await];
         let Some(leads) = ids.iter().position(|(id, leader)| id == leader) else { return false };
         let (from, to) = (ids[leads].0, ids[(leads + 1) % 3].0);
         let (_, moved, _) = run(&urls[leads], &format!("move-leader {to:x}"));
@@ -321,19 +290,20 @@ async fn etcdctl_sees_and_changes_three_processes() {
     .await;
 
     // Add a fourth voter.
-    let (client, peer) = (free_port(), free_port());
+    let mut fourth = Member::new(trio[0].kind.clone(), &["--name=d", "--initial-cluster-state=existing"]);
+    let peer = fourth.peer_port;
     let added = until_some("an added voter", async || add(&urls[1], "d", &url(peer))).await;
     let id = added.split_whitespace().nth(1).unwrap().to_owned();
     let cluster = added.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).unwrap().trim_matches('"').to_owned();
     assert!(added.starts_with("Member ") && added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{added}");
     assert!(works(&urls[2], "member list").contains(&format!("{id}, unstarted, , {}, , false", url(peer))));
-    trio.spawn_other("d", client, peer, &[&format!("--initial-cluster={cluster}"), "--initial-cluster-state=existing"]);
-    trio.until("four members", async |_| works(&urls[0], "member list").matches(", started, ").count() == 4).await;
-    trio.until("four healthy members", async |_| run(&urls[0], "endpoint health --cluster").1.matches("is healthy").count() == 4).await;
-    assert!(works(&url(client), "get key").contains("value"));
-    trio.until("the member is removed", async |_| remove(&urls[0], &id)).await;
-    trio.until("its exit", async |trio| is_etcd || trio.has_exited("d")).await;
-    trio.until("it is not found", async |_| refused(&urls[0], &format!("member remove {id}"), "etcdserver: member not found")).await;
+    fourth.spawn_with(&[&format!("--initial-cluster={cluster}")]);
+    until("four members", async || works(&urls[0], "member list").matches(", started, ").count() == 4).await;
+    until("four healthy members", async || run(&urls[0], "endpoint health --cluster").1.matches("is healthy").count() == 4).await;
+    assert!(works(&fourth.url(), "get key").contains("value"));
+    until("the member is removed", async || remove(&urls[0], &id)).await;
+    until("its exit", async || is_etcd || fourth.exited().is_some()).await;
+    until("it is not found", async || refused(&urls[0], &format!("member remove {id}"), "etcdserver: member not found")).await;
 
     // Add a learner that is never started.
     let peer = free_port();
@@ -344,17 +314,17 @@ async fn etcdctl_sees_and_changes_three_processes() {
     for url in &urls {
         // While there is no leader, a different error may be returned.
         let many = "etcdserver: too many learner members in cluster";
-        trio.until("too many learners", async |_| refused(url, &another, many)).await;
+        until("too many learners", async || refused(url, &another, many)).await;
         let unready = "etcdserver: can only promote a learner member which is in sync with leader";
-        trio.until("not ready", async |_| refused(url, &promote, unready)).await;
+        until("not ready", async || refused(url, &promote, unready)).await;
     }
-    trio.until("the learner is removed", async |_| remove(&urls[2], &id)).await;
+    until("the learner is removed", async || remove(&urls[2], &id)).await;
     assert_eq!(works(&urls[1], "member list").lines().count(), 3);
 
     // With one member down no new member can be added.
-    trio.kill("c");
+    trio[2].kill();
     let add = format!("member add g --peer-urls={}", url(free_port()));
-    trio.until("an unhealthy cluster", async |_| {
+    until("an unhealthy cluster", async || {
         let (success, stdout, stderr) = run(&urls[0], &add);
         if success {
             // The leader had not detected the failure yet.
@@ -363,7 +333,7 @@ async fn etcdctl_sees_and_changes_three_processes() {
         stderr.contains("Error: etcdserver: unhealthy cluster")
     })
     .await;
-    trio.until("another write", async |_| run(&urls[1], "put key again").0).await;
+    until("another write", async || run(&urls[1], "put key again").0).await;
 }
 
 /// Two of three members are lost. The third member continues alone with all its data; the lost members, if they return, are not part of its
@@ -373,41 +343,41 @@ async fn etcdctl_sees_and_changes_three_processes() {
 async fn survivor_continues_with_force_new_cluster() {
     let _one = ONE_AT_A_TIME.lock().await;
     let Some(subject) = quorate() else { return };
-    let mut trio = Trio::start(subject).await;
+    let mut trio = Cluster::launch(subject).await;
     let (before, _) = cluster_of(&trio, 0).await;
     for at in 0..3 {
-        let mut clients = trio.clients(at).await;
-        trio.until("a write", async |_| clients.kv.put(put()).await.is_ok()).await;
+        let mut clients = trio[at].clients().await;
+        until("a write", async || clients.kv.put(put()).await.is_ok()).await;
     }
-    let version = async |trio: &Trio, at: usize, serializable: bool| {
-        let found = trio.clients(at).await.kv.range(get(serializable)).await.ok()?.into_inner();
+    let version = async |trio: &Cluster, at: usize, serializable: bool| {
+        let found = trio[at].clients().await.kv.range(get(serializable)).await.ok()?.into_inner();
         found.kvs.first().map(|found| kv(found).version)
     };
     let written = until_some("the last member has all writes", async || version(&trio, 2, false).await).await;
     // `--force-new-cluster` is refused while a majority is running, because it would split the cluster.
-    trio.kill("c");
-    trio.spawn(2, &["--force-new-cluster"]);
-    trio.until("its exit", async |trio| trio.has_exited("c")).await;
-    assert!(trio.log("c").contains("a majority together with this one"), "{}", trio.log("c"));
-    trio.kill("a");
-    trio.kill("b");
+    trio[2].kill();
+    trio[2].spawn_with(&["--force-new-cluster"]);
+    until("its exit", async || trio[2].exited().is_some()).await;
+    assert!(trio[2].log().contains("a majority together with this one"), "{}", trio[2].log());
+    trio[0].kill();
+    trio[1].kill();
     // A second start with the flag changes nothing more.
     let mut forced = 0;
     for _ in 0..2 {
-        trio.kill("c");
-        trio.spawn(2, &["--force-new-cluster"]);
-        trio.until("an answer", async |trio| trio.answers(2).await).await;
+        trio[2].kill();
+        trio[2].spawn_with(&["--force-new-cluster"]);
+        trio[2].until_serving().await;
         let (now, members) = cluster_of(&trio, 2).await;
         assert!(now != before && members == 1 && (forced == 0 || forced == now), "{now:x}, {members} members");
         forced = now;
     }
     assert_eq!(version(&trio, 2, false).await, Some(written));
-    trio.clients(2).await.kv.put(put()).await.unwrap();
+    trio[2].clients().await.kv.put(put()).await.unwrap();
     // The two lost members are a majority of the old cluster, and stay in it.
     for at in [0, 1] {
-        trio.spawn(at, &[]);
+        trio[at].spawn();
     }
-    trio.until("an answer", async |trio| trio.answers(0).await).await;
+    trio[0].until_serving().await;
     assert_eq!((cluster_of(&trio, 0).await, cluster_of(&trio, 2).await), ((before, 3), (forced, 1)));
     assert_eq!(version(&trio, 0, true).await, Some(written));
 }

@@ -2,9 +2,10 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use harness::Process;
+use harness::outcome;
 use rustix::process::Signal;
 
 /// Builds a command that runs the binary in its own empty directory, without the environment variables of the test run.
@@ -16,15 +17,10 @@ fn quorate(dir: &Path, args: &[&str]) -> Command {
 
 fn run(args: &[&str]) -> (i32, String, String) {
     let dir = tempfile::tempdir().unwrap();
-    let result = outcome(quorate(dir.path(), args).output().unwrap());
+    let result = outcome(&mut quorate(dir.path(), args));
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
     assert!(left.is_empty(), "{args:?} left {left:?} behind");
     result
-}
-
-fn outcome(output: Output) -> (i32, String, String) {
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
 
 /// Starts a server on ports that the system picks, waits until it is ready, and returns its log lines so far.
@@ -86,7 +82,7 @@ fn invalid_config_exits_with_2_and_names_the_setting() {
         assert!(stderr.starts_with("quorate: ") && stderr.contains(culprit), "{args:?}: {stderr}");
     }
     let dir = tempfile::tempdir().unwrap();
-    let (code, _, stderr) = outcome(quorate(dir.path(), &[]).env("ETCD_MAX_TXN_OPS", "x").output().unwrap());
+    let (code, _, stderr) = outcome(quorate(dir.path(), &[]).env("ETCD_MAX_TXN_OPS", "x"));
     assert_eq!(code, 2);
     assert!(stderr.contains("ETCD_MAX_TXN_OPS"), "{stderr}");
 }
@@ -95,11 +91,11 @@ fn invalid_config_exits_with_2_and_names_the_setting() {
 fn failed_start_exits_with_1() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("taken"), "").unwrap();
-    let (code, _, stderr) = outcome(quorate(dir.path(), &["--data-dir=taken/data"]).output().unwrap());
+    let (code, _, stderr) = outcome(&mut quorate(dir.path(), &["--data-dir=taken/data"]));
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("\"level\":\"error\"") && stderr.contains("taken"), "{stderr}");
 
-    let (code, _, stderr) = outcome(quorate(dir.path(), &["--log-outputs=taken/log"]).output().unwrap());
+    let (code, _, stderr) = outcome(&mut quorate(dir.path(), &["--log-outputs=taken/log"]));
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("log-outputs") && stderr.contains("taken/log"), "{stderr}");
 }
@@ -223,7 +219,7 @@ fn error_log_level_suppresses_warnings() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("taken"), "").unwrap();
     let args = ["--data-dir=taken/data", "--log-level=error", "--log-format=console", "--memory-mlock"];
-    let (code, _, stderr) = outcome(quorate(dir.path(), &args).output().unwrap());
+    let (code, _, stderr) = outcome(&mut quorate(dir.path(), &args));
     assert_eq!((code, stderr.lines().count()), (1, 1), "{stderr}");
     assert!(stderr.contains("\terror\tquorate/main.rs:"), "{stderr}");
 }

@@ -9,11 +9,11 @@ use quorate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, Rang
 use quorate::testing::TestServer;
 use serde::{Deserialize, Serialize};
 
-use crate::{put, start_member, text, within, without_sockets};
+use crate::{put, single_member_config, start_member, text, within};
 
 #[tokio::test]
 async fn keys_can_be_borrowed() {
-    let (_dir, server) = start_member(without_sockets).await;
+    let (_dir, server) = start_member(single_member_config).await;
     let (client, name) = (server.client(), String::from("volumes/a"));
     let lease = client.lease_grant(0, 600).await.unwrap().id;
     client.key(&name).put_with_lease(&name[8..], lease).await.unwrap();
@@ -66,7 +66,7 @@ async fn watchers_are_streams() {
 
 #[tokio::test]
 async fn stream_of_a_stopped_member_ends() {
-    let (_dir, server) = start_member(without_sockets).await;
+    let (_dir, server) = start_member(single_member_config).await;
     let updates = server.client().list_then_watch("");
     server.shutdown().await.unwrap();
     assert!(matches!(within(updates.collect::<Vec<_>>()).await[..], [Err(Error::Stopped)]));

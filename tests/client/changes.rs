@@ -7,7 +7,7 @@ use quorate::testing::TestServer;
 use quorate::{Client, Error};
 use serde::{Deserialize, Serialize};
 
-use crate::{put, remote, start_member, text, within, without_sockets};
+use crate::{put, remote, single_member_config, start_member, text, within};
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Pool {
@@ -49,7 +49,7 @@ async fn check_mirror_changes(client: &Client) -> Changes<KeyValue> {
 
 #[tokio::test]
 async fn changes_of_a_members_mirror_end_with_the_member() {
-    let (_dir, server) = start_member(without_sockets).await;
+    let (_dir, server) = start_member(single_member_config).await;
     let mut changes = check_mirror_changes(&server.client().namespaced("tenant/")).await;
     server.shutdown().await.unwrap();
     assert!(matches!(within(changes.next()).await, Err(Error::Stopped)));

@@ -16,12 +16,12 @@ mod queues;
 use std::time::Duration;
 
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone};
+use harness::{Kind, Member};
 use quorate::client::RemoteOptions;
 use quorate::{Client, Server, Url};
 use tempfile::TempDir;
 
-use crate::{start_member, with_client_port, without_sockets};
+use crate::{single_member_config, start_member, with_client_port};
 
 /// Timeout for one case, generous enough for a busy machine. A case that exceeds it is stuck.
 const CASE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,7 +37,7 @@ pub struct Store {
 
 enum Held {
     Server(Server, TempDir),
-    Standalone(Box<Standalone>),
+    Member(Box<Member>),
 }
 
 pub fn remote_client(urls: &[String]) -> Client {
@@ -52,7 +52,7 @@ fn remote_client_with(urls: &[String], options: RemoteOptions) -> Client {
 impl Store {
     /// The server has no listener, so a client that tried to use a socket would fail.
     async fn in_process() -> Store {
-        let (dir, server) = start_member(without_sockets).await;
+        let (dir, server) = start_member(single_member_config).await;
         assert_eq!(server.client_addrs(), []);
         Store { client: server.client(), is_etcd: false, held: Held::Server(server, dir), pki: None }
     }
@@ -65,8 +65,8 @@ impl Store {
 
     async fn etcd() -> Store {
         let reference = harness::reference();
-        let process = Standalone::start(Kind::Etcd(reference.etcd), &[]).await;
-        Store { client: remote_client(&[process.url()]), is_etcd: true, held: Held::Standalone(Box::new(process)), pki: None }
+        let process = Member::start(Kind::Etcd(reference.etcd), &[]).await;
+        Store { client: remote_client(&[process.url()]), is_etcd: true, held: Held::Member(Box::new(process)), pki: None }
     }
 
     /// A member that requires client certificates.
@@ -80,10 +80,10 @@ impl Store {
     /// An etcd that requires client certificates and has users.
     async fn etcd_tls() -> Store {
         let (reference, pki) = (harness::reference(), Pki::new());
-        let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
+        let process = Member::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
         Users::of(&process).await.enable().await;
         let client = remote_client_with(&[process.tls_url()], pki.options().with_user("root", harness::users::ROOT_PASSWORD));
-        Store { client, is_etcd: true, held: Held::Standalone(Box::new(process)), pki: Some(pki) }
+        Store { client, is_etcd: true, held: Held::Member(Box::new(process)), pki: Some(pki) }
     }
 
     /// The URL at which additional clients can connect.
@@ -91,7 +91,7 @@ impl Store {
         assert!(self.pki.is_none(), "the URL alone is not enough: clients need certificates");
         match &self.held {
             Held::Server(server, _) => format!("http://{}", server.client_addrs()[0]),
-            Held::Standalone(process) => process.url(),
+            Held::Member(process) => process.url(),
         }
     }
 

@@ -15,9 +15,7 @@ use crate::{TIMEOUT, login, put, remote, until_mirrored, url, within};
 async fn etcdctl(endpoint: SocketAddr, args: &[&str]) -> Result<String, String> {
     let mut command = etcd_tools::etcdctl(endpoint);
     command.args(args);
-    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    tokio::task::spawn_blocking(move || harness::try_run(&mut command)).await.unwrap()
 }
 
 /// A single etcd member.
@@ -38,7 +36,7 @@ impl Etcd {
     }
 
     async fn start(&mut self) {
-        self.cluster[0].start();
+        self.cluster[0].spawn();
         eventually("etcd serves", TIMEOUT, async || remote(&[url(self.client)]).get("a").await).await;
     }
 

@@ -31,14 +31,14 @@ async fn mirrors_equal_the_store_while_members_are_killed_and_paused() {
                 sleep(outage).await;
                 // Compact, so that a mirror that has not yet reconnected to another member cannot resume its watch.
                 let _ = client.compact(audit.record().await).await;
-                cluster[victim].start();
+                cluster[victim].spawn();
             }
             1 => tokio::task::block_in_place(|| cluster[victim].process().while_paused(|| std::thread::sleep(outage))),
             _ => {
-                cluster.all().into_iter().for_each(|member| cluster[member].kill());
+                cluster.iter_mut().for_each(harness::Member::kill);
                 sleep(outage).await;
                 assert!(mirrors.iter().all(|mirror| mirror.list(PREFIXES[0]).is_ok()));
-                cluster.all().into_iter().for_each(|member| cluster[member].start());
+                cluster.iter_mut().for_each(harness::Member::spawn);
             }
         }
         cluster.wait_until_ready().await;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use harness::build::{IntoOp, delete, everything, put, range, txn, watch};
+use harness::build::{delete, everything, put, range, txn, watch};
 use harness::{http1, until, until_some};
 use quorate::client::{EventKind, WatchMessage};
 use quorate::proto::EncodedKv;
@@ -14,7 +14,7 @@ use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::etcdserverpb::*;
 use quorate::{ApplyError, Config, Error, Server};
 
-use crate::{channel, start_member, url, with_client_port, without_sockets};
+use crate::{channel, single_member_config, start_member, url, with_client_port};
 
 /// The number of retries when binding a released port, which another process may hold briefly.
 const BIND_TRIES: u32 = 600;
@@ -99,7 +99,7 @@ async fn txn_is_atomic() {
     let create = TxnRequest::new().when(Compare::version_is("a", 0)).then(put("a", "1")).then(put("b", "1"));
     assert!(client.txn(create.clone()).await.unwrap().succeeded);
     assert!(!client.txn(create).await.unwrap().succeeded);
-    let twice = txn([put("c", "1").op(), put("c", "2").op()]);
+    let twice = txn([put("c", "1").into(), put("c", "2").into()]);
     assert!(matches!(client.txn(twice).await, Err(Error::Apply(ApplyError::DuplicateKey))));
     assert_eq!(client.revision(), 2);
     server.shutdown().await.unwrap();
@@ -264,7 +264,7 @@ impl<'a> Counts<'a> {
 #[ignore = "slow"]
 async fn operations_are_counted_as_etcd_counts_them() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = without_sockets(dir.path());
+    let mut config = single_member_config(dir.path());
     // On a busy machine any entry may be slow to apply, which would increment the slow-apply counter.
     config.warning_apply_duration = Duration::from_secs(3600);
     let server = Server::start(config).await.unwrap();
@@ -296,7 +296,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
     counts.changes();
     let modified_after = |revision| Compare::mod_revision_is("a", revision).with_result(CompareResult::Greater);
     let (yes, no) = (|| modified_after(0), || modified_after(1000));
-    let (put_op, get_op, delete_op) = (|key, value| put(key, value).op(), |key| range(key, "").op(), |key| delete(key, "").op());
+    let (put_op, get_op, delete_op) = (|key, value| put(key, value).into(), |key| range(key, "").into(), |key| delete(key, "").into());
     let txns: [(Vec<Compare>, Vec<RequestOp>, Vec<RequestOp>, &str); 13] = [
         (vec![], vec![put_op("a", "1")], vec![], "puts+1 put bytes+2"),
         (vec![], vec![put_op("a", "1"), put_op("b", "1")], vec![], "puts+2 txns+1 put bytes+4"),

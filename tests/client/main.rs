@@ -28,6 +28,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::eventually;
+use harness::in_process::single_member_config;
 use quorate::client::{Endpoints, Mirror, RemoteOptions};
 use quorate::proto::KeyValue;
 use quorate::{Client, Config, Server, Url};
@@ -53,14 +54,9 @@ fn login(endpoints: impl Into<Endpoints>, name: &str) -> Client {
     Client::remote(endpoints, RemoteOptions::default().with_user(name, name)).unwrap()
 }
 
-/// The configuration of a member that listens on no socket.
-fn without_sockets(dir: &Path) -> Config {
-    Config::default().with_data_dir(dir).without_listeners()
-}
-
 /// The configuration of a member with a client port that the system picks, and no peer port.
 fn with_client_port(dir: &Path) -> Config {
-    without_sockets(dir).with_listen_client_urls([url(([127, 0, 0, 1], 0).into())])
+    single_member_config(dir).with_listen_client_urls([url(([127, 0, 0, 1], 0).into())])
 }
 
 /// Starts a member in a new directory. The directory comes first, so that a binding drops it after the member.

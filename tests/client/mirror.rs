@@ -12,7 +12,7 @@ use quorate::testing::{TestNodes, TestServer};
 use quorate::{Client, Error, ErrorKind};
 
 use crate::admin::cluster_with_alice;
-use crate::{TIMEOUT, put, remote, start_member, text, until_mirrored, with_client_port, within, without_sockets};
+use crate::{TIMEOUT, put, remote, single_member_config, start_member, text, until_mirrored, with_client_port, within};
 
 #[tokio::test]
 async fn mirror_follows_its_prefix_and_outlives_the_server() {
@@ -41,7 +41,7 @@ async fn mirror_follows_its_prefix_and_outlives_the_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn view_keeps_its_revision_during_writes_and_compaction() {
-    let (_dir, server) = start_member(without_sockets).await;
+    let (_dir, server) = start_member(single_member_config).await;
     let client = server.client();
     put(&client, "a", "old").await;
     let mirror = client.mirror("").await.unwrap();
@@ -169,7 +169,7 @@ async fn page_that_takes_longer_than_the_timeout_arrives() {
     put(&server.client(), "a/1", &"x".repeat(1 << 20)).await;
     let gate = Gate::new(server.client_addrs()[0]).await;
     // At least 16 reads, and so more than the 2 s after which a silent member is left.
-    gate.set_pause(Duration::from_millis(150));
+    gate.change(0, |[_, responses]| responses.pause = Duration::from_millis(150));
     let client = Client::remote(gate.url(), RemoteOptions::default().with_request_timeout(Duration::from_secs(4))).unwrap();
     assert_eq!(client.list("a/").await.unwrap().kvs.len(), 1);
 }

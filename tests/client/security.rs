@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use harness::certificates::{Ca, replace};
 use harness::gate::Gate;
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone, eventually};
+use harness::{Kind, Member, eventually};
 use quorate::client::{RemoteOptions, Secret, TlsFiles, WatchMessage};
 use quorate::proto::etcdserverpb::WatchCreateRequest;
 use quorate::{ApplyError, Client, Error, ErrorKind, Server};
@@ -27,11 +27,7 @@ fn client(url: &str, options: RemoteOptions) -> Client {
 
 /// Writes a key, retrying on timeouts, because a busy machine may exceed the request timeout.
 async fn put(client: &Client, key: &'static str, value: &'static str) {
-    let began = Instant::now();
-    while let Err(err) = client.put(key, value).await {
-        let is_retryable = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
-        assert!(is_retryable && began.elapsed() < TIMEOUT, "{err}");
-    }
+    harness::in_process::insist_remotely(key, || client.put(key, value)).await;
 }
 
 /// Asserts that a write fails without having been applied, and that the error contains one of the `wanted` strings. Retries, because on a
@@ -102,7 +98,7 @@ async fn untrusted_peers_are_refused_with_reason() {
 async fn untrusted_peers_are_refused_with_reason_on_etcd() {
     let reference = harness::reference();
     let pki = Pki::new();
-    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
+    let process = Member::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
     let known = client(&process.tls_url(), pki.options());
     known.put("a", "1").await.unwrap();
     check_untrusted_peers(&process.tls_url(), &pki).await;
@@ -191,7 +187,7 @@ fn user(pki: &Pki, name: &str, password: &str) -> RemoteOptions {
 async fn user_logs_in_and_refreshes_token() {
     let reference = harness::reference();
     let pki = Pki::new();
-    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
+    let process = Member::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
     let (url, mut users) = (process.tls_url(), Users::of(&process).await);
     // Authentication is not enabled yet, so a client needs no valid user.
     let early = client(&url, user(&pki, "storage", "hunter2"));

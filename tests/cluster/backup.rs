@@ -3,15 +3,15 @@
 //! `QUORATE_BACKUP_ROUNDS` sets the number of rounds of backup, kill and restore (default 3).
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use harness::in_process::{member_config, single_member_config, start_all, stop_all};
+use harness::in_process::{insist_remotely, member_config, single_member_config, start_all, stop_all};
+use harness::load::Load;
 use harness::ports::free_port;
-use harness::trio::url;
-use harness::{Kind, Standalone, TIMEOUT, build, disk, until};
+use harness::ports::url;
+use harness::{Kind, Member, build, disk, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, restore};
 use quorate::client::WatchMessage;
 use quorate::config::ClusterState;
@@ -26,11 +26,7 @@ const BUMP: u64 = 1_000_000;
 
 /// Puts a key, retrying on timeouts, because on a busy disk a put may exceed the request timeout.
 async fn put(client: &Client, key: String, value: Vec<u8>) {
-    let began = Instant::now();
-    while let Err(err) = client.put(key.clone(), value.clone()).await {
-        let is_retryable = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
-        assert!(is_retryable && began.elapsed() < TIMEOUT, "{key}: {err}");
-    }
+    insist_remotely(&key, || client.put(key.clone(), value.clone())).await;
 }
 
 fn options(dir: &Path, bump: u64) -> RestoreOptions {
@@ -49,62 +45,7 @@ fn content(answer: RangeResponse) -> Vec<quorate::proto::KeyValue> {
     answer.kvs.iter().map(|kv| kv.decode().unwrap()).collect()
 }
 
-/// Clients that write as fast as they can until they are stopped.
-struct Load {
-    stop: Arc<AtomicBool>,
-    /// The newest acknowledged revision, and the number of acknowledged writes.
-    revision: Arc<AtomicI64>,
-    writes: Arc<AtomicU64>,
-    tasks: Vec<tokio::task::JoinHandle<()>>,
-}
-
-impl Load {
-    fn start(client: &Client, writers: u64) -> Load {
-        let load = Load { stop: Arc::default(), revision: Arc::default(), writes: Arc::default(), tasks: Vec::new() };
-        let tasks = (0..writers).map(|writer| {
-            let (client, stop, revision, writes) = (client.clone(), load.stop.clone(), load.revision.clone(), load.writes.clone());
-            tokio::spawn(async move {
-                let lease = client.lease_grant(0, 3600).await.map_or(0, |lease| lease.id);
-                for count in writer.. {
-                    if stop.load(Ordering::Relaxed) {
-                        return;
-                    }
-                    let key = format!("k/{:03}", count * 7919 % 211);
-                    let header = if count % 9 == 8 {
-                        client.delete_with(build::delete(&key, "")).await.map(|answer| answer.header)
-                    } else {
-                        let value = vec![b'a' + (count % 26) as u8; 50 + (count as usize * 37) % 3000];
-                        let lease = if count % 5 == 0 { lease } else { 0 };
-                        let request = PutRequest { key: key.into(), value: value.into(), lease, ..Default::default() };
-                        client.put_with(request).await.map(|answer| answer.header)
-                    };
-                    let Ok(Some(header)) = header else {
-                        // The member is too busy, or was killed.
-                        tokio::time::sleep(Duration::from_millis(50)).await;
-                        continue;
-                    };
-                    revision.fetch_max(header.revision, Ordering::SeqCst);
-                    writes.fetch_add(1, Ordering::SeqCst);
-                }
-            })
-        });
-        let tasks = tasks.collect();
-        Load { tasks, ..load }
-    }
-
-    fn writes(&self) -> u64 {
-        self.writes.load(Ordering::SeqCst)
-    }
-
-    async fn end(self) {
-        self.stop.store(true, Ordering::Relaxed);
-        for task in self.tasks {
-            task.await.unwrap();
-        }
-    }
-}
-
-fn remote(member: &Standalone) -> Client {
+fn remote(member: &Member) -> Client {
     Client::remote(vec![member.url().parse().unwrap()], Default::default()).unwrap()
 }
 
@@ -117,7 +58,7 @@ fn subject() -> Kind {
 #[ignore = "slow"]
 async fn restored_data_matches_backup() {
     let rounds = harness::setting("QUORATE_BACKUP_ROUNDS").unwrap_or(3);
-    let mut member = Standalone::start(subject(), &[]).await;
+    let mut member = Member::start(subject(), &[]).await;
     let home = tempfile::tempdir().unwrap();
     let (mut writes, mut bytes, mut keys, mut interrupted, mut bumped) = (0, 0, 0, 0, 0);
     for round in 0..rounds {
@@ -126,9 +67,9 @@ async fn restored_data_matches_backup() {
         let mut config = BackupConfig::new(&dir);
         config.keep = 2;
         let backups = Arc::new(Backups::of(client.clone(), config).unwrap());
-        let load = Load::start(&client, 4);
+        let load = Load::start(&client, "k", 4, Duration::ZERO);
         until("the load", async || load.writes() >= 100).await;
-        let acknowledged = load.revision.load(Ordering::SeqCst);
+        let acknowledged = load.revision();
         let made = backups.back_up().await.unwrap();
         assert!(made.revision >= acknowledged, "round {round}: revision {} of {acknowledged}", made.revision);
         let seen = load.writes();
@@ -144,7 +85,7 @@ async fn restored_data_matches_backup() {
         };
         member.kill();
         writes += load.writes();
-        load.end().await;
+        load.stop().await;
         if let Some(another) = another {
             match another.await.unwrap() {
                 Ok(later) => assert!(later.revision >= made.revision),
@@ -302,8 +243,7 @@ async fn full_disk_fails_only_the_backup() {
 }
 
 fn quorate(args: &[&str]) -> (i32, String, String) {
-    let Output { status, stdout, stderr } = Command::new(harness::binary()).args(args).env_clear().stdin(Stdio::null()).output().unwrap();
-    (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+    harness::outcome(Command::new(harness::binary()).args(args).env_clear())
 }
 
 /// A file from `etcdctl snapshot save` is restored with its history, leases, users and roles. A damaged file is an error.
@@ -311,16 +251,16 @@ fn quorate(args: &[&str]) -> (i32, String, String) {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn etcd_snapshot_is_restored() {
     let reference = harness::reference();
-    let etcd = Standalone::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
+    let etcd = Member::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("etcd.db");
     let client = remote(&etcd);
-    let load = Load::start(&client, 8);
+    let load = Load::start(&client, "k", 8, Duration::ZERO);
     until("the load", async || load.writes() >= 2000).await;
-    let compacted = load.revision.load(Ordering::SeqCst);
+    let compacted = load.revision();
     client.compact(compacted).await.unwrap();
     until("the load after the compaction", async || load.writes() >= 3000).await;
-    load.end().await;
+    load.stop().await;
     client.put_with(PutRequest { key: "large".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() }).await.unwrap();
     let revision = client.range(all(0)).await.unwrap().header.unwrap().revision;
     let revisions = [compacted, (compacted + revision) / 2, revision];
@@ -330,10 +270,7 @@ async fn etcd_snapshot_is_restored() {
     }
     let (hash, leases) = (client.hash_kv(revision).await.unwrap(), client.leases().await.unwrap());
 
-    let etcdctl = |args: &str| {
-        let run = Command::new(&reference.etcdctl).args(["--endpoints", &etcd.url()]).args(args.split(' ')).output().unwrap();
-        assert!(run.status.success(), "{args}: {}", String::from_utf8_lossy(&run.stderr));
-    };
+    let etcdctl = |args: &str| harness::run(harness::etcd_tools::etcdctl(etcd.url()).args(args.split(' ')));
     for args in [
         "user add root:secret",
         "user grant-role root root",
@@ -380,8 +317,7 @@ async fn etcd_snapshot_is_restored() {
     // An etcd that was restored with a bump has no key at its current revision.
     let bumped = home.path().join("bumped.etcd");
     let args = ["snapshot", "restore", file.to_str().unwrap(), "--bump-revision=1000", "--mark-compacted", "--data-dir"];
-    let run = Command::new(&reference.etcdutl).args(args).arg(&bumped).output().unwrap();
-    assert!(run.status.success(), "{}", String::from_utf8_lossy(&run.stderr));
+    harness::run(Command::new(&reference.etcdutl).args(args).arg(&bumped));
     let again = home.path().join("again.db");
     std::fs::write(&again, with_sum(std::fs::read(bumped.join("member/snap/db")).unwrap())).unwrap();
     let restored = restore(&again, &options(&home.path().join("again"), 0)).unwrap();
@@ -416,7 +352,7 @@ async fn etcd_snapshot_is_restored() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cli_saves_lists_and_restores() {
-    let mut member = Standalone::start(subject(), &[]).await;
+    let mut member = Member::start(subject(), &[]).await;
     remote(&member).put("a", "1").await.unwrap();
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("backups");

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use harness::build::{self, IntoOp};
+use harness::build;
 use harness::in_process::{config, insist, member_config, ports, put, single_member_config, start_all, stop_all};
 use harness::{until, until_within};
 use quorate::proto::etcdserverpb::response_op::Response;
@@ -41,7 +41,7 @@ async fn forwarded_commands_are_validated() {
         None,
         Some(Op::Put(PutRequest::default())),
         Some(Op::DeleteRange(DeleteRangeRequest::default())),
-        Some(Op::Txn(build::txn(vec![build::range("key", "").op(); 1000]))),
+        Some(Op::Txn(build::txn(vec![build::range("key", "").into(); 1000]))),
         Some(Op::Put(PutRequest { key: "other".into(), value: "fine".into(), ..Default::default() })),
     ];
     let commands = commands.map(|op| Command { id: 0, op, ..Command::default() }).to_vec();
@@ -167,7 +167,7 @@ async fn batched_requests_get_their_own_results() {
                     assert!(before.is_none_or(|before| before.decode().unwrap().key == key));
                 }
                 _ => {
-                    let done = client.txn(build::txn([put.op(), build::range(&key, "").op()])).await.unwrap();
+                    let done = client.txn(build::txn([put.into(), build::range(&key, "").into()])).await.unwrap();
                     let Some(Response::ResponseRange(read)) = &done.responses[1].response else { panic!("{done:?}") };
                     assert_eq!(read.kvs[0].decode().unwrap().value, value);
                 }

@@ -2,15 +2,11 @@
 
 use std::path::Path;
 
-use harness::trio::url;
+pub use harness::in_process::channel;
+use harness::ports::url;
 use quorate::Server;
 use quorate::proto::peer::peer_client::PeerClient;
 use tonic::transport::Channel;
-
-/// A channel to the member's client port. It connects with the first request.
-pub fn channel(server: &Server) -> Channel {
-    Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
-}
 
 pub async fn connect_peer(port: u16) -> PeerClient<Channel> {
     PeerClient::new(Channel::from_shared(url(port)).unwrap().connect().await.unwrap())

@@ -6,7 +6,7 @@ use harness::TIMEOUT;
 use harness::in_process::{config, ports, put, start_all, stop_all};
 use harness::nodes::get;
 use harness::ports::free_port;
-use harness::trio::url;
+use harness::ports::url;
 use quorate::Server;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use harness::in_process::{insist, ports, single_member_config, start_all, stop_all};
 use harness::ports::free_port;
-use harness::trio::url;
+use harness::ports::url;
 use harness::{build, in_process, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::etcd_tools::etcdctl;
 use harness::in_process::{member_config, put};
 use harness::nodes::get;
 use harness::ports::free_port;
-use harness::trio::url;
+use harness::ports::url;
 use harness::{TIMEOUT, http1, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -600,15 +601,10 @@ async fn etcdctl_sees_and_changes_the_whole_cluster() {
     let at = |member: &TestMember| format!("http://{}", member.server.client_addrs()[0]);
     // Returns whether the command succeeded, its stdout and its stderr.
     let run = |member: &TestMember, words: &str| {
-        let out = harness::etcd_tools::etcdctl(at(member)).args(words.split(' ')).output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        (out.status.success(), text(&out.stdout), text(&out.stderr))
+        let (code, stdout, stderr) = harness::outcome(etcdctl(at(member)).args(words.split(' ')));
+        (code == 0, stdout, stderr)
     };
-    let works = |member: &TestMember, words: &str| {
-        let (success, stdout, stderr) = run(member, words);
-        assert!(success, "{words}: {stdout}{stderr}");
-        stdout
-    };
+    let works = |member: &TestMember, words: &str| harness::run(etcdctl(at(member)).args(words.split(' ')));
     put(&members[0].client(), "key", "value").await;
 
     let listed = works(&members[(leader(&members).await + 1) % 3], "member list");

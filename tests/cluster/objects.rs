@@ -1,7 +1,7 @@
 //! Backups in an object store: creating, listing, deleting and restoring them, and their behaviour when the store fails.
 
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::bucket::{Fault, SECRET, Store};
@@ -9,7 +9,7 @@ use harness::{ports, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, StoreOptions, restore};
 use quorate::embed::{Access, EmbedConfig, Node};
 use quorate::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use quorate::{Client, Config, Error, ErrorKind, Server};
+use quorate::{Client, Config, Error, Server};
 
 /// Time limit of every wait; a test that exceeds it fails.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,11 +31,7 @@ async fn unlocked<T>(mut act: impl AsyncFnMut() -> Result<T, Error>) -> T {
 
 /// Creates a key, retrying on timeouts, because on a busy disk the request may exceed its timeout. Only one attempt creates a revision.
 async fn create(client: &Client, key: String, value: Vec<u8>) {
-    let began = Instant::now();
-    while let Err(err) = client.create(key.clone(), value.clone()).await {
-        let is_late = err.kind() == ErrorKind::OutcomeUnknown || err.kind().nothing_was_done();
-        assert!(is_late && began.elapsed() < TIMEOUT, "{key}: {err}");
-    }
+    harness::in_process::insist_remotely(&key, || client.create(key.clone(), value.clone())).await;
 }
 
 /// Starts a single member in this process. With `is_large`, the member has enough data that a backup needs a multipart upload.
@@ -285,12 +281,9 @@ async fn shutdown_during_an_upload_leaves_no_parts() {
 
 fn quorate(store: &Store, args: &[&str]) -> (i32, String, String) {
     let mut binary = Command::new(harness::binary());
-    binary.args(args).env_clear().stdin(Stdio::null());
-    for (name, value) in store.options() {
-        binary.env(name.to_ascii_uppercase(), value);
-    }
-    let Output { status, stdout, stderr } = binary.output().unwrap();
-    (status.code().unwrap(), String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap())
+    harness::outcome(
+        binary.args(args).env_clear().envs(store.options().into_iter().map(|(name, value)| (name.to_ascii_uppercase(), value))),
+    )
 }
 
 /// Runs the binary as from a shell, configured by the object store's own environment variables.

@@ -6,11 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use harness::Cluster;
 use harness::in_process::single_member_config;
 use harness::pb::{HashKvRequest, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest};
 use harness::ports::free_port;
-use harness::trio::{NAMES, Trio, url};
-use harness::{Kind, Standalone, nodes};
+use harness::until;
+use harness::{Kind, Member, nodes};
 use quorate::backup::{BUMP_REVISION, InspectOptions, RestoreOptions, inspect, restore};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::{Error, Server};
@@ -36,10 +37,7 @@ fn saved(data_dir: &Path) -> PathBuf {
 
 /// A checksum of each file below a directory.
 fn checksums(dir: &Path) -> BTreeMap<PathBuf, u32> {
-    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    paths
-        .flat_map(|path| if path.is_dir() { checksums(&path) } else { [(path.clone(), crc32c::crc32c(&fs::read(path).unwrap()))].into() })
-        .collect()
+    harness::disk::files_below(dir).into_iter().map(|path| (path.clone(), crc32c::crc32c(&fs::read(path).unwrap()))).collect()
 }
 
 /// Flips a bit in every occurrence of `text` in a file.
@@ -138,8 +136,8 @@ fn numbered(number: usize) -> PutRequest {
 
 #[tokio::test]
 async fn state_is_recoverable_without_log_and_identity() {
-    let mut member = Standalone::start(Kind::Quorate(harness::binary()), &[]).await;
-    let (data, mut kv) = (member.data_dir(), member.clients().await.kv);
+    let mut member = Member::start(Kind::Quorate(harness::binary()), &[]).await;
+    let (data, mut kv) = (member.data_dir().to_owned(), member.clients().await.kv);
     kv.put(PutRequest { key: "visits".into(), value: "a rare text".into(), ..Default::default() }).await.unwrap();
     assert!(matches!(inspect(&InspectOptions::new(&data)), Err(Error::Locked { .. })));
     member.stop().await;
@@ -160,15 +158,15 @@ async fn state_is_recoverable_without_log_and_identity() {
 /// In a cluster of three, members keep their whole log for a while.
 #[tokio::test]
 async fn log_is_recoverable_without_state_up_to_the_damage() {
-    let mut trio = Trio::start(Kind::Quorate(harness::binary())).await;
-    // With the third member down, no write is acknowledged before `a` has it on disk.
-    trio.kill("c");
-    let mut kv = trio.clients(0).await.kv;
+    let mut trio = Cluster::launch(Kind::Quorate(harness::binary())).await;
+    // With the third member down, no write is acknowledged before m0 has it on disk.
+    trio[2].kill();
+    let mut kv = trio[0].clients().await.kv;
     for number in 0..40 {
-        trio.until("a write", async |_| kv.put(numbered(number)).await.is_ok()).await;
+        until("a write", async || kv.put(numbered(number)).await.is_ok()).await;
     }
-    trio.kill("a");
-    let data = trio.data_dir("a");
+    trio[0].kill();
+    let data = trio[0].data_dir().to_owned();
     fs::remove_dir_all(data.join("member/state")).unwrap();
     let found = report(&data);
     assert!(found["state"].is_null() && found["complete"] == true && found["recoverable"]["keys"] == 40, "{found}");
@@ -184,20 +182,19 @@ async fn log_is_recoverable_without_state_up_to_the_damage() {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn recovers_from_losing_two_of_three() {
     const WRITES: usize = 200;
-    let reference = harness::reference();
-    let mut trio = Trio::start(Kind::Quorate(harness::binary())).await;
-    let (mut kv, mut revision) = (trio.clients(2).await.kv, 0);
+    let mut trio = Cluster::launch(Kind::Quorate(harness::binary())).await;
+    let (mut kv, mut revision) = (trio[2].clients().await.kv, 0);
     for number in 0..WRITES {
         let mut put = async || kv.put(numbered(number)).await.map(|put| revision = put.into_inner().header.unwrap().revision);
-        trio.until("a write", async |_| put().await.is_ok()).await;
+        until("a write", async || put().await.is_ok()).await;
     }
-    trio.until("an answer", async |trio| trio.answers(2).await).await;
-    trio.kill("a");
-    trio.kill("b");
+    trio[2].until_serving().await;
+    trio[0].kill();
+    trio[1].kill();
     // Reads the cluster's id and size, and the hash of the acknowledged writes, from a member's local state. Also asserts that the member
     // has all of those writes.
-    let view = async |trio: &Trio, at: usize| {
-        let mut clients = trio.clients(at).await;
+    let view = async |trio: &Cluster, at: usize| {
+        let mut clients = trio[at].clients().await;
         let list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
         let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), serializable: true, revision, ..Default::default() };
         assert_eq!(clients.kv.range(all).await.unwrap().into_inner().kvs.len(), WRITES);
@@ -205,38 +202,37 @@ async fn recovers_from_losing_two_of_three() {
         (list.header.unwrap().cluster_id, list.members.len(), hash)
     };
     let (old, _, hash) = view(&trio, 2).await;
-    let file = trio.data_dir("snapshot.db");
-    let save = Command::new(&reference.etcdctl).args(["--endpoints", &trio.url(2), "snapshot", "save"]).arg(&file).output().unwrap();
-    assert!(save.status.success(), "{save:?}");
-    trio.kill("c");
+    let file = trio.path("snapshot.db");
+    harness::run(harness::etcd_tools::etcdctl(trio[2].url()).args(["snapshot", "save"]).arg(&file));
+    trio[2].kill();
     // An old member that restarts gets no quorum from the new members at its former peers' addresses, and does not disturb them.
-    let old_member_is_refused = async |trio: &mut Trio| {
-        let seen = trio.log("a").len();
-        trio.spawn(0, &[]);
-        trio.until("a refusal", async |trio| trio.log("a")[seen..].contains("belongs to cluster")).await;
-        assert!(!trio.answers(0).await);
-        trio.until("a write", async |trio| trio.clients(2).await.kv.put(numbered(0)).await.is_ok()).await;
-        trio.kill("a");
+    let old_member_is_refused = async |trio: &mut Cluster| {
+        trio[0].spawn();
+        until("a refusal", async || trio[0].recent_log().contains("belongs to cluster")).await;
+        assert!(!trio[0].serves().await);
+        until("a write", async || trio[2].clients().await.kv.put(numbered(0)).await.is_ok()).await;
+        trio[0].kill();
     };
 
-    for (at, name) in NAMES.into_iter().enumerate() {
-        let mut options = RestoreOptions::new(trio.data_dir(&format!("new-{name}")));
-        options.initial_cluster = (0..3).map(|at| format!("{}={}", NAMES[at], url(trio.peer_ports[at]))).collect::<Vec<_>>().join(",");
-        (options.name, options.bump_revision, options.mark_compacted) = (name.into(), 0, false);
+    for at in 0..3 {
+        let name = trio[at].name.clone();
+        let mut options = RestoreOptions::new(trio.path(&format!("new-{name}")));
+        options.initial_cluster = trio.iter().map(|member| format!("{}={}", member.name, member.peer_url())).collect::<Vec<_>>().join(",");
+        (options.name, options.bump_revision, options.mark_compacted) = (name, 0, false);
         restore(&file, &options).unwrap();
-        trio.spawn(at, &["--data-dir", options.data_dir.to_str().unwrap()]);
+        trio[at].spawn_with(&["--data-dir", options.data_dir.to_str().unwrap()]);
     }
     for at in 0..3 {
-        trio.until("an answer", async |trio| trio.answers(at).await).await;
+        trio[at].until_serving().await;
         assert!(matches!(view(&trio, at).await, (id, 3, same) if id != old && same == hash));
     }
-    trio.kill("a");
+    trio[0].kill();
     old_member_is_refused(&mut trio).await;
-    trio.kill("b");
-    trio.kill("c");
+    trio[1].kill();
+    trio[2].kill();
 
-    trio.spawn(2, &["--force-new-cluster"]);
-    trio.until("an answer", async |trio| trio.answers(2).await).await;
+    trio[2].spawn_with(&["--force-new-cluster"]);
+    trio[2].until_serving().await;
     old_member_is_refused(&mut trio).await;
     assert!(matches!(view(&trio, 2).await, (id, 1, same) if id != old && same == hash));
 }
@@ -246,20 +242,20 @@ async fn recovers_from_losing_two_of_three() {
 async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
     const WRITERS: usize = 8;
     const WRITES: usize = 300;
-    let mut trio = Trio::start(Kind::Quorate(harness::binary())).await;
-    // With the second member down, no write is acknowledged before `c` has it on disk.
-    trio.kill("b");
+    let mut trio = Cluster::launch(Kind::Quorate(harness::binary())).await;
+    // With the second member down, no write is acknowledged before m2 has it on disk.
+    trio[1].kill();
     // A leader applies a write before it acknowledges it, so the survivor has to be a follower.
-    trio.until("`a` as the leader", async |trio| {
-        let (target_id, leader) = trio.leader(0).await;
+    until("m0 as the leader", async || {
+        let (target_id, leader) = trio[0].ids().await;
         if leader != target_id {
-            // This request is refused unless `c` is the leader.
-            let _ = trio.clients(2).await.maintenance.move_leader(MoveLeaderRequest { target_id }).await;
+            // This request is refused unless m2 is the leader.
+            let _ = trio[2].clients().await.maintenance.move_leader(MoveLeaderRequest { target_id }).await;
         }
         leader == target_id
     })
     .await;
-    let (kv, acknowledged, is_killed) = (trio.clients(0).await.kv, RefCell::new(Vec::<usize>::new()), Cell::new(false));
+    let (kv, acknowledged, is_killed) = (trio[0].clients().await.kv, RefCell::new(Vec::<usize>::new()), Cell::new(false));
     let writers = (0..WRITERS).map(|first| {
         let (mut kv, acknowledged, is_killed) = (kv.clone(), &acknowledged, &is_killed);
         async move {
@@ -271,28 +267,28 @@ async fn survivor_keeps_every_write_when_two_are_lost_under_load() {
         }
     });
     let kill = async {
-        trio.until("the load", async |_| acknowledged.borrow().len() >= WRITES).await;
-        trio.kill("a");
+        until("the load", async || acknowledged.borrow().len() >= WRITES).await;
+        trio[0].kill();
         is_killed.set(true);
     };
     futures_util::future::join(futures_util::future::join_all(writers), kill).await;
-    trio.kill("c");
+    trio[2].kill();
 
-    let mut options = RestoreOptions::new(trio.data_dir("new-c"));
-    (options.name, options.initial_cluster) = ("c".into(), format!("c={}", url(trio.peer_ports[2])));
-    restore(saved(&trio.data_dir("c")), &options).unwrap();
+    let mut options = RestoreOptions::new(trio.path("new-c"));
+    (options.name, options.initial_cluster) = ("m2".into(), format!("m2={}", trio[2].peer_url()));
+    restore(saved(trio[2].data_dir()), &options).unwrap();
     let restored = vec!["--data-dir", options.data_dir.to_str().unwrap(), "--initial-cluster", options.initial_cluster.as_str()];
     let acknowledged = acknowledged.take();
     for flags in [restored, vec!["--force-new-cluster"]] {
-        trio.spawn(2, &flags);
-        trio.until("an answer", async |trio| trio.answers(2).await).await;
+        trio[2].spawn_with(&flags);
+        trio[2].until_serving().await;
         let all = RangeRequest { key: "key/".into(), range_end: "key0".into(), ..Default::default() };
-        let pairs = trio.clients(2).await.kv.range(all).await.unwrap().into_inner().kvs;
+        let pairs = trio[2].clients().await.kv.range(all).await.unwrap().into_inner().kvs;
         let found: BTreeMap<_, _> = pairs.iter().map(harness::pb::kv).map(|pair| (pair.key, pair.value)).collect();
         for put in acknowledged.iter().copied().map(numbered) {
             assert_eq!(found.get(&put.key), Some(&put.value), "{flags:?}");
         }
-        trio.kill("c");
+        trio[2].kill();
     }
 }
 

@@ -347,11 +347,7 @@ async fn etcdctl_over_tls() {
     let (cert, key) = pki.ca.sign("root", &[]).write(pki.dir.path(), "client");
     let (cacert, cert, key) = (pki.ca_file.display().to_string(), cert.display().to_string(), key.display().to_string());
     let run = |with: &[&str], words: &str| {
-        let mut command = std::process::Command::new(&etcdctl);
-        command.args(["--endpoints", &url]).args(with).args(words.split(' '));
-        let out = command.output().unwrap();
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        (out.status.success(), text(&out.stdout), text(&out.stderr))
+        harness::outcome(std::process::Command::new(&etcdctl).args(["--endpoints", &url]).args(with).args(words.split(' ')))
     };
     let known = ["--cacert", &cacert, "--cert", &cert, "--key", &key, "--dial-timeout=60s", "--command-timeout=60s"];
     let began = Instant::now();
@@ -368,7 +364,7 @@ async fn etcdctl_over_tls() {
     assert!((out + &err).contains("is healthy"));
     assert!(run(&known, "member list").1.contains(&url));
     let short_timeouts = ["--dial-timeout=2s", "--command-timeout=5s"];
-    assert!(!run(&[&["--cacert", &cacert][..], &short_timeouts].concat(), "get greeting").0, "without a certificate");
-    assert!(!run(&short_timeouts, "get greeting").0, "without the CA");
+    assert_ne!(run(&[&["--cacert", &cacert][..], &short_timeouts].concat(), "get greeting").0, 0, "without a certificate");
+    assert_ne!(run(&short_timeouts, "get greeting").0, 0, "without the CA");
     server.shutdown().await.unwrap();
 }

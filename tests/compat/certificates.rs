@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use harness::etcd_tools::etcdctl;
-use harness::ports::free_port;
-use harness::{Process, eventually, free_addresses, read_log};
+use harness::{Kind, Member, Process, eventually};
 use quorate::client::{Client, RemoteOptions};
 use rcgen::{KeyPair, SigningKey};
 use rustls::pki_types::pem::PemObject;
@@ -29,37 +28,30 @@ const READY: [&str; 2] = ["ready to serve client requests", "serving client traf
 /// A member that serves clients over TLS.
 struct Server {
     url: String,
-    process: Process,
-    dir: tempfile::TempDir,
+    member: Member,
 }
 
 impl Server {
     /// Returns `None` if the program refuses to start.
     async fn start(binary: &Path, own: &Issued, flags: &[String]) -> Option<Server> {
-        let (dir, peer) = (tempfile::tempdir().unwrap(), format!("http://{}", free_addresses(1)[0]));
-        let url = format!("https://127.0.0.1:{}", free_port());
-        let mut args = vec![format!("--data-dir={}", dir.path().join("data").display()), format!("--initial-cluster=default={peer}")];
-        args.extend(["listen-client-urls", "advertise-client-urls"].map(|flag| format!("--{flag}={url}")));
-        args.extend(["listen-peer-urls", "initial-advertise-peer-urls"].map(|flag| format!("--{flag}={peer}")));
-        args.extend([format!("--cert-file={}", own.certificate.display()), format!("--key-file={}", own.key.display())]);
-        args.extend(["--heartbeat-interval=20", "--election-timeout=100", "--unsafe-no-fsync"].map(String::from));
-        let process = Process::spawn(binary, &[&args, flags].concat(), &dir.path().join("log"));
-        let mut server = Server { url, process, dir };
-        let started = eventually("a start or an exit", TIMEOUT, async || match server.process.exit_status() {
+        let mut member =
+            Member::new(Kind::Quorate(binary.into()), &["--heartbeat-interval=20", "--election-timeout=100", "--unsafe-no-fsync"]);
+        let url = format!("https://127.0.0.1:{}", member.client_port);
+        let urls = ["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={url}"));
+        let files = [format!("--cert-file={}", own.certificate.display()), format!("--key-file={}", own.key.display())];
+        [&urls, &files, flags].concat().into_iter().for_each(|flag| member.add_flag(flag));
+        member.spawn();
+        let started = eventually("a start or an exit", TIMEOUT, async || match member.exited() {
             Some(_) => Ok(false),
-            None if READY.iter().all(|line| server.log().contains(line)) => Ok(true),
-            None => Err(server.log()),
+            None if READY.iter().all(|line| member.log().contains(line)) => Ok(true),
+            None => Err(member.log()),
         });
-        started.await.then_some(server)
-    }
-
-    fn log(&self) -> String {
-        read_log(&self.dir.path().join("log"))
+        started.await.then_some(Server { url, member })
     }
 
     /// Whether a request from curl is answered. curl does not verify the server, and presents even a weak client certificate.
     fn answers(&self, client: Option<&Issued>, version: &str) -> bool {
-        let config = self.dir.path().join("openssl.cnf");
+        let config = self.member.scratch().join("openssl.cnf");
         std::fs::write(&config, "openssl_conf=a\n[a]\nssl_conf=b\n[b]\nsystem_default=c\n[c]\nCipherString=DEFAULT@SECLEVEL=0\n").unwrap();
         let mut curl = Command::new("curl");
         curl.env("OPENSSL_CONF", config).args(["-sSfk", "--noproxy", "*", "--http1.1", "-m", "60", "--tls-max", version]);
@@ -413,5 +405,5 @@ async fn revocation_list_of_version_1_and_system_cas_are_used() {
         [Some(&own), Some(&revoked), Some(&stranger), None].map(|client| server.answers(client, "1.3")),
         [true, false, false, false]
     );
-    assert!(server.log().contains("the system's CAs"));
+    assert!(server.member.log().contains("the system's CAs"));
 }

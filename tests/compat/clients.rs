@@ -1,12 +1,9 @@
 //! Clients that send bursts, or that connect while a member starts.
 
-use futures_util::{StreamExt, stream};
+use harness::watch::Watch;
 use harness::{Cluster, eventually};
 use prost::Message;
 use quorate::proto::etcdserverpb::LeaseKeepAliveRequest;
-use quorate::proto::etcdserverpb::WatchRequest;
-use quorate::proto::etcdserverpb::watch_client::WatchClient;
-use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 
 use crate::{TIMEOUT, quorate, until_logged};
 
@@ -36,7 +33,7 @@ async fn burst_of_renewals_is_slowed_down_by_flow_control() {
     }
 
     // Once there is a leader again, every renewal in a burst is answered.
-    cluster[1].start();
+    cluster[1].spawn();
     cluster.wait_until_ready().await;
     drop((_response, send));
     let request = http::Request::post("http://member/etcdserverpb.Lease/LeaseKeepAlive").header("content-type", "application/grpc");
@@ -57,16 +54,13 @@ async fn watch_at_a_starting_member_waits_for_the_leader() {
     let mut cluster = Cluster::builder(quorate()).size(2).flag("--election-timeout=5000").start().await;
     let (leader, followers) = cluster.roles().await;
     [followers[0], leader].into_iter().for_each(|at| cluster[at].kill());
-    cluster[leader].start();
+    cluster[leader].spawn();
     eventually("the member listens", TIMEOUT, async || cluster[leader].client().status().await).await;
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(Default::default())) };
-    let mut request = tonic::Request::new(stream::iter([create]).chain(stream::pending()));
-    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
-    let mut client = WatchClient::new(cluster[leader].client().channel());
-    let watch = tokio::spawn(async move { client.watch(request).await?.into_inner().message().await });
+    let channel = cluster[leader].client().channel();
+    let watch = tokio::spawn(async move { Watch::open(channel, Default::default(), true).await?.answers.message().await });
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     assert!(!watch.is_finished());
-    cluster[followers[0]].start();
+    cluster[followers[0]].spawn();
     assert!(watch.await.unwrap().unwrap().unwrap().created);
     until_logged(&cluster[leader], "established TCP streaming connection with remote peer", 2).await;
 }

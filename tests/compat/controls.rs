@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
+use harness::build::with_leader;
 use harness::pb::alarm_request::AlarmAction;
 use harness::pb::kv_client::KvClient;
 use harness::pb::lease_client::LeaseClient;
 use harness::pb::maintenance_client::MaintenanceClient;
-use harness::pb::watch_client::WatchClient;
-use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
+use harness::watch::Watch;
 use harness::{Client, Cluster, TestServer, eventually};
 use rustix::process::Signal;
-use tonic::{Request, Status, Streaming};
+use tonic::Status;
 
 use crate::{TIMEOUT, quorate, reference};
 
@@ -22,27 +22,17 @@ enum Side {
     Staged(TestServer),
 }
 
-fn with_leader<T>(message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
-    request
-}
-
 /// The text of a transport error depends on timing.
 fn describe(status: Status) -> String {
     if status.message().starts_with("etcdserver") { format!("{:?}: {}", status.code(), status.message()) } else { "broken".into() }
 }
 
-async fn watch(client: &Client, start_revision: i64) -> Streaming<WatchResponse> {
-    let create = WatchCreateRequest { key: "key".into(), start_revision, ..Default::default() };
-    let requests = stream::iter([WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }]).chain(stream::pending());
-    let mut responses = WatchClient::new(client.channel()).watch(with_leader(requests)).await.unwrap().into_inner();
-    assert!(responses.message().await.unwrap().unwrap().created);
-    responses
+async fn watch(client: &Client, start_revision: i64) -> Watch {
+    Watch::confirmed(client.channel(), WatchCreateRequest::key("key").with_start_revision(start_revision), true).await
 }
 
-async fn next(watch: &mut Streaming<WatchResponse>) -> String {
-    match tokio::time::timeout(TIMEOUT, watch.message()).await.unwrap() {
+async fn next(watch: &mut Watch) -> String {
+    match tokio::time::timeout(TIMEOUT, watch.answers.message()).await.unwrap() {
         Ok(Some(WatchResponse { canceled, compact_revision, cancel_reason, events, .. })) => {
             format!("canceled {canceled}, compacted {}, reason {cancel_reason:?}, {} events", compact_revision > 0, events.len())
         }
@@ -145,7 +135,7 @@ impl Side {
         let seen = vec![next(&mut watch).await, put(&client).await, client.get_serializable("key").await.is_ok().to_string()];
         match self {
             Side::Etcd(cluster) if is_silent => (1..3).for_each(|at| cluster[at].process().signal(Signal::CONT)),
-            Side::Etcd(cluster) => (1..3).for_each(|at| cluster[at].start()),
+            Side::Etcd(cluster) => (1..3).for_each(|at| cluster[at].spawn()),
             Side::Staged(server) => drop(server.control(if is_silent { "/heal" } else { "/restore-quorum" }, "")),
         }
         seen

@@ -27,8 +27,8 @@ async fn etcd_cluster() -> Cluster {
 
 fn switch(member: &mut Member, binary: &Path) {
     member.kill();
-    member.set_binary(binary);
-    member.start();
+    member.kind = harness::Kind::of(binary);
+    member.spawn();
 }
 
 /// The cluster's id, and each member's id, name, URLs and role.
@@ -69,7 +69,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
     let mut pause = |most: u64| tokio::time::sleep(Duration::from_millis(rng.random_range(0..most)));
     let mut cluster = etcd_cluster().await;
     if seed.is_multiple_of(2) {
-        cluster.all().into_iter().for_each(|at| cluster[at].kill());
+        cluster.iter_mut().for_each(harness::Member::kill);
         for at in cluster.all() {
             let (inside, outside) = (cluster[at].data_dir().join("member/wal"), cluster[at].data_dir().with_file_name("wal"));
             std::fs::rename(&inside, &outside).unwrap();
@@ -77,7 +77,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
                 0 => std::os::unix::fs::symlink(outside, inside).unwrap(),
                 _ => cluster[at].add_flag(format!("--wal-dir={}", outside.display())),
             }
-            cluster[at].start();
+            cluster[at].spawn();
         }
         cluster.wait_until_ready().await;
     }
@@ -118,7 +118,7 @@ async fn kill_and_convert(seed: u64) -> (usize, usize) {
         pause(60).await;
         cluster[at].kill();
         interrupted += usize::from(!cluster[at].log().contains(CONVERTED));
-        cluster[at].start();
+        cluster[at].spawn();
     }
     assert_kept(&cluster, &written, &expected, seed).await;
     (written.len(), interrupted)
@@ -176,9 +176,9 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
     // A member without data must refuse to join the etcd members, or to bootstrap a cluster with them.
     for state in ["existing", "new"] {
         cluster[0].kill();
-        let (dir, mut args) = (tempfile::tempdir().unwrap(), cluster[0].flags().to_vec());
+        let (dir, mut args) = (tempfile::tempdir().unwrap(), cluster[0].flags());
         args.extend([format!("--data-dir={}", dir.path().join("data").display()), format!("--initial-cluster-state={state}")]);
-        let mut joining = Process::spawn(&quorate(), &args, &dir.path().join("log"));
+        let mut joining = Process::logged(Process::command(&quorate()).args(&args), &dir.path().join("log"));
         assert!(!eventually("an exit", TIMEOUT, async || joining.exit_status().ok_or("running")).await.success());
         let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
         assert!(log.contains("runs etcd") && log.contains("start etcd in its place"), "{log}");
@@ -186,7 +186,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
 
     // A single quorate member is not a majority, so it does not convert its directory.
     [1, 2].into_iter().for_each(|at| cluster[at].kill());
-    cluster[0].start();
+    cluster[0].spawn();
     until_logged(&cluster[0], "1 of 3 voters run quorate", 1).await;
     cluster.all().into_iter().for_each(|at| switch(&mut cluster[at], &reference().etcd));
     cluster.wait_until_ready().await;
@@ -194,7 +194,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
     assert!(!cluster[0].log().contains(CONVERTING));
 
     // For disaster recovery, a single data directory is enough with `--force-new-cluster`.
-    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    cluster.iter_mut().for_each(harness::Member::kill);
     cluster[0].add_flag("--force-new-cluster");
     switch(&mut cluster[0], &quorate());
     assert_eq!(eventually("a read", TIMEOUT, async || cluster[0].client().get("key").await).await.unwrap(), "value");
@@ -207,12 +207,11 @@ async fn members_start_on_directories_restored_by_etcdutl() {
     let mut cluster = Cluster::builder(quorate()).start().await;
     cluster[0].client().put("key", "value").await.unwrap();
     let file = cluster[0].data_dir().with_extension("db").display().to_string();
-    let saved = etcdctl(cluster[0].client().address()).args(["snapshot", "save", &file]).output().unwrap();
-    assert!(saved.status.success(), "{saved:?}");
-    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    harness::run(etcdctl(cluster[0].client().address()).args(["snapshot", "save", &file]));
+    cluster.iter_mut().for_each(harness::Member::kill);
     for at in cluster.all() {
         restore(&cluster[at], &file, &["--bump-revision=1000", "--mark-compacted"]);
-        cluster[at].start();
+        cluster[at].spawn();
     }
     cluster.wait_until_ready().await;
     assert_eq!(cluster[2].client().get("key").await.unwrap().unwrap(), "value");
@@ -229,7 +228,7 @@ async fn import_keeps_the_membership() {
     let mut cluster = etcd_cluster().await;
     cluster[0].client().put("key", "value").await.unwrap();
     let expected = membership(cluster[0].client()).await;
-    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    cluster.iter_mut().for_each(harness::Member::kill);
     for at in cluster.all() {
         let (from, to) = (cluster[at].data_dir().display().to_string(), format!("--data-dir={}.new", cluster[at].data_dir().display()));
         let refused =
@@ -257,7 +256,7 @@ async fn log_entries_are_exempt_from_response_limits_and_etcd_leaves_the_result_
     cluster.wait_until_ready().await;
 
     switch(&mut cluster[0], &reference().etcd);
-    assert!(!cluster[0].wait_for_exit().await.success());
+    assert!(!cluster[0].wait().await.success());
     let stray_database = cluster[0].data_dir().join("member/snap/db");
     assert!(stray_database.exists());
     switch(&mut cluster[0], &quorate());
@@ -276,12 +275,12 @@ async fn forced_copy_serves_while_its_etcd_cluster_runs_on() {
     let dir = tempfile::tempdir().unwrap();
     let copy = dir.path().join("copy").display().to_string();
     run(Path::new("cp"), &["-a", "--sparse=always", cluster[2].data_dir().to_str().unwrap(), &copy]);
-    cluster[2].start();
+    cluster[2].spawn();
 
     let addresses = free_addresses(2);
     let urls = [format!("--listen-client-urls=http://{}", addresses[0]), format!("--listen-peer-urls=http://{}", addresses[1])];
     let args = [&urls[..], &[format!("--data-dir={copy}"), "--force-new-cluster".into()]].concat();
-    let _rehearsal = Process::spawn(&quorate(), &args, &dir.path().join("log"));
+    let _rehearsal = Process::logged(Process::command(&quorate()).args(&args), &dir.path().join("log"));
     let client = Client::at(addresses[0]);
     eventually("a write", TIMEOUT, async || client.put("rehearsed", "").await).await;
     assert_eq!(client.get("key").await.unwrap().unwrap(), "value");
@@ -298,8 +297,7 @@ async fn copy_that_links_to_a_running_wal_is_refused() {
     let member = cluster[0].data_dir().join("member");
     std::fs::create_dir_all(copy.path().join("member/snap")).unwrap();
     std::os::unix::fs::symlink(member.join("wal"), copy.path().join("member/wal")).unwrap();
-    let saved = etcdctl(cluster[0].client().address()).args(["snapshot", "save"]).arg(copy.path().join("member/snap/db")).output().unwrap();
-    assert!(saved.status.success(), "{saved:?}");
+    harness::run(etcdctl(cluster[0].client().address()).args(["snapshot", "save"]).arg(copy.path().join("member/snap/db")));
     let output = std::process::Command::new(quorate()).arg("import").arg(copy.path()).arg("--data-dir").arg(copy.path()).output().unwrap();
     assert!(String::from_utf8_lossy(&output.stderr).contains("in use"), "{output:?}");
 }
@@ -309,7 +307,7 @@ async fn copy_that_links_to_a_running_wal_is_refused() {
 async fn partly_finished_moves_are_undone_without_loss() {
     let mut cluster = etcd_cluster().await;
     let expected = membership(cluster[0].client()).await;
-    cluster.all().into_iter().for_each(|at| cluster[at].kill());
+    cluster.iter_mut().for_each(harness::Member::kill);
     let dirs: Vec<String> = cluster.all().into_iter().map(|at| cluster[at].data_dir().display().to_string()).collect();
 
     // Exported alone, the member would seem to be ahead of the others.
@@ -325,7 +323,7 @@ async fn partly_finished_moves_are_undone_without_loss() {
     let key = "load/moved";
     let revision = eventually("a write", TIMEOUT, async || cluster[0].client().put(key, key).await).await;
     for at in [0, 1] {
-        cluster[at].terminate().await;
+        cluster[at].stop().await;
     }
     for at in [2, 1, 0] {
         run(&quorate(), &["export", &dirs[at]]);
@@ -339,7 +337,7 @@ async fn partly_finished_moves_are_undone_without_loss() {
 async fn convert_on_mount(mount: &str, old: &str) {
     let mut cluster = Cluster::builder(reference().etcd).size(1).start().await;
     cluster[0].client().put("key", "value").await.unwrap();
-    cluster[0].terminate().await;
+    cluster[0].stop().await;
     let script = format!(
         r#"mount -t tmpfs none "$1" && cd "$1" && cp -a --sparse=always "$2" etcd && {mount}
         "$3" import data --data-dir data && "$3" inspect data && "$3" export data && "$3" import --check data

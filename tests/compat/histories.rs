@@ -1,6 +1,7 @@
 //! Directories with random histories across etcd's releases are checked, converted, used under load, and exported again.
 //!
-//! `QUORATE_ETCD_RELEASES` lists directories with etcd's binaries, oldest first and separated by colons. The default is the reference alone.
+//! `QUORATE_ETCD_RELEASES` lists directories with etcd's binaries, oldest first and separated by colons. The default is the reference
+//! alone.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -172,7 +173,7 @@ impl History {
         eventually("a read", TIMEOUT, async || self.cluster[1].client().get("key").await).await;
         std::fs::remove_dir_all(self.cluster[2].data_dir()).unwrap();
         self.cluster[2].add_flag("--initial-cluster-state=existing");
-        self.cluster[2].start();
+        self.cluster[2].spawn();
         eventually("the promotion", TIMEOUT, async || match self.members().await.iter().any(|member| member.is_learner) {
             false => Ok(()),
             true => Err(format!("{:?}", cluster.clone().member_promote(MemberPromoteRequest { id }).await)),
@@ -244,7 +245,7 @@ impl History {
 
     async fn stop(&mut self, is_killed: bool) {
         for at in self.cluster.all() {
-            if is_killed { self.cluster[at].kill() } else { _ = self.cluster[at].terminate().await }
+            if is_killed { self.cluster[at].kill() } else { _ = self.cluster[at].stop().await }
         }
     }
 
@@ -255,8 +256,8 @@ impl History {
     /// Starts members, and waits until they serve reads. Writes would change the state, and fail under an alarm.
     async fn launch_members(&mut self, binary: &Path, members: &[usize]) {
         for &at in members {
-            self.cluster[at].set_binary(binary);
-            self.cluster[at].start();
+            self.cluster[at].kind = harness::Kind::of(binary);
+            self.cluster[at].spawn();
         }
         for &at in members {
             let expectation = format!("seed {}: m{at} serves on {} after {:?}", self.seed, binary.display(), self.events);
@@ -292,9 +293,9 @@ impl History {
             let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("seed {}: {output:?}", self.seed));
             assert_eq!(output.status.code(), Some(if report["convertible"] == true { 0 } else { 3 }));
             if let Some(refusal) = report["refusals"][0].as_str() {
-                member.set_binary(&quorate());
-                member.start();
-                assert!(!member.wait_for_exit().await.success());
+                member.kind = harness::Kind::of(quorate());
+                member.spawn();
+                assert!(!member.wait().await.success());
                 assert!(member.log().contains(refusal.split('"').next().unwrap()), "seed {}: {refusal}", self.seed);
             }
             assert_eq!(listing(member.data_dir()), before, "seed {}", self.seed);

@@ -30,6 +30,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::build::txn;
+use harness::in_process::{channel, put};
 use harness::in_process::{insist, ports, start_all, stop_all};
 use harness::{TIMEOUT, in_process, until};
 use quorate::client::{EventKind, WatchMessage, Watcher};
@@ -40,7 +41,6 @@ use quorate::storage::wal;
 use quorate::{ApplyError, Client, Config, Error, Server};
 use tempfile::TempDir;
 use tokio::sync::{Mutex, MutexGuard};
-use tonic::transport::Channel;
 
 static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
@@ -72,15 +72,6 @@ impl Setup {
         stop_all(servers).await;
         start_all(|at| self.config(at)).await
     }
-}
-
-fn channel(server: &Server) -> Channel {
-    Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
-}
-
-/// Puts a key, and returns the revision.
-async fn put(client: &Client, key: &str, value: &str) -> i64 {
-    insist("a put", || client.put(key.to_owned(), value.to_owned())).await.header.unwrap().revision
 }
 
 /// Deletes an existing key, and returns the revision.

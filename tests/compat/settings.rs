@@ -31,7 +31,7 @@ async fn changed_name_is_published() {
         let mut cluster = Cluster::builder(quorate()).size(size).start().await;
         cluster[0].kill();
         cluster[0].add_flag("--name=renamed");
-        cluster[0].start();
+        cluster[0].spawn();
         eventually("the new name is listed", TIMEOUT, async || {
             let list = ClusterClient::new(cluster[size - 1].client().channel()).member_list(MemberListRequest::default()).await?;
             list.into_inner().members.into_iter().find(|member| member.name == "renamed").ok_or_else(|| tonic::Status::not_found("name"))
@@ -50,13 +50,13 @@ async fn prepared_directories_and_new_log_directory_are_accepted() {
     let log = data_dir.with_file_name("logs").join("etcd.log");
     cluster[0].add_flag("--enable-log-rotation");
     cluster[0].add_flag(format!("--log-outputs={}", log.display()));
-    cluster[0].start();
+    cluster[0].spawn();
     cluster.wait_until_ready().await;
     assert!(log.is_file());
 
     // A member with data ignores a malformed `--initial-cluster`.
     cluster[0].kill();
     cluster[0].add_flag("--initial-cluster=m0");
-    cluster[0].start();
+    cluster[0].spawn();
     cluster.wait_until_ready().await;
 }

@@ -11,7 +11,7 @@ use harness::moving::{compare, content, moved, run};
 use harness::pb::auth_client::AuthClient;
 use harness::pb::kv_client::KvClient;
 use harness::pb::{kv as kv_of, *};
-use harness::{Clients, Kind, Standalone, setting, until_some};
+use harness::{Clients, Kind, Member, eventually, setting};
 use quorate::proto::authpb::Permission;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tonic::transport::Channel;
@@ -20,7 +20,7 @@ use tonic::transport::Channel;
 const CHANGES: usize = 400;
 
 /// Applies random puts, deletes, Txns, lease operations and compactions; then adds a user and a role.
-async fn change(member: &Standalone, rng: &mut StdRng) {
+async fn change(member: &Member, rng: &mut StdRng) {
     let Clients { mut kv, mut lease, channel, .. } = member.clients().await;
     let mut revision = kv.range(RangeRequest::key("a")).await.unwrap().into_inner().header.unwrap().revision;
     let mut leases = vec![0];
@@ -78,7 +78,7 @@ async fn snapshots_round_trip_through_etcd() {
     for seed in seeds() {
         let mut rng = StdRng::seed_from_u64(seed);
         let etcd = Kind::Etcd(reference.etcd.clone());
-        let mut member = Standalone::start(etcd.clone(), &[]).await;
+        let mut member = Member::start(etcd.clone(), &[]).await;
         // The last step restores data that quorate wrote and etcd then modified.
         for (step, into) in [&subject, &etcd, &subject].into_iter().enumerate() {
             change(&member, &mut rng).await;
@@ -95,12 +95,12 @@ async fn snapshots_round_trip_through_etcd() {
 async fn etcd_computes_same_hash_for_snapshot() {
     let reference = harness::reference();
     let has_hashkv = run(&reference.etcdutl, &["--help"]).contains("hashkv");
-    let hash_of = async |member: &Standalone| {
+    let hash_of = async |member: &Member| {
         let answer = member.clients().await.maintenance.hash_kv(HashKvRequest { revision: 0 }).await.unwrap().into_inner();
         (i64::from(answer.hash), answer.header.unwrap().revision, answer.compact_revision)
     };
     for seed in seeds() {
-        let member = Standalone::start(Kind::subject(), &[]).await;
+        let member = Member::start(Kind::subject(), &[]).await;
         change(&member, &mut StdRng::seed_from_u64(seed)).await;
         // Advance the revision: at the compaction revision itself a member returns the hash from before the compaction.
         run(&reference.etcdctl, &["--endpoints", &member.url(), "put", "a", "1"]);
@@ -123,7 +123,7 @@ async fn etcd_computes_same_hash_for_snapshot() {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn alarms_survive_snapshot_restore() {
     let reference = harness::reference();
-    let mut member = Standalone::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
+    let mut member = Member::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
     let alarm = AlarmRequest { action: alarm_request::AlarmAction::Activate as i32, member_id: 7, alarm: AlarmType::Nospace as i32 };
     member.clients().await.maintenance.alarm(alarm).await.unwrap();
     let (expected, subject) = (content(&member).await, Kind::subject());
@@ -143,7 +143,7 @@ async fn alarms_survive_snapshot_restore() {
 async fn empty_store_and_passwords_survive_restore() {
     let reference = harness::reference();
     let subject = Kind::subject();
-    let first = Standalone::start(subject, &[]).await;
+    let first = Member::start(subject, &[]).await;
     let empty = moved(&reference, &first, Kind::Etcd(reference.etcd.clone())).await;
     compare(0, "an empty store", &content(&first).await, &content(&empty).await);
     for args in ["put a 1", "user add root:secret", "user grant-role root root", "auth enable"] {
@@ -152,13 +152,13 @@ async fn empty_store_and_passwords_survive_restore() {
     let file = first.scratch().join("with-users.db");
     let path = file.to_str().unwrap();
     run(&reference.etcdctl, &["--endpoints", &first.url(), "--user", "root:secret", "snapshot", "save", path]);
-    let mut second = Standalone::new(Kind::Etcd(reference.etcd.clone()), &[]);
+    let mut second = Member::new(Kind::Etcd(reference.etcd.clone()), &[]);
     run(&reference.etcdutl, &[&["snapshot", "restore", path][..], &second.identity().each_ref().map(String::as_str)].concat());
     // The readiness check of `launch` sends no password, and would be refused.
     second.spawn();
-    let get = || etcdctl(second.url()).args(["--user", "root:secret", "get", "a"]).output().unwrap();
-    let found = until_some("etcd serves", async || Some(get()).filter(|output| output.status.success())).await;
-    assert_eq!(found.stdout, b"a\n1\n");
+    let get = || harness::try_run(etcdctl(second.url()).args(["--user", "root:secret", "get", "a"]));
+    let found = eventually("etcd serves", Duration::from_secs(30), async || get()).await;
+    assert_eq!(found, "a\n1\n");
 }
 
 /// Writes until the member stops responding. Returns, for each key, the last acknowledged value and the value in flight, if any.
@@ -187,13 +187,13 @@ async fn killed_etcd_is_imported() {
         return;
     }
     for seed in seeds() {
-        let mut etcd = Standalone::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
+        let mut etcd = Member::start(Kind::Etcd(reference.etcd.clone()), &[]).await;
         change(&etcd, &mut StdRng::seed_from_u64(seed)).await;
         let channel = etcd.clients().await.channel;
         let writers: Vec<_> = (0..8).map(|writer| tokio::spawn(write_until_killed(KvClient::new(channel.clone()), writer))).collect();
         let (mut kv, load) = (KvClient::new(channel), RangeRequest { key: "load/0/0".into(), ..Default::default() });
         while kv.range(load.clone()).await.unwrap().into_inner().kvs.is_empty() {}
-        let (mut member, from) = (Standalone::new(subject.clone(), &[]), etcd.data_dir());
+        let (mut member, from) = (Member::new(subject.clone(), &[]), etcd.data_dir().to_owned());
         let import = || Command::new(subject.program()).arg("import").arg(&from).args(member.identity()).output().unwrap();
         // The import is refused while etcd runs.
         let refused = import();

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use harness::nodes::{
-    config, configs, configs_with, start_all, start_writable, stop_all, until_access, until_available, until_removed, until_writable,
+    config, configs, configs_with, put, start_all, start_writable, stop_all, until_access, until_available, until_removed, until_writable,
 };
 use harness::ports::free_port;
-use harness::trio::url;
+use harness::ports::url;
 use harness::{TIMEOUT, until};
 use quorate::Error;
 use quorate::embed::{Access, Node, Role, Token};
@@ -40,10 +40,7 @@ async fn five_nodes_form_one_cluster() {
     // The client code is the same on every node, server or not.
     for (at, node) in nodes.iter().enumerate() {
         let client = node.as_ref().unwrap().client();
-        let began = Instant::now();
-        while let Err(err) = client.put(format!("nodes/{at}"), "here").await {
-            assert!(began.elapsed() < TIMEOUT, "{err}");
-        }
+        put(client, &format!("nodes/{at}"), "here").await;
         assert_eq!(client.get(format!("nodes/{at}")).await.unwrap().unwrap().value, "here");
     }
     local(&nodes, servers[0]).put("volumes/a", "3 replicas").await.unwrap();
@@ -53,10 +50,7 @@ async fn five_nodes_form_one_cluster() {
     for at in [servers[0], clients[0]] {
         until_access(nodes[at].as_ref().unwrap(), Access::ReadWrite).await;
     }
-    let began = Instant::now();
-    while let Err(err) = local(&nodes, servers[0]).put("volumes/b", "2 replicas").await {
-        assert!(began.elapsed() < TIMEOUT, "{err}");
-    }
+    put(&local(&nodes, servers[0]), "volumes/b", "2 replicas").await;
 
     // With two servers stopped every node reports the loss of the quorum, and can still read.
     nodes[servers[1]].take().unwrap().shutdown().await.unwrap();
@@ -131,14 +125,11 @@ async fn failed_start_can_be_retried() {
 
 async fn remove(cluster: &mut ClusterClient<Channel>, id: u64) {
     // While there is no leader the request may be refused, or its outcome may be unknown.
-    let began = Instant::now();
-    while let Err(status) = cluster.member_remove(MemberRemoveRequest { id }).await {
-        if status.code() == tonic::Code::NotFound {
-            break;
-        }
-        assert!(began.elapsed() < TIMEOUT, "{status}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let is_gone = |status: tonic::Status| if status.code() == tonic::Code::NotFound { Ok(()) } else { Err(status) };
+    harness::eventually("the removal", TIMEOUT, async || {
+        cluster.member_remove(MemberRemoveRequest { id }).await.map(drop).or_else(is_gone)
+    })
+    .await;
 }
 
 /// A server that has lost its state waits for a snapshot from the other servers, but no longer than the start timeout; then it releases all
@@ -155,9 +146,7 @@ async fn start_times_out_waiting_for_snapshot() {
     loop {
         let nodes = start_writable(&configs).await;
         for key in 0..100 {
-            while let Err(err) = nodes[0].client().put(format!("key {key}"), vec![b'v'; 300]).await {
-                assert!(began.elapsed() < TIMEOUT, "{err}");
-            }
+            put(nodes[0].client(), &format!("key {key}"), &"v".repeat(300)).await;
             // The pauses add up to more than the interval between state syncs, because the log is purged only after a sync.
             tokio::time::sleep(Duration::from_millis(70)).await;
         }

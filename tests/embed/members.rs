@@ -1,19 +1,18 @@
 //! Membership changes in embedded mode: growing from one server to three, replacing a dead server, removing a server, and changing
 //! addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use harness::load::Load;
 use harness::nodes::{get, places, put, start, start_all, start_replaced, stop_all, until_access, until_refused, until_removed};
 use harness::ports::free_port;
 use harness::{TIMEOUT, until};
+use quorate::Error;
 use quorate::embed::{Access, EmbedConfig, Node, Role, Servers};
-use quorate::{Client, Error};
 
 use crate::common::{named_config, start_process};
 
@@ -114,48 +113,8 @@ fn memberships(config: &EmbedConfig) -> Vec<Vec<usize>> {
 fn command(config: &EmbedConfig, args: &[&str]) -> (bool, String) {
     let mut binary = Command::new(harness::binary());
     binary.arg("node").args(args).env_clear().env("JOIN", at(config)).env("KV_TOKEN", "a secret").env("ADVERTISE_IP", "127.0.0.1");
-    let done = binary.output().unwrap();
-    (done.status.success(), String::from_utf8(done.stderr).unwrap())
-}
-
-/// Writes continuously, and records the acknowledged writes.
-struct Load {
-    stop: Arc<AtomicBool>,
-    task: tokio::task::JoinHandle<BTreeMap<String, String>>,
-}
-
-impl Load {
-    fn begin(client: Client, name: &'static str) -> Load {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = stop.clone();
-        let task = tokio::spawn(async move {
-            let mut acknowledged = BTreeMap::new();
-            for n in 0.. {
-                if stopped.load(Ordering::Relaxed) {
-                    break;
-                }
-                let (key, value) = (format!("{name}/{:03}", n % 500), n.to_string());
-                match client.put(key.clone(), value.clone()).await {
-                    Ok(_) => drop(acknowledged.insert(key, value)),
-                    // The outcome is unknown.
-                    Err(_) => drop(acknowledged.remove(&key)),
-                }
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
-            acknowledged
-        });
-        Load { stop, task }
-    }
-
-    /// Checks that `client` reads every acknowledged write with its newest value.
-    async fn end(self, client: &Client) {
-        self.stop.store(true, Ordering::Relaxed);
-        let acknowledged = self.task.await.unwrap();
-        assert!(acknowledged.len() > 10, "{acknowledged:?}");
-        for (key, value) in acknowledged {
-            assert_eq!(get(client, &key).await, Some(value), "{key}");
-        }
-    }
+    let (code, _, stderr) = harness::outcome(&mut binary);
+    (code == 0, stderr)
 }
 
 /// The cluster grows under load, at the request of a client node. The new servers restart at different times, and restart again before they
@@ -167,7 +126,7 @@ async fn single_server_grows_to_three() {
     let configs = configs(dir.path(), 1, 3);
     let mut nodes = start_all(&configs).await;
     assert_eq!(nodes.iter().map(Node::role).collect::<Vec<_>>(), [Role::Server, Role::Client, Role::Client, Role::Client]);
-    let load = Load::begin(nodes[0].client().clone(), "first");
+    let load = Load::start(nodes[0].client(), "first", 1, Duration::from_millis(2));
     let (b, c) = (at(&configs[1]), at(&configs[2]));
     until_refused("ServerCount", async || nodes[3].grow(&[&b]).await).await;
     until_refused("SameNode", async || nodes[3].grow(&[&b, &b]).await).await;
@@ -187,8 +146,8 @@ async fn single_server_grows_to_three() {
         until_voters(&nodes[0], &["n0"]).await;
     }
     // The first server restarts too, which checks that the pending change is persistent.
-    let load_again = Load::begin(nodes[3].client().clone(), "second");
-    load.end(nodes[0].client()).await;
+    let load_again = Load::start(nodes[3].client(), "second", 1, Duration::from_millis(2));
+    load.verify(nodes[0].client()).await;
     restart(&mut nodes, 0, &configs[0]).await;
     let d = at(&configs[3]);
     until_refused("Busy", async || nodes[3].grow(&[&c, &d]).await).await;
@@ -218,7 +177,7 @@ async fn single_server_grows_to_three() {
     let gone = nodes.remove(0);
     gone.shutdown().await.unwrap();
     put(nodes[0].client(), "after", "n0 has gone").await;
-    load_again.end(nodes[0].client()).await;
+    load_again.verify(nodes[0].client()).await;
     assert_eq!(get(nodes[2].client(), "after").await.as_deref(), Some("n0 has gone"));
     // The promoted nodes remain servers after a restart.
     for at in [0, 1] {

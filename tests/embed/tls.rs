@@ -10,7 +10,7 @@ use harness::nodes::{
 };
 use harness::ports::free_port;
 use harness::secure::{Pki, Users};
-use harness::{Kind, Standalone, TIMEOUT, until};
+use harness::{Kind, Member, TIMEOUT, until};
 use quorate::client::{RemoteOptions, TlsFiles};
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error, ErrorKind};
@@ -364,7 +364,7 @@ async fn invalid_tls_file_is_named_in_error() {
 async fn node_authenticates_to_external_etcd() {
     let reference = harness::reference();
     let pki = Pki::new();
-    let process = Standalone::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
+    let process = Member::start_with_tls(Kind::Etcd(reference.etcd), &[], pki.server_files()).await;
     let mut users = Users::of(&process).await;
     users.enable().await;
     users.add("storage", "hunter2").await;

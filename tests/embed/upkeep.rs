@@ -3,10 +3,10 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::build::{self, IntoOp};
+use harness::build;
 use harness::nodes::{configs, configs_with, get, put, start_writable, stop_all, until_access, until_writable};
 use harness::ports::free_port;
-use harness::trio::url;
+use harness::ports::url;
 use harness::{TIMEOUT, http1, nodes, until};
 use quorate::backup::BUMP_REVISION;
 use quorate::embed::{Access, BackupConfig, EmbedConfig, Node, Role, Servers};
@@ -281,7 +281,7 @@ async fn writes_fail_fast_without_quorum() {
         assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
         let read = RangeRequest { key: "volumes/a".into(), serializable: true, ..RangeRequest::default() };
         until("a read", async || here.range(read.clone()).await.is_ok_and(|answer| answer.count == 1)).await;
-        let reads = build::txn([read.op()]);
+        let reads = build::txn([read.into()]);
         until("a read-only Txn", async || here.txn(reads.clone()).await.is_ok_and(|answer| answer.responses.len() == 1)).await;
     }
 

@@ -10,7 +10,7 @@
 //! | `sync.rs` | fsync, fdatasync or a write fails with EIO | 1, 2 rounds of each | `QUORATE_SYNC_ROUNDS` |
 //! | `full.rs` | the disk, or the space quota, is full | once | |
 //!
-//! The harness's `Standalone` runs a process, `wire.rs` is its client, `load.rs` generates the load and records every response,
+//! The harness's `Member` runs a process, `wire.rs` is its client, `load.rs` generates the load and records every response,
 //! `model.rs` knows the expected effect of each request, and `ledger.rs` compares the stored data with the record. `trial.rs` has
 //! the steps that the tests share. Where a reference etcd is available (`QUORATE_REFERENCE_DIR`) it gets the same requests in the same
 //! order, and HashKV must be equal.

@@ -4,8 +4,6 @@
 mod availability;
 mod checkers;
 mod crash;
-mod home;
 mod mirrors;
 mod random;
 mod space;
-mod wire;

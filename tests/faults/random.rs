@@ -50,7 +50,7 @@ use rand::rngs::StdRng;
 use cluster::Cluster;
 use leases::Held;
 use links::MEMBERS;
-use load::{Load, Record, WITNESSES};
+use load::{Record, RecordedLoad, WITNESSES};
 use order::Order;
 
 /// Timeout of every wait; generous enough for a busy machine. After it the cluster counts as stuck.
@@ -296,10 +296,9 @@ impl Run {
             self.bootstrap().await?;
         } else if rng.random_ratio(1, 3) {
             // All watchers have received everything before the base. The outcome of the compaction does not matter.
-            let _ =
-                tokio::time::timeout(Duration::from_secs(5), self.cluster.client(rng.random_range(0..MEMBERS)).compact(self.base)).await;
+            let _ = self.cluster.members[rng.random_range(0..MEMBERS)].client().reconnect().compact(self.base).await;
         }
-        let load = Load::start(&self.record, &self.cluster.urls(), std::mem::take(&mut self.held), rng);
+        let load = RecordedLoad::start(&self.record, &self.cluster.urls(), std::mem::take(&mut self.held), rng);
         let mut outcome = Ok(());
         for _ in 0..if plan == Plan::Chosen { rng.random_range(1..=FAULTS_MAX) } else { 1 } {
             tokio::time::sleep(Duration::from_millis(rng.random_range(100..1_000))).await;
@@ -463,7 +462,7 @@ impl Run {
             for at in (0..MEMBERS).map(|at| (first + at) % MEMBERS) {
                 let member = &self.cluster.members[at];
                 // A replaced member has only the tail of the log.
-                let read = self.order.read(member.kind.program(), &member.data_dir(), seen.log.end);
+                let read = self.order.read(member.kind.program(), member.data_dir(), seen.log.end);
                 if read.map_err(|err| format!("the log of member {at}: {err}"))?.is_none() {
                     continue;
                 }

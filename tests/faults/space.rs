@@ -94,7 +94,7 @@ async fn member_stops_when_its_directory_is_deleted() {
         if writes {
             cluster[0].client().put("lost", "").await.unwrap_err();
         }
-        assert!(!cluster[0].wait_for_exit().await.success(), "{part}");
+        assert!(!cluster[0].wait().await.success(), "{part}");
         // Creating the next segment may fail first.
         assert!(["was deleted", "No such file"].iter().any(|text| cluster[0].log().contains(text)), "{part}");
     }
@@ -106,7 +106,7 @@ async fn member_stops_when_its_disk_is_unmounted() {
     let OnDisk { mut cluster, mount, _dir } = OnDisk::start("tmpfs", 400 * MIB).await;
     drop(mount);
     cluster[0].client().put("lost", "").await.unwrap_err();
-    assert!(!cluster[0].wait_for_exit().await.success());
+    assert!(!cluster[0].wait().await.success());
 }
 
 #[tokio::test]
@@ -128,7 +128,7 @@ async fn gets_out_of_its_own_garbage(kind: &str) {
         disk::fill(&disk.mount.path.join(format!("ballast{round}")));
         if crashes {
             disk.cluster[0].kill();
-            disk.cluster[0].start();
+            disk.cluster[0].spawn();
         }
         eventually("the compaction", TIMEOUT, async || client.compact(revision).await).await;
         wait_for_large_put(&client).await;
@@ -150,7 +150,7 @@ async fn outlives_a_disk_that_others_fill(kind: &str) {
     }
     (0..30).for_each(|round| drop(std::fs::remove_file(ballast(round))));
     wait_for_large_put(&client).await;
-    assert_eq!(disk.cluster[0].process().exit_status(), None);
+    assert_eq!(disk.cluster[0].exited(), None);
 }
 
 #[tokio::test]

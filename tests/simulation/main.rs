@@ -2,8 +2,9 @@
 //! disk write, which members crash and lose unsynced data, which are paused or disconnected, and which join and leave.
 //!
 //! A healthy majority then has to serve while the faults of the other members last (see `liveness.rs`), and those must not mislead
-//! their clients (see `outsiders.rs`). After that all faults are healed and the result is checked (see `verify.rs`). The same seed gives the same run if tokio is
-//! built with `tokio_unstable`; the alias `cargo sim` makes such a build, optimised and in its own target directory.
+//! their clients (see `outsiders.rs`). After that all faults are healed and the result is checked (see `verify.rs`). The same seed gives
+//! the same run if tokio is built with `tokio_unstable`; the alias `cargo sim` makes such a build, optimised and in its own target
+//! directory.
 //!
 //! ```text
 //! cargo sim                                                     # new seeds for 20 seconds, and all seeds that ever failed
@@ -35,9 +36,10 @@ mod verify;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use harness::lock;
 use harness::setting;
 use quorate::sim::{Cluster, Fault};
 
@@ -61,6 +63,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (6_001_702, "a member without streams that nobody could call did not learn that it was behind"),
     (6_002_820, "a leader kept its role while its snapshot never reached the only follower, which was joining"),
     (6_003_724, "leaders kept handing over to a member that reached more voters, but could not be sent the log"),
+    (6_003_785, "a follower that could not call its leader never finished a round of pre-votes between two heartbeats"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];
@@ -203,9 +206,6 @@ fn run_all(suite: &Suite, seeds: impl Iterator<Item = u64> + Send, fault: Option
     let jobs = setting("QUORATE_SIM_JOBS").unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |n| n.get() as u64));
     let (seeds, failed, sums) = (Mutex::new(seeds), Mutex::new(Vec::new()), Mutex::new(BTreeMap::new()));
     let (many, done) = (AtomicBool::new(false), AtomicU64::new(0));
-    fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-        mutex.lock().unwrap_or_else(PoisonError::into_inner)
-    }
     std::thread::scope(|scope| {
         for _ in 0..jobs {
             scope.spawn(|| {

@@ -1,8 +1,8 @@
 //! Checks the clients of the faulty members, while the healthy majority serves.
 //!
 //! - **Health tells the truth.** A member that keeps reporting health serves its client's requests and events.
-//! - **A member that misses events lets its clients go.** A client that waits for a lock there gets its event, or loses its lease. Otherwise
-//!   it would block all clients behind it.
+//! - **A member that misses events lets its clients go.** A client that waits for a lock there gets its event, or loses its lease.
+//!   Otherwise it would block all clients behind it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

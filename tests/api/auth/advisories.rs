@@ -3,12 +3,12 @@
 use harness::pb::*;
 use harness::secure::Pki;
 use harness::users::{ROOT_PASSWORD, Token, User};
-use harness::{Standalone, TlsClient, http1, raw};
+use harness::{Member, TlsClient, http1, raw};
 use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Response, Status};
 
 use crate::auth::watches::UserStream;
-use crate::auth::{CHEAP, Member, range_head};
+use crate::auth::{CHEAP, Connected, range_head};
 use crate::kinds;
 
 const DENIED: &str = "etcdserver: permission denied";
@@ -47,7 +47,7 @@ async fn watch(user: &User, key: &'static str, end: &'static str) -> WatchRespon
 /// CVE-2026-73499, GHSA-xg4h-6gfc-h4m8: a user who could read one key could watch all keys after it.
 #[tokio::test]
 async fn watch_needs_permission_for_whole_range() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let user = member.add(&root, "user", &[(Type::Read, "a", ""), (Type::Read, "p/", "p0"), (Type::Write, "w", "")]).await;
         let allowed = async |key, end| {
@@ -66,7 +66,7 @@ async fn watch_needs_permission_for_whole_range() {
 /// lease.
 #[tokio::test]
 async fn put_in_txn_is_checked_like_plain_put() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
         root.put("a", "earlier").await.unwrap();
@@ -89,7 +89,7 @@ async fn put_in_txn_is_checked_like_plain_put() {
 /// CVE-2026-33343, GHSA-rfx7-8w68-q57q: operations in a nested Txn were not checked.
 #[tokio::test]
 async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         root.put("secret", "it").await.unwrap();
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", "")]).await;
@@ -111,7 +111,7 @@ async fn nested_txns_are_checked_at_every_depth_and_in_both_branches() {
 /// A compare needs read permission, because repeated compares can reveal a value.
 #[tokio::test]
 async fn txn_compare_needs_read_permission() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         root.put("secret", "it").await.unwrap();
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", ""), (Type::Write, "secret", "")]).await;
@@ -128,7 +128,7 @@ async fn txn_compare_needs_read_permission() {
 /// CVE-2026-33413, GHSA-q8m4-xhhv-38mg: member, alarm, lease and compaction RPCs were open to unauthenticated clients.
 #[tokio::test]
 async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
         let nobody = User::nobody(&member.channel);
@@ -175,7 +175,7 @@ async fn anonymous_clients_can_only_log_in_and_get_auth_status() {
 /// Covers the same advisory as the previous test. Checks which operations are reserved for `root`, and which are open to every user.
 #[tokio::test]
 async fn operations_need_the_root_role() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let user = member.add(&root, "user", &[(Type::Readwrite, "\0", "\0")]).await;
         user.put("a", "1").await.unwrap();
@@ -217,7 +217,7 @@ async fn operations_need_the_root_role() {
 /// CVE-2023-32082, GHSA-3p4g-rcw5-8298: any user could list the keys of a lease.
 #[tokio::test]
 async fn listing_lease_keys_needs_read_permission() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", "")]).await;
@@ -234,7 +234,7 @@ async fn listing_lease_keys_needs_read_permission() {
 /// Revoking a lease deletes its keys and renewing it preserves them, so both count as writes.
 #[tokio::test]
 async fn lease_operations_need_write_permission_on_attached_keys() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         secret_lease(&root, 7).await;
         let user = member.add(&root, "user", &[(Type::Readwrite, "a", ""), (Type::Read, "secret", "")]).await;
@@ -257,7 +257,7 @@ async fn lease_operations_need_write_permission_on_attached_keys() {
 #[tokio::test]
 async fn passwords_and_tokens_do_not_leak() {
     const PASSWORDS: [&str; 3] = ["Vaporetto-1", "Vaporetto-2", "Vaporetto-3"];
-    for mut member in Member::start_each(&[CHEAP, "--log-level=debug", "--enable-pprof"]).await {
+    for mut member in Connected::start_each(&[CHEAP, "--log-level=debug", "--enable-pprof"]).await {
         let root = member.enable().await;
         root.add_user("user", PASSWORDS[0]).await.unwrap();
         root.change_password("user", PASSWORDS[1]).await.unwrap();
@@ -269,16 +269,8 @@ async fn passwords_and_tokens_do_not_leak() {
             places.push((path.into(), raw::http_get(&member.process.url(), path).unwrap()));
         }
         member.process.stop().await;
-        let mut folders = vec![member.process.data_dir()];
-        while let Some(folder) = folders.pop() {
-            for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
-                match path.is_dir() {
-                    true => folders.push(path),
-                    false => {
-                        places.push((path.display().to_string(), String::from_utf8_lossy(&std::fs::read(&path).unwrap()).into_owned()))
-                    }
-                }
-            }
+        for path in harness::disk::files_below(member.process.data_dir()) {
+            places.push((path.display().to_string(), harness::read_log(&path)));
         }
         assert!(places.len() > 5 && places.iter().any(|(_, text)| text.contains("user")), "too little data to search");
         let mut secrets = vec![ROOT_PASSWORD, PASSWORDS[0], PASSWORDS[1], PASSWORDS[2]];
@@ -300,7 +292,7 @@ const FAILED: &str = "etcdserver: authentication failed, invalid user ID or pass
 /// password cannot log in.
 #[tokio::test]
 async fn passwordless_user_cannot_log_in() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         root.add_user("user", "").await.unwrap();
         // This is the only error to which etcd assigns no gRPC code.
@@ -321,7 +313,7 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
     let pki = Pki::new();
     // The common names of both the server and the client certificate are user names.
     for kind in kinds() {
-        let member = Member::of(Standalone::start_with_tls(kind, &[CHEAP], pki.server_files()).await).await;
+        let member = Connected::of(Member::start_with_tls(kind, &[CHEAP], pki.server_files()).await).await;
         let root = member.enable().await;
         for name in ["a server", "a client"] {
             member.add(&root, name, &[(Type::Readwrite, "a", "")]).await;
@@ -354,7 +346,7 @@ async fn gateway_requests_are_not_authenticated_by_certificate() {
 /// A watch is authorized once, at creation. Later create requests on the same stream are authorized separately.
 #[tokio::test]
 async fn stream_opened_before_auth_cannot_create_watches() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let mut stream = UserStream::open(&User::nobody(&member.channel));
         assert!(!stream.create(WatchCreateRequest::key("a")).await.unwrap().canceled);
         let root = member.enable().await;

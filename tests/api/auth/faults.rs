@@ -13,12 +13,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::prelude::*;
+use harness::Cluster;
+use harness::lock;
 use harness::pb::*;
-use harness::trio::{NAMES, Trio, url};
+use harness::ports::url;
 use harness::users::{ROOT_PASSWORD, User, changed, enable, settled};
 use harness::{Kind, TIMEOUT, TlsClient, eventually, http1, setting};
 use quorate::ApplyError;
@@ -108,10 +110,6 @@ struct Record {
     denials: AtomicU64,
     violations: Mutex<Vec<String>>,
     errors: Mutex<BTreeMap<String, u64>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Record {
@@ -351,18 +349,15 @@ async fn run() {
     let seconds = setting("QUORATE_AUTH_SECONDS").unwrap_or(10);
     println!("QUORATE_AUTH_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut trio = Trio::start(Kind::subject()).await;
+    let mut trio = Cluster::builder(Kind::subject().program()).flag(CHEAP).build();
     let has_tls = setting("QUORATE_AUTH_TLS").unwrap_or(0) == 1;
-    let ports = trio.client_ports;
-    let flags = ports.map(|port| {
-        let url = format!("https://127.0.0.1:{port}");
-        let tls = ["--auto-tls".to_owned(), format!("--listen-client-urls={url}"), format!("--advertise-client-urls={url}")];
-        [CHEAP.to_owned()].into_iter().chain(tls.into_iter().filter(|_| has_tls)).collect::<Vec<_>>()
-    });
-    let spawn = |trio: &mut Trio, at: usize| trio.spawn(at, &flags[at].iter().map(String::as_str).collect::<Vec<_>>());
-    // Restart the members with the flags that this test needs.
-    NAMES.iter().for_each(|name| trio.kill(name));
-    (0..3).for_each(|at| spawn(&mut trio, at));
+    let ports = [0, 1, 2].map(|at| trio[at].client_port);
+    for member in trio.iter_mut().filter(|_| has_tls) {
+        member.tls_port = member.client_port;
+        member.add_flag("--auto-tls");
+        ["listen", "advertise"].into_iter().for_each(|flag| member.add_flag(format!("--{flag}-client-urls={}", member.tls_url())));
+    }
+    trio.iter_mut().for_each(harness::Member::spawn);
     let endpoints = ports.map(|port| ClientPort::new(port, has_tls));
     // Users can be created once all members report that they support authentication.
     for endpoint in &endpoints {
@@ -394,12 +389,10 @@ async fn run() {
         which.shuffle(&mut rng);
         // Usually kill one member. Sometimes kill two, which loses the quorum, or all three.
         let count = *[1, 1, 1, 2, 3].choose(&mut rng).unwrap();
-        which[..count].iter().for_each(|at| trio.kill(NAMES[*at]));
+        which[..count].iter().for_each(|at| trio[*at].kill());
         kills += count;
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..1000))).await;
-        for at in &which[..count] {
-            spawn(&mut trio, *at);
-        }
+        which[..count].iter().for_each(|at| trio[*at].spawn());
         for at in 0..3 {
             wait_until_serving(&record, at).await;
         }

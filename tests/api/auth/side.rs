@@ -6,7 +6,7 @@ use harness::generate::{LONG_TTL, Op, STREAMS};
 use harness::pb::*;
 use harness::render::{self, outcome};
 use harness::users::{ROOT_PASSWORD, Token, User};
-use harness::{Kind, Standalone};
+use harness::{Kind, Member};
 use quorate::proto::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest};
 use quorate::proto::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::transport::Channel;
@@ -20,7 +20,7 @@ use crate::seeds;
 const NO_MEMBER: u64 = 99;
 
 pub struct Side {
-    pub process: Standalone,
+    pub process: Member,
     channel: Channel,
     /// The newest token of each session, and the one before it.
     tokens: [[Option<String>; 2]; SESSIONS],
@@ -29,7 +29,7 @@ pub struct Side {
 
 impl Side {
     pub async fn start(kind: Kind, flags: &[&str]) -> Side {
-        let process = Standalone::start(kind, flags).await;
+        let process = Member::start(kind, flags).await;
         let channel = process.clients().await.channel;
         let mut side = Side { process, channel, tokens: Default::default(), streams: Vec::new() };
         side.open_streams();
@@ -116,7 +116,7 @@ impl Side {
             }),
             Op::Watch(stream, r) => match self.streams[stream].create(r).await {
                 Some(created) => render::watch(&created),
-                None => format!("ENDED {:?}", self.streams[stream].ended),
+                None => format!("ENDED {:?}", self.streams[stream].stream.ended),
             },
             Op::CancelWatch(stream, id) => {
                 self.streams[stream].cancel(id).await;

@@ -9,21 +9,21 @@ use prost::Message;
 use quorate::proto::authpb::permission::Type;
 use tonic::{Code, Status};
 
-use crate::auth::{CHEAP, Member, signing_keys};
+use crate::auth::{CHEAP, Connected, signing_keys};
 
 fn is_invalid(answer: &Result<PutResponse, Status>) -> bool {
     let invalid = (Code::Unauthenticated, "etcdserver: invalid auth token");
     answer.as_ref().is_err_and(|status| (status.code(), status.message()) == invalid)
 }
 
-async fn token(member: &Member, name: &str, password: &str) -> String {
+async fn token(member: &Connected, name: &str, password: &str) -> String {
     User::log_in(&member.channel, name, password).await.unwrap().token.text().to_owned()
 }
 
 /// etcd reads the token from either of two headers, with or without `Bearer`, over both gRPC and HTTP.
 #[tokio::test]
 async fn both_headers_are_read() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         member.add(&root, "user", &[(Type::Write, "a", "")]).await;
         let token = token(&member, "user", "user").await;
@@ -42,7 +42,7 @@ async fn both_headers_are_read() {
 /// A simple token is revoked by changing the password, deleting the user or disabling authentication, but not by changes to other users.
 #[tokio::test]
 async fn simple_token_is_revoked_with_its_credentials() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let mut user = member.add(&root, "user", &[(Type::Write, "a", "")]).await;
         let other = member.add(&root, "other", &[(Type::Write, "a", "")]).await;
@@ -70,7 +70,7 @@ async fn simple_token_is_revoked_with_its_credentials() {
 /// Credentials arrive with the headers, but must still be valid when the message arrives.
 #[tokio::test]
 async fn token_must_be_valid_when_message_arrives() {
-    for member in Member::start_each(&[CHEAP]).await {
+    for member in Connected::start_each(&[CHEAP]).await {
         let root = member.enable().await;
         let token = token(&member, "root", ROOT_PASSWORD).await;
         let add = AuthRoleAddRequest { name: "late".into() }.encode_to_vec().into();
@@ -87,7 +87,7 @@ async fn token_must_be_valid_when_message_arrives() {
 #[tokio::test]
 async fn signed_token_is_invalidated_by_any_auth_change() {
     let dir = tempfile::tempdir().unwrap();
-    for member in Member::start_each(&[CHEAP, &signing_keys(dir.path())]).await {
+    for member in Connected::start_each(&[CHEAP, &signing_keys(dir.path())]).await {
         let root = member.enable().await;
         root.add_user("user", "user").await.unwrap();
         let old = |answer: Result<PutResponse, Status>| {
@@ -113,7 +113,7 @@ async fn signed_token_is_invalidated_by_any_auth_change() {
 async fn unused_token_expires() {
     const TTL: Duration = Duration::from_secs(2);
     let flag = format!("--auth-token-ttl={}", TTL.as_secs());
-    for member in Member::start_each(&[CHEAP, &flag]).await {
+    for member in Connected::start_each(&[CHEAP, &flag]).await {
         member.enable().await;
         let mut wait = Duration::from_millis(100);
         loop {

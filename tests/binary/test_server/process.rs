@@ -64,7 +64,7 @@ fn control_api_refuses_web_pages_and_explains_mistakes() {
 
 #[tokio::test]
 async fn ordinary_member_has_no_control_api() {
-    let mut cluster = Cluster::builder(binary()).size(1).start().await;
+    let cluster = Cluster::builder(binary()).size(1).start().await;
     cluster[0].client().put("key", "").await.unwrap();
     let ports = listening_ports(cluster[0].process().id());
     assert_eq!(ports.len(), 2, "only the ports for clients and for peers");

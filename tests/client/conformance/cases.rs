@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::try_join_all;
-use harness::build::{IntoOp, delete, put, range, txn};
+use harness::build::{delete, put, range, txn};
 use quorate::client::{EventKind, ListUpdate, Swap, WatchEvent, WatchMessage, Watcher, prefix_end};
 use quorate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate::proto::etcdserverpb::response_op::Response;
@@ -113,10 +113,10 @@ pub async fn txns_are_atomic(store: &Store) {
     let again = client.txn(outer).await.unwrap();
     assert!(!again.succeeded);
     assert!(matches!(&again.responses[0].response, Some(Response::ResponseRange(found)) if found.count == 2));
-    let refused = client.txn(txn([put("c", "1").op(), put("c", "2").op()])).await.unwrap_err();
+    let refused = client.txn(txn([put("c", "1").into(), put("c", "2").into()])).await.unwrap_err();
     assert!(matches!(refused, Error::Apply(ApplyError::DuplicateKey)), "{refused}");
     assert_eq!(client.get("c").await.unwrap(), None);
-    let reads = txn([range("a", "").op()]);
+    let reads = txn([range("a", "").into()]);
     assert_eq!(revision(&client.txn(reads).await.unwrap().header), revision(&done.header), "a read must not create a revision");
 }
 
@@ -182,7 +182,7 @@ pub async fn pages_and_lists_read_one_revision(store: &Store) {
     assert!(matches!(client.pages(sorted), Err(Error::Config(_))));
     // Write more keys than fit in one page.
     for chunk in 0..12 {
-        client.txn(txn((0..100).map(|number| put(&format!("many/{chunk:02}{number:02}"), "x").op()))).await.unwrap();
+        client.txn(txn((0..100).map(|number| put(&format!("many/{chunk:02}{number:02}"), "x").into()))).await.unwrap();
     }
     assert_eq!(client.list("many/").await.unwrap().kvs.len(), 1200);
 }
@@ -215,7 +215,7 @@ pub async fn watch_delivers_past_and_new_events(store: &Store) {
     assert_eq!(watcher.started().await.unwrap(), from);
     client.put("other", "x").await.unwrap();
     client.delete("k/1").await.unwrap();
-    client.txn(txn([put("k/2", "c").op(), put("k/3", "d").op()])).await.unwrap();
+    client.txn(txn([put("k/2", "c").into(), put("k/3", "d").into()])).await.unwrap();
     let seen = events(&mut watcher, 5).await;
     let brief: Vec<_> = seen
         .iter()
@@ -277,7 +277,7 @@ pub async fn large_revision_is_reassembled(store: &Store) {
     let mut watcher = client.watch(WatchCreateRequest { prev_kv: true, ..watch("large/", start.max(1)) }).unwrap();
     let text = |round: usize| round.to_string().repeat(70 << 10);
     for round in 0..3 {
-        client.txn(txn((0..20).map(|number| put(&format!("large/{number:02}"), &text(round)).op()))).await.unwrap();
+        client.txn(txn((0..20).map(|number| put(&format!("large/{number:02}"), &text(round)).into()))).await.unwrap();
     }
     let mut revisions = Vec::new();
     let mut count = 0;
@@ -348,7 +348,7 @@ pub async fn invalid_requests_are_rejected(store: &Store) {
     assert_eq!(kind(client.put_with(PutRequest { ignore_value: true, ..put("k", "") }).await), ErrorKind::KeyNotFound);
     assert_eq!(kind(client.put_with(put("k", "").with_lease(77)).await), ErrorKind::LeaseNotFound);
     assert_eq!(kind(client.lease_grant(0, 9_000_000_001).await), ErrorKind::InvalidRequest);
-    let many = txn((0..129).map(|number| put(&number.to_string(), "").op()));
+    let many = txn((0..129).map(|number| put(&number.to_string(), "").into()));
     assert_eq!(kind(client.txn(many).await), ErrorKind::InvalidRequest);
     let backwards = WatchCreateRequest { key: "b".into(), range_end: "a".into(), ..Default::default() };
     let refused = client.watch(backwards.clone()).unwrap().next().await.unwrap_err();
@@ -520,7 +520,7 @@ pub async fn namespace_isolates_keys(store: &Store) {
     assert_eq!(keys_of(&client.range(range("n/", "n0")).await.unwrap()), ["n/k", "n/m"]);
     assert_eq!(inside.list("").await.unwrap().kvs.len(), 2);
     assert_eq!(kind(inside.put("", "1").await), ErrorKind::InvalidRequest);
-    let inner = txn([range("k", "l").op(), delete("m", "").with_prev_kv(true).op(), put("o", "4").op()]);
+    let inner = txn([range("k", "l").into(), delete("m", "").with_prev_kv(true).into(), put("o", "4").into()]);
     let nested = TxnRequest::new().when(Compare::missing("k")).otherwise(inner);
     let answer = inside.txn(nested).await.unwrap();
     let Some(Response::ResponseTxn(answer)) = &answer.responses[0].response else { panic!("{answer:?}") };

@@ -1,56 +1,20 @@
 //! Locks and elections that share their queues with etcdctl, against quorate and against etcd.
 
-use std::process::{Command, Stdio};
-use std::time::Duration;
-
-use harness::{Process, eventually, reference};
+use harness::etcd_tools::{Background, etcdctl};
 
 use crate::conformance::Store;
 
-/// Timeout for etcdctl to reach an expected state.
-const TIMEOUT: Duration = Duration::from_secs(60);
-
-/// An etcdctl process that runs until it is interrupted.
-struct Etcdctl {
-    process: Process,
-    output: tempfile::NamedTempFile,
-}
-
-impl Etcdctl {
-    fn start(url: &str, words: &[&str]) -> Etcdctl {
-        let output = tempfile::NamedTempFile::new().unwrap();
-        let mut command = Command::new(reference().etcdctl);
-        command.env_clear().arg(format!("--endpoints={url}")).args(words);
-        let process = Process::start(command.stdin(Stdio::null()).stdout(output.reopen().unwrap()).stderr(Stdio::null()));
-        Etcdctl { process, output }
-    }
-
-    fn printed(&self) -> Vec<String> {
-        std::fs::read_to_string(self.output.path()).unwrap().lines().map(str::to_owned).collect()
-    }
-
-    async fn wait_for_lines(&self, lines: usize) -> Vec<String> {
-        eventually(&format!("{lines} lines from etcdctl"), TIMEOUT, async || match self.printed() {
-            printed if printed.len() >= lines => Ok(printed),
-            printed => Err(format!("it has printed {printed:?}")),
-        })
-        .await
-    }
-
-    /// Makes etcdctl release its lock or leadership, as on Ctrl-C. Uses SIGTERM, because SIGINT is ignored in a shell's background jobs.
-    fn interrupt(mut self) {
-        self.process.terminate();
-        self.process.wait();
-    }
+fn start_etcdctl(url: &str, words: &[&str]) -> Background {
+    Background::start(etcdctl(url).env_clear().args(words))
 }
 
 async fn shares_locks(store: &Store) {
     let (client, url) = (&store.client, store.url());
     let session = client.session(60).await.unwrap();
     let lock = session.lock("l").await.unwrap();
-    let other = Etcdctl::start(&url, &["lock", "l"]);
+    let other = start_etcdctl(&url, &["lock", "l"]);
     while client.list("l/").await.unwrap().kvs.len() < 2 {}
-    assert_eq!(other.printed(), [""; 0], "etcdctl did not wait for the lock");
+    assert_eq!(other.printed(), "", "etcdctl did not wait for the lock");
     let mine = lock.revision();
     lock.unlock().await.unwrap();
     let key = other.wait_for_lines(1).await[0].clone();
@@ -67,7 +31,7 @@ async fn shares_locks(store: &Store) {
 async fn shares_elections(store: &Store) {
     let (client, url) = (&store.client, store.url());
     let mut observer = client.observe("e");
-    let theirs = Etcdctl::start(&url, &["elect", "e", "etcdctl"]);
+    let theirs = start_etcdctl(&url, &["elect", "e", "etcdctl"]);
     let leader = observer.next().await.unwrap();
     let printed = theirs.wait_for_lines(2).await;
     assert_eq!((printed[0].as_bytes(), printed[1].as_str(), &leader.value[..]), (&leader.key[..], "etcdctl", &b"etcdctl"[..]));
@@ -80,7 +44,7 @@ async fn shares_elections(store: &Store) {
     let lead = lead.unwrap();
     assert!(lead.revision() > leader.create_revision);
     assert_eq!(observer.next().await.unwrap().value, "ours");
-    let listener = Etcdctl::start(&url, &["elect", "-l", "e"]);
+    let listener = start_etcdctl(&url, &["elect", "-l", "e"]);
     let printed = listener.wait_for_lines(2).await;
     assert_eq!((printed[0].as_bytes(), printed[1].as_str()), (&lead.key()[..], "ours"));
     lead.proclaim("ours, still").await.unwrap();

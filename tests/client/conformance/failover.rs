@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::gate::Gate;
+use harness::in_process::insist_remotely;
 use harness::pb::{KeyValue, PutRequest, PutResponse, RangeRequest, WatchCreateRequest};
 use harness::{TIMEOUT, in_process, until};
 use quorate::client::{ListUpdate, RemoteOptions, WatchMessage};
@@ -22,20 +23,6 @@ use crate::{start_member, with_client_port};
 const DISRUPTION: Duration = Duration::from_secs(18);
 const TTL: i64 = 15;
 
-/// Retries `attempt` until it succeeds. Only transient errors are tolerated, such as a missing leader or a cut connection.
-async fn retry<T, F: Future<Output = quorate::Result<T>>>(what: &str, attempt: impl Fn() -> F) -> T {
-    let began = Instant::now();
-    loop {
-        match attempt().await {
-            Ok(done) => return done,
-            Err(err) => {
-                let is_transient = err.kind().nothing_was_done() || err.kind() == ErrorKind::OutcomeUnknown;
-                assert!(is_transient && began.elapsed() < TIMEOUT, "{what}: {err}");
-            }
-        }
-    }
-}
-
 async fn gates(servers: &[Server]) -> Vec<Gate> {
     let mut gates = Vec::new();
     for server in servers {
@@ -49,7 +36,7 @@ async fn three_members() -> (Vec<Server>, TempDir) {
     let ports = in_process::ports();
     let servers = in_process::start_all(|at| in_process::config(dir.path(), &ports, at)).await;
     let client = servers[0].client();
-    retry("the first write", || client.put("ready", "1")).await;
+    insist_remotely("the first write", || client.put("ready", "1")).await;
     (servers, dir)
 }
 
@@ -147,7 +134,7 @@ async fn writes_watches_and_sessions_fail_over() {
     let at = in_use(&client, &gates).await;
     servers.remove(at).shutdown().await.unwrap();
     gates.remove(at).cut().await;
-    retry("a write with two of three", || client.put("still", "1")).await;
+    insist_remotely("a write with two of three", || client.put("still", "1")).await;
     stop.store(true, Ordering::SeqCst);
     let mut outcomes = Outcomes::default();
     for writer in writers {
@@ -156,7 +143,7 @@ async fn writes_watches_and_sessions_fail_over() {
         outcomes.not_done.extend(one.not_done);
         outcomes.unknown.extend(one.unknown);
     }
-    retry("the last write", || client.put("w/end", "1")).await;
+    insist_remotely("the last write", || client.put("w/end", "1")).await;
     let seen = tokio::time::timeout(TIMEOUT, watching).await.expect("the watcher receives the last event").unwrap();
 
     let listing = client.list("w/").await.unwrap();
@@ -260,10 +247,10 @@ async fn endpoint_changes_are_followed() {
     let url = |gate: &Gate| gate.url().parse::<Url>().unwrap();
     let (known, changing) = tokio::sync::watch::channel(vec![url(&gates[0])]);
     let client = Client::remote(changing, RemoteOptions::default()).unwrap();
-    retry("a write", || client.put("a", "1")).await;
+    insist_remotely("a write", || client.put("a", "1")).await;
     assert_eq!(client.endpoint(), Some(url(&gates[0])));
     known.send_replace(vec![url(&gates[1]), url(&gates[2])]);
-    retry("a write", || client.put("a", "2")).await;
+    insist_remotely("a write", || client.put("a", "2")).await;
     assert!(client.endpoint().is_some_and(|now| now != url(&gates[0])));
 
     for server in &servers {
@@ -274,7 +261,7 @@ async fn endpoint_changes_are_followed() {
     let client = Client::remote(vec![url(&gates[0])], options).unwrap();
     until("the members are known", async || client.last_members().len() == 3).await;
     gates[0].cut().await;
-    retry("a write elsewhere", || client.put("a", "3")).await;
+    insist_remotely("a write elsewhere", || client.put("a", "3")).await;
     let direct: Vec<String> = servers.iter().map(|server| format!("http://{}", server.client_addrs()[0])).collect();
     assert!(client.endpoint().is_some_and(|now| direct.contains(&now.to_string())));
     in_process::stop_all(servers).await;
@@ -288,7 +275,7 @@ async fn without_a_leader_only_serializable_reads_are_served() {
     let last = servers.pop().unwrap();
     let options = RemoteOptions::default().with_request_timeout(Duration::from_secs(3));
     let client = Client::remote(vec![format!("http://{}", last.client_addrs()[0]).parse().unwrap()], options).unwrap();
-    retry("a write", || client.put("a", "1")).await;
+    insist_remotely("a write", || client.put("a", "1")).await;
     let session = client.session(10).await.unwrap();
     in_process::stop_all(servers).await;
     until("the member reports no leader", async || matches!(client.put("b", "1").await, Err(err) if err.kind() == ErrorKind::NoLeader))

@@ -3,8 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use harness::Cluster;
+use harness::Member;
 use harness::build::put;
-use harness::trio::{NAMES, Trio, url};
 use harness::until;
 use harness::users::User;
 
@@ -19,12 +20,12 @@ fn faketime() -> PathBuf {
 }
 
 /// Starts a member whose clock is shifted by the offset in the returned file.
-fn spawn_with_clock(trio: &mut Trio, library: &Path, at: usize, flags: &[&str]) -> PathBuf {
-    let clock = trio.data_dir(NAMES[at]).with_extension("clock");
+fn spawn_with_clock(member: &mut Member, library: &Path, flags: &[&str]) -> PathBuf {
+    let clock = member.data_dir().with_extension("clock");
     harness::certificates::replace(&clock, "+0");
-    trio.variables = vec![("LD_PRELOAD", library.into()), ("FAKETIME_TIMESTAMP_FILE", clock.clone().into())];
-    trio.variables.extend(["FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC"].map(|name| (name, "1".into())));
-    trio.spawn(at, flags);
+    member.variables = vec![("LD_PRELOAD", library.into()), ("FAKETIME_TIMESTAMP_FILE", clock.clone().into())];
+    member.variables.extend(["FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC"].map(|name| (name, "1".into())));
+    member.spawn_with(flags);
     clock
 }
 
@@ -40,23 +41,22 @@ fn drifts(log: &str, id: u64) -> Vec<i32> {
 #[ignore = "needs libfaketime"]
 async fn clock_jump_expires_no_lease_and_causes_no_election() {
     let library = faketime();
-    let mut trio = Trio::new(quorate());
+    let mut trio = Cluster::builder(quorate().program()).build();
     // The election timeout is long enough that a busy machine does not cause an election either.
-    let clocks = [0, 1, 2].map(|at| spawn_with_clock(&mut trio, &library, at, &["--election-timeout=10000"]));
-    for at in 0..3 {
-        trio.until("an answer", async |trio| trio.answers(at).await).await;
-    }
+    let clocks = [0, 1, 2].map(|at| spawn_with_clock(&mut trio[at], &library, &["--election-timeout=10000"]));
+    trio.until_serving().await;
     open_session(&trio, 600).await;
     let leader = trio.leader_among(&[0, 1, 2]).await;
-    let term = async || trio.clients(leader).await.kv.put(put("a", "")).await.unwrap().into_inner().header.unwrap().raft_term;
+    let term = async || trio[leader].clients().await.kv.put(put("a", "")).await.unwrap().into_inner().header.unwrap().raft_term;
     let before = term().await;
-    assert!(NAMES.iter().all(|name| !trio.log(name).contains("clock drift")));
+    assert!(trio.iter().all(|member| !member.log().contains("clock drift")));
     for jumping in [&[leader][..], &[(leader + 1) % 3], &[0, 1, 2]] {
         for hours in [1, -1, 0] {
             jumping.iter().for_each(|at| harness::certificates::replace(&clocks[*at], &format!("{hours:+}h")));
             tokio::time::sleep(Duration::from_millis(500)).await;
             // A backup carries the member's timestamp, and so shows that the clock has jumped.
-            let client = quorate::Client::remote(vec![trio.url(jumping[0]).parse::<quorate::Url>().unwrap()], Default::default()).unwrap();
+            let client =
+                quorate::Client::remote(vec![trio[jumping[0]].url().parse::<quorate::Url>().unwrap()], Default::default()).unwrap();
             let mut backup = Vec::new();
             client.backup_to(&mut backup).await.unwrap();
             let theirs = quorate::snapshot::Decoder::new(&backup[..], std::path::Path::new("a backup")).unwrap().header().created_unix_s;
@@ -65,8 +65,8 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
             if jumping.len() == 1 && hours != 0 {
                 let (at, other) = (jumping[0], (jumping[0] + 1) % 3);
                 for (observer, observed, ahead) in [(other, at, hours), (at, other, -hours)] {
-                    let (id, _) = trio.leader(observed).await;
-                    until("a warning", async || drifts(&trio.log(NAMES[observer]), id).contains(&ahead)).await;
+                    let (id, _) = trio[observed].ids().await;
+                    until("a warning", async || drifts(&trio[observer].log(), id).contains(&ahead)).await;
                 }
             }
             let left = client.lease_time_to_live(LEASE).await.unwrap().expect("the lease is there").remaining;
@@ -82,15 +82,14 @@ async fn clock_jump_expires_no_lease_and_causes_no_election() {
 async fn clock_jump_expires_jwts_but_not_simple_tokens() {
     let library = faketime();
     for is_jwt in [false, true] {
-        let mut trio = Trio::new(quorate());
-        let key = trio.data_dir("token").with_extension("key");
+        let mut member = Member::new(quorate(), &[]);
+        let key = member.scratch().join("token.key");
         std::fs::write(&key, [b'k'; 64]).unwrap();
         let kind = if is_jwt { format!("jwt,sign-method=HS256,priv-key={},ttl=30m", key.display()) } else { "simple".into() };
-        let alone = format!("--initial-cluster={}={}", NAMES[0], url(trio.peer_ports[0]));
-        let flags = [&format!("--auth-token={kind}"), "--auth-token-ttl=1800", "--bcrypt-cost=4", &alone];
-        let clock = spawn_with_clock(&mut trio, &library, 0, &flags);
-        trio.until("an answer", async |trio| trio.answers(0).await).await;
-        let channel = trio.clients(0).await.channel;
+        let flags = [&format!("--auth-token={kind}"), "--auth-token-ttl=1800", "--bcrypt-cost=4"];
+        let clock = spawn_with_clock(&mut member, &library, &flags);
+        member.until_serving().await;
+        let channel = member.clients().await.channel;
         let root = User::nobody(&channel).enable("root").await.unwrap();
         let write = async |user: &User| user.put("a", "").await.map(drop).map_err(|status| status.message().to_owned());
         for hours in [-1, 1] {

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
+use harness::Cluster;
 use harness::build::{put, range};
 use harness::pb::*;
-use harness::trio::{NAMES, Trio};
 use harness::{until, until_some};
 use rustix::process::Signal;
 
@@ -14,8 +14,8 @@ use crate::field::{quorate, start};
 pub const LEASE: i64 = 7;
 
 /// Grants [`LEASE`], with the key `session`.
-pub async fn open_session(trio: &Trio, ttl: i64) {
-    let mut clients = trio.clients(0).await;
+pub async fn open_session(trio: &Cluster, ttl: i64) {
+    let mut clients = trio[0].clients().await;
     until_some("a session", async || {
         // The lease may exist from an earlier attempt.
         let _ = clients.lease.lease_grant(LeaseGrantRequest { id: LEASE, ttl }).await;
@@ -24,17 +24,13 @@ pub async fn open_session(trio: &Trio, ttl: i64) {
     .await;
 }
 
-async fn has_session(trio: &Trio, at: usize) -> bool {
-    until_some("a read", async || trio.clients(at).await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
+async fn has_session(trio: &Cluster, at: usize) -> bool {
+    until_some("a read", async || trio[at].clients().await.kv.range(range("session", "")).await.ok()).await.into_inner().count == 1
 }
 
 /// Renews [`LEASE`]. Returns its TTL, which is 0 if it has expired.
-async fn renew(trio: &Trio, at: usize) -> i64 {
-    let attempt = async || {
-        let (mut lease, requests) = (trio.clients(at).await.lease, stream::iter([LeaseKeepAliveRequest { id: LEASE }]));
-        lease.lease_keep_alive(requests).await.ok()?.into_inner().message().await.ok()?
-    };
-    until_some("a renewal", attempt).await.ttl
+async fn renew(trio: &Cluster, at: usize) -> i64 {
+    until_some("a renewal", async || trio[at].client().renew_lease(LEASE, harness::CALL_LIMIT).await.ok()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,26 +73,26 @@ async fn hundred_thousand_leases_expire_at_once() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn lease_expires_after_three_leader_changes() {
-    let mut trio = Trio::start(quorate()).await;
+    let mut trio = Cluster::launch(quorate()).await;
     open_session(&trio, 15).await;
     for change in 1..=3 {
         let leader = trio.leader_among(&[0, 1, 2]).await;
-        trio.kill(NAMES[leader]);
+        trio[leader].kill();
         let next = trio.leader_among(&[(leader + 1) % 3, (leader + 2) % 3]).await;
         assert!(has_session(&trio, next).await, "the lease expired before leader change {change}");
-        trio.spawn(leader, &[]);
-        trio.until("the member's restart", async |trio| {
+        trio[leader].spawn();
+        until("the member's restart", async || {
             // Keep the lease alive, because a restart may be slow. Stop after the last change, so that the final leader knows the lease
             // only from the log.
             if change < 3 {
-                renew(trio, next).await;
+                renew(&trio, next).await;
             }
-            trio.answers(leader).await
+            trio[leader].serves().await
         })
         .await;
     }
     for at in 0..3 {
-        trio.until("the lease's expiry", async |trio| !has_session(trio, at).await).await;
+        until("the lease's expiry", async || !has_session(&trio, at).await).await;
     }
 }
 
@@ -104,10 +100,10 @@ async fn lease_expires_after_three_leader_changes() {
 #[ignore = "slow"]
 async fn paused_and_replaced_leader_revokes_no_lease() {
     const TTL: u64 = 15;
-    let trio = Trio::start(quorate()).await;
+    let trio = Cluster::launch(quorate()).await;
     open_session(&trio, TTL as i64).await;
     let old = trio.leader_among(&[0, 1, 2]).await;
-    trio.signal(NAMES[old], Signal::STOP);
+    trio[old].process().signal(Signal::STOP);
     let new = trio.leader_among(&[(old + 1) % 3, (old + 2) % 3]).await;
     let keep_alive_for = async |seconds: u64| {
         for _ in 0..seconds {
@@ -116,7 +112,7 @@ async fn paused_and_replaced_leader_revokes_no_lease() {
         }
     };
     keep_alive_for(TTL + 2).await;
-    trio.signal(NAMES[old], Signal::CONT);
+    trio[old].process().signal(Signal::CONT);
     keep_alive_for(3).await;
     assert!(has_session(&trio, old).await);
 }

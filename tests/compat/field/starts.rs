@@ -2,16 +2,16 @@
 
 use std::net::TcpListener;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::Duration;
 
+use harness::Cluster;
 use harness::certificates::Ca;
 use harness::etcd_tools::etcdctl;
 use harness::pb::*;
 use harness::ports::free_port;
+use harness::ports::url;
 use harness::secure::Pki;
-use harness::trio::{NAMES, Trio, url};
-use harness::{Process, Standalone, TIMEOUT, raw, until, until_some};
+use harness::{Fleet, Member, TIMEOUT, retry, until, until_some};
 use quorate::client::RemoteOptions;
 use quorate::{Client, Config, Server, Url};
 
@@ -26,37 +26,36 @@ async fn ids(url: &str) -> [String; 2] {
 
 #[tokio::test]
 async fn foreign_data_dir_is_refused_with_both_ids() {
-    let (mut trio, mut single) = (Trio::start(quorate()).await, Standalone::start(quorate(), &[]).await);
-    let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio.url(1)).await, ids(&trio.url(2)).await, ids(&single.url()).await);
+    let (mut trio, mut single) = (Cluster::launch(quorate()).await, Member::start(quorate(), &[]).await);
+    let ([cluster, b], [_, c], [foreign, _]) = (ids(&trio[1].url()).await, ids(&trio[2].url()).await, ids(&single.url()).await);
     single.stop().await;
-    let refused = async |trio: &mut Trio, dir: PathBuf, named: [&String; 2]| {
+    let refused = async |trio: &mut Cluster, dir: PathBuf, named: [&String; 2]| {
         // On a busy machine, peers may respond too late and be considered down, and then the member starts. Retry only in that case.
-        trio.until("a refusal", async |trio| {
-            trio.kill("c");
-            let seen = trio.log("c").len();
-            trio.spawn(2, &["--data-dir", dir.to_str().unwrap()]);
-            trio.until("the member's start", async |trio| trio.has_exited("c") || trio.log("c")[seen..].contains("serving client traffic"))
+        until("a refusal", async || {
+            trio[2].kill();
+            trio[2].spawn_with(&["--data-dir", dir.to_str().unwrap()]);
+            until("the member's start", async || trio[2].exited().is_some() || trio[2].recent_log().contains("serving client traffic"))
                 .await;
-            let has_ended = trio.has_exited("c");
-            assert!(has_ended || trio.log("c")[seen..].contains("peers do not answer"), "the member started on {}", dir.display());
+            let has_ended = trio[2].exited().is_some();
+            assert!(has_ended || trio[2].recent_log().contains("peers do not answer"), "the member started on {}", dir.display());
             has_ended
         })
         .await;
-        let log = trio.log("c");
+        let log = trio[2].log();
         let error = log.lines().rfind(|line| line.contains("the server failed")).unwrap();
         assert!(named.iter().all(|id| error.contains(*id)), "{named:?}: {error}");
     };
-    refused(&mut trio, single.data_dir(), [&cluster, &foreign]).await;
-    trio.kill("b");
-    let [dir_b, dir_c] = ["b", "c"].map(|name| trio.data_dir(name));
+    refused(&mut trio, single.data_dir().into(), [&cluster, &foreign]).await;
+    trio[1].kill();
+    let [dir_b, dir_c] = [1, 2].map(|at| trio[at].data_dir().to_owned());
     refused(&mut trio, dir_b, [&b, &c]).await;
     // The cluster is recreated at the same addresses, but one old directory is left over.
-    trio.kill("a");
+    trio[0].kill();
     for at in [0, 1] {
-        std::fs::remove_dir_all(trio.data_dir(NAMES[at])).unwrap();
-        trio.spawn(at, &["--initial-cluster-token=anew"]);
+        std::fs::remove_dir_all(trio[at].data_dir()).unwrap();
+        trio[at].spawn_with(&["--initial-cluster-token=anew"]);
     }
-    let [anew, _] = ids(&trio.url(0)).await;
+    let [anew, _] = ids(&trio[0].url()).await;
     refused(&mut trio, dir_c, [&cluster, &anew]).await;
     // The refusal has not damaged the directory.
     single.launch().await;
@@ -65,77 +64,50 @@ async fn foreign_data_dir_is_refused_with_both_ids() {
 #[tokio::test]
 async fn standalone_member_warns_that_initial_cluster_is_ignored() {
     const WARNING: &str = "initial-cluster is ignored";
-    let mut trio = Trio::new(quorate());
-    let alone = format!("--initial-cluster=a={}", url(trio.peer_ports[0]));
-    trio.spawn(0, &[alone.as_str()]);
-    let [own, _] = ids(&trio.url(0)).await;
-    trio.kill("a");
-    (1..3).for_each(|at| trio.spawn(at, &[]));
-    let [theirs, _] = ids(&trio.url(1)).await;
-    let warnings =
-        |trio: &Trio| trio.log("a").lines().filter(|line| line.contains(WARNING) && line.contains(&own) && line.contains(&theirs)).count();
-    trio.spawn(0, &[]);
-    assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 1));
+    let mut trio = Cluster::builder(quorate().program()).build();
+    let alone = format!("--initial-cluster=m0={}", trio[0].peer_url());
+    trio[0].spawn_with(&[alone.as_str()]);
+    let [own, _] = ids(&trio[0].url()).await;
+    trio[0].kill();
+    (1..3).for_each(|at| trio[at].spawn());
+    let [theirs, _] = ids(&trio[1].url()).await;
+    let warnings = |trio: &Cluster| {
+        trio[0].log().lines().filter(|line| line.contains(WARNING) && line.contains(&own) && line.contains(&theirs)).count()
+    };
+    trio[0].spawn();
+    assert_eq!((&ids(&trio[0].url()).await[0], warnings(&trio)), (&own, 1));
     // The member also logs the warning while the other members are down.
-    NAMES.iter().for_each(|name| trio.kill(name));
-    trio.spawn(0, &[]);
-    assert_eq!((&ids(&trio.url(0)).await[0], warnings(&trio)), (&own, 2));
+    trio.iter_mut().for_each(harness::Member::kill);
+    trio[0].spawn();
+    assert_eq!((&ids(&trio[0].url()).await[0], warnings(&trio)), (&own, 2));
     // After `--force-new-cluster` a member is meant to be alone, whatever its other flags say.
     for flags in [&["--force-new-cluster"][..], &[]] {
-        trio.spawn(1, flags);
-        ids(&trio.url(1)).await;
-        trio.kill("b");
+        trio[1].spawn_with(flags);
+        ids(&trio[1].url()).await;
+        trio[1].kill();
     }
-    assert!(!trio.log("b").contains(WARNING));
-}
-
-/// Embedded nodes with one JOIN list, and the peer, client and health port of each.
-struct Nodes {
-    dir: tempfile::TempDir,
-    ports: Vec<[u16; 3]>,
+    assert!(!trio[1].log().contains(WARNING));
 }
 
 /// The files that a server creates on its first start, in order.
 const STARTUP_FILES: [&str; 7] =
     ["LOCK", "kv-state.json", "server", "server/member/identity", "server/member/wal", "server/member/state", "server/member/peers"];
 
-impl Nodes {
-    fn new(count: usize) -> Nodes {
-        Nodes { dir: tempfile::tempdir().unwrap(), ports: (0..count).map(|_| [(); 3].map(|()| free_port())).collect() }
-    }
+/// Starts a node, and kills it as soon as it has created a file.
+async fn interrupt(fleet: &mut Fleet, node: usize, file: &str) {
+    fleet.start(&[node]);
+    let is_created = async || fleet.dir(node).join(file).exists().then_some(()).ok_or(file);
+    retry(TIMEOUT, Duration::from_millis(1), is_created).await.unwrap();
+    fleet.kill(&[node]);
+}
 
-    fn data_dir(&self, at: usize) -> PathBuf {
-        self.dir.path().join(at.to_string())
-    }
-
-    fn spawn(&self, at: usize) -> Process {
-        let join: Vec<String> = self.ports.iter().map(|[peer, ..]| format!("127.0.0.1:{peer}")).collect();
-        let mut command = Command::new(quorate().program());
-        command.arg("embed").env_clear().env("JOIN", join.join(","));
-        command.envs(["KV_PEER_PORT", "KV_CLIENT_PORT", "KV_HEALTH_PORT"].into_iter().zip(self.ports[at].map(|port| port.to_string())));
-        command.env("HOSTNAME", format!("n{at}")).env("KV_DATA_DIR", self.data_dir(at));
-        Process::silent(&mut command)
-    }
-
-    /// Starts a node, and kills it as soon as it has created a file.
-    async fn interrupt(&self, at: usize, file: &str) {
-        let _node = self.spawn(at);
-        let reached = async {
-            while !self.data_dir(at).join(file).exists() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        tokio::time::timeout(TIMEOUT, reached).await.expect(file);
-    }
-
-    /// Waits until the node can write, as either a server or a client, and returns the id of its cluster.
-    async fn cluster(&self, at: usize) -> String {
-        until_some("a cluster that accepts writes", async || {
-            let health: serde_json::Value = serde_json::from_str(&raw::http_get(&url(self.ports[at][2]), "/v1/health").ok()?).ok()?;
-            health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
-        })
-        .await
-    }
+/// Waits until the node can write, as either a server or a client, and returns the id of its cluster.
+async fn cluster_of(fleet: &Fleet, node: usize) -> String {
+    until_some("a cluster that accepts writes", async || {
+        let health = fleet.health(node).await;
+        health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
+    })
+    .await
 }
 
 /// With three entries in JOIN, the bootstrap needs all three nodes, so the other nodes wait for the killed node.
@@ -143,12 +115,11 @@ impl Nodes {
 #[ignore = "slow"]
 async fn node_killed_during_first_start_joins_the_others() {
     for file in STARTUP_FILES {
-        let nodes = Nodes::new(3);
-        let _others = [0, 1].map(|at| nodes.spawn(at));
-        nodes.interrupt(2, file).await;
-        let _again = nodes.spawn(2);
-        let ([ours, _], [theirs, _]) = (ids(&url(nodes.ports[2][1])).await, ids(&url(nodes.ports[0][1])).await);
-        assert_eq!(ours, theirs, "killed at {file}");
+        let mut fleet = Fleet::on_loopback(harness::binary(), std::env::temp_dir(), 3, 3);
+        fleet.start(&[0, 1]);
+        interrupt(&mut fleet, 2, file).await;
+        fleet.start(&[2]);
+        assert_eq!(ids(&fleet.client_url(2)).await[0], ids(&fleet.client_url(0)).await[0], "killed at {file}");
     }
 }
 
@@ -157,14 +128,14 @@ async fn node_killed_during_first_start_joins_the_others() {
 #[ignore = "slow"]
 async fn node_killed_during_first_start_joins_cluster_formed_without_it() {
     for file in STARTUP_FILES {
-        let nodes = Nodes::new(4);
+        let mut fleet = Fleet::on_loopback(harness::binary(), std::env::temp_dir(), 4, 4);
         // The fourth node starts late, so that the first node becomes a server if it gets that far before it is killed.
-        let _others = [1, 2].map(|at| nodes.spawn(at));
-        nodes.interrupt(0, file).await;
-        let _fourth = nodes.spawn(3);
-        let theirs = nodes.cluster(1).await;
-        let _again = nodes.spawn(0);
-        assert_eq!(nodes.cluster(0).await, theirs, "killed at {file}");
+        fleet.start(&[1, 2]);
+        interrupt(&mut fleet, 0, file).await;
+        fleet.start(&[3]);
+        let theirs = cluster_of(&fleet, 1).await;
+        fleet.start(&[0]);
+        assert_eq!(cluster_of(&fleet, 0).await, theirs, "killed at {file}");
     }
 }
 
@@ -198,7 +169,7 @@ async fn unix_sockets_work_with_tls_and_alongside_tcp() {
 #[tokio::test]
 async fn expired_certificate_is_logged_as_expired() {
     let pki = Pki::new();
-    let member = Standalone::start_with_tls(quorate(), &[], pki.server_files()).await;
+    let member = Member::start_with_tls(quorate(), &[], pki.server_files()).await;
     pki.ca.sign_expired("a client", &[]).write(pki.dir.path(), "client");
     let options = pki.options().with_request_timeout(Duration::from_secs(1));
     let client = Client::remote(vec![member.tls_url().parse::<Url>().unwrap()], options).unwrap();
@@ -230,30 +201,28 @@ async fn port_in_use_error_names_the_setting() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn member_add_succeeds_at_once_or_logs_absent_members() {
-    let mut trio = Trio::new(quorate());
+    let mut trio = Cluster::builder(quorate().program()).build();
     // The election timeout is long enough that no member counts as absent on a busy machine.
-    (0..3).for_each(|at| trio.spawn(at, &["--election-timeout=5000"]));
-    for at in 0..3 {
-        trio.until("an answer", async |trio| trio.answers(at).await).await;
-    }
+    (0..3).for_each(|at| trio[at].spawn_with(&["--election-timeout=5000"]));
+    trio.until_serving().await;
     let leader = trio.leader_among(&[0, 1, 2]).await;
-    let (mut cluster, absent) = (trio.clients(leader).await.cluster, (leader + 1) % 3);
+    let (mut cluster, absent) = (trio[leader].clients().await.cluster, (leader + 1) % 3);
     let add = MemberAddRequest { peer_urls: vec![url(free_port())], is_learner: false };
     let id = cluster.member_add(add.clone()).await.unwrap().into_inner().member.unwrap().id;
     cluster.member_remove(MemberRemoveRequest { id }).await.unwrap();
-    let [_, id] = ids(&trio.url(absent)).await;
-    trio.kill(NAMES[absent]);
+    let [_, id] = ids(&trio[absent].url()).await;
+    trio[absent].kill();
     let is_logged =
-        |trio: &Trio, at: usize, parts: &[&str]| trio.log(NAMES[at]).lines().any(|line| parts.iter().all(|part| line.contains(*part)));
+        |trio: &Cluster, at: usize, parts: &[&str]| trio[at].log().lines().any(|line| parts.iter().all(|part| line.contains(*part)));
     let (unhealthy, refused) = ("etcdserver: unhealthy cluster", "refused a change of the members");
-    trio.until("the warning about the absent member", async |trio| is_logged(trio, leader, &["does not respond", id.as_str()])).await;
+    until("the warning about the absent member", async || is_logged(&trio, leader, &["does not respond", id.as_str()])).await;
     assert_eq!(cluster.member_add(add.clone()).await.unwrap_err().message(), unhealthy);
-    trio.until("the logged refusal", async |trio| is_logged(trio, leader, &[refused, id.as_str()])).await;
+    until("the logged refusal", async || is_logged(&trio, leader, &[refused, id.as_str()])).await;
     // Without a leader, the member that receives the request logs the absent members. Until that member detects the leader's loss, the
     // outcome may be unknown.
-    let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio.leader(leader).await.0));
-    trio.kill(NAMES[leader]);
-    let mut cluster = trio.clients(last).await.cluster;
+    let (last, leader_id) = ((leader + 2) % 3, format!("{:x}", trio[leader].ids().await.0));
+    trio[leader].kill();
+    let mut cluster = trio[last].clients().await.cluster;
     until("a refusal", async || cluster.member_add(add.clone()).await.unwrap_err().message() == unhealthy).await;
     assert!(is_logged(&trio, last, &[refused, id.as_str(), leader_id.as_str()]));
 }

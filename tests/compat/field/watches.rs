@@ -7,7 +7,7 @@ use harness::pb::StatusRequest;
 use harness::pb::watch_request::RequestUnion;
 use harness::raw::http_get;
 use harness::watch::WatchStream;
-use harness::{Standalone, TIMEOUT, until};
+use harness::{Member, TIMEOUT, until};
 use quorate::client::{WatchMessage, Watcher};
 
 use crate::field::{quorate, start};
@@ -65,7 +65,7 @@ async fn watch_from_old_revision_gets_history_then_live_events() {
 /// kube-apiserver serves consistent lists from its cache if the version is at least 3.5.13, and then relies on progress requests.
 #[tokio::test]
 async fn advertised_version_supports_progress_requests() {
-    let member = Standalone::start(quorate(), &[]).await;
+    let member = Member::start(quorate(), &[]).await;
     let mut clients = member.clients().await;
     let semantic = |text: &str| <[u32; 3]>::try_from(text.split('.').map(|part| part.parse().unwrap()).collect::<Vec<_>>()).unwrap();
     let version = semantic(&clients.maintenance.status(StatusRequest {}).await.unwrap().into_inner().version);
@@ -86,7 +86,7 @@ async fn advertised_version_supports_progress_requests() {
 #[ignore = "slow"]
 async fn closed_connection_frees_its_watches() {
     const WATCHES: usize = 50_000;
-    let member = Standalone::start(quorate(), &["--threads=1"]).await;
+    let member = Member::start(quorate(), &["--threads=1"]).await;
     let metric = |name: &str| -> f64 {
         http_get(&member.url(), "/metrics").unwrap().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
     };

@@ -12,8 +12,7 @@ use harness::setting;
 use quorate::embed::bootstrap::paxos::{
     Effect, JoinList, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, Role, Unbound, quorum,
 };
-
-use crate::common::Random;
+use rand::prelude::*;
 
 /// The number of ticks after the end of the faults within which all running nodes must have a cluster.
 const TIMEOUT_TICKS: u64 = 2_000;
@@ -41,7 +40,7 @@ struct Machine {
 }
 
 struct Sim {
-    random: Random,
+    random: SmallRng,
     list: JoinList,
     listed: usize,
     machines: Vec<Machine>,
@@ -51,8 +50,8 @@ struct Sim {
     now: u64,
     /// The network partition of each machine; messages between different partitions are lost.
     side: Vec<u8>,
-    loss: u64,
-    crash: u64,
+    loss: u32,
+    crash: u32,
     delay: u64,
     wipes: u64,
     clusters: BTreeSet<u128>,
@@ -76,24 +75,24 @@ pub struct Outcome {
 
 impl Sim {
     fn new(seed: u64) -> Sim {
-        let mut random = Random(seed);
-        let listed = 1 + random.below(5) as usize;
-        let unlisted = random.below(3) as usize;
-        let servers = if listed >= 3 && random.percent(80) { 3 } else { 1 };
+        let mut random = SmallRng::seed_from_u64(seed);
+        let listed = 1 + random.random_range(0..5);
+        let unlisted = random.random_range(0..3);
+        let servers = if listed >= 3 && random.random_ratio(80, 100) { 3 } else { 1 };
         let entries = (0..listed).map(|at| format!("node-{at}:5707")).collect();
         let list = JoinList::new(entries, servers);
         let mut machines = Vec::new();
         for _ in 0..listed + unlisted {
-            let id = NodeId(u128::from(random.next()));
-            let starts = if random.percent(50) { random.below(10) } else { random.below(300) };
+            let id = NodeId(u128::from(random.random::<u64>()));
+            let starts = if random.random_ratio(50, 100) { random.random_range(0..10) } else { random.random_range(0..300) };
             machines.push(Machine { id, disk: None, running: None, starts, role: None });
         }
         let mut sim = Sim {
-            loss: [0, 5, 20, 50][random.below(4) as usize],
-            crash: [0, 1, 5, 20][random.below(4) as usize],
-            delay: [1, 3, 30][random.below(3) as usize],
+            loss: [0, 5, 20, 50][random.random_range(0..4)],
+            crash: [0, 1, 5, 20][random.random_range(0..4)],
+            delay: [1, 3, 30][random.random_range(0..3)],
             // No disk is wiped if only one node is listed, because no other node would remember the decision.
-            wipes: u64::from(listed > 1 && random.percent(60)),
+            wipes: u64::from(listed > 1 && random.random_ratio(60, 100)),
             side: vec![0; machines.len()],
             random,
             list,
@@ -132,14 +131,14 @@ impl Sim {
     fn stop(&mut self, at: usize, pause: u64) {
         self.crashes += 1;
         self.machines[at].running = None;
-        self.machines[at].starts = self.now + 1 + self.random.below(pause);
+        self.machines[at].starts = self.now + 1 + self.random.random_range(0..pause);
         self.say(format_args!("{at} crashes"));
     }
 
     fn send(&mut self, from: usize, to: usize, message: Message) {
-        let copies = if self.random.percent(self.loss) { 0 } else { 1 + u64::from(self.random.percent(self.loss / 4)) };
+        let copies = if self.random.random_ratio(self.loss, 100) { 0 } else { 1 + u64::from(self.random.random_ratio(self.loss / 4, 100)) };
         for _ in 0..copies {
-            let due = self.now + self.random.below(self.delay);
+            let due = self.now + self.random.random_range(0..self.delay);
             self.sent += 1;
             // A message to another partition is lost when it is sent; the random delay covers partitions that start later.
             if self.side[from] == self.side[to] {
@@ -155,8 +154,8 @@ impl Sim {
     /// Applies a machine's effects, and may crash it before, during or after each of them.
     fn apply_effects(&mut self, at: usize, requester: Option<usize>, effects: Vec<Effect>) {
         for effect in effects {
-            if matches!(effect, Effect::Save(_)) && self.random.percent(self.crash) {
-                if self.random.percent(50) {
+            if matches!(effect, Effect::Save(_)) && self.random.random_ratio(self.crash, 100) {
+                if self.random.random_ratio(50, 100) {
                     self.save(at, effect);
                 }
                 self.stop(at, 50);
@@ -199,7 +198,7 @@ impl Sim {
     fn tick(&mut self) {
         self.now += 1;
         let mut order: Vec<usize> = (0..self.machines.len()).collect();
-        self.random.shuffle(&mut order);
+        order.shuffle(&mut self.random);
         for at in order {
             if self.machines[at].running.is_none() && self.machines[at].starts <= self.now {
                 self.start(at);
@@ -228,30 +227,30 @@ impl Sim {
     }
 
     fn inject_faults(&mut self) {
-        if self.random.percent(5) {
+        if self.random.random_ratio(5, 100) {
             for at in 0..self.machines.len() {
-                self.side[at] = self.random.below(2) as u8;
+                self.side[at] = self.random.random_range(0..2);
             }
             self.say(format_args!("cut: {:?}", self.side.clone()));
-        } else if self.random.percent(5) {
+        } else if self.random.random_ratio(5, 100) {
             self.side.fill(0);
         }
-        if self.random.percent(self.crash) {
-            let at = self.random.below(self.machines.len() as u64) as usize;
+        if self.random.random_ratio(self.crash, 100) {
+            let at = self.random.random_range(0..self.machines.len());
             if self.machines[at].running.is_some() {
                 self.stop(at, 100);
             }
         }
-        if self.wipes > 0 && self.random.percent(2) {
+        if self.wipes > 0 && self.random.random_ratio(2, 100) {
             self.wipes -= 1;
             self.wipe();
         }
     }
 
     fn wipe(&mut self) {
-        let at = self.random.below(self.listed as u64) as usize;
-        let id = NodeId(u128::from(self.random.next()));
-        let starts = self.now + self.random.below(50);
+        let at = self.random.random_range(0..self.listed);
+        let id = NodeId(u128::from(self.random.random::<u64>()));
+        let starts = self.now + self.random.random_range(0..50);
         self.machines[at] = Machine { id, disk: None, running: None, starts, role: None };
         self.say(format_args!("the disk of {at} is wiped"));
     }
@@ -259,7 +258,7 @@ impl Sim {
     /// Ends the faults for a sufficient set: a quorum of the listed nodes, or, if there is a cluster, one of its nodes.
     fn heal(&mut self) -> Vec<usize> {
         let mut listed: Vec<usize> = (0..self.listed).collect();
-        self.random.shuffle(&mut listed);
+        listed.shuffle(&mut self.random);
         listed.truncate(quorum(self.listed).max(self.list.servers));
         let mut up = listed;
         up.extend(self.listed..self.machines.len());
@@ -304,7 +303,7 @@ impl Sim {
 
 pub fn run(seed: u64) -> Outcome {
     let mut sim = Sim::new(seed);
-    let fault_ticks = 50 + sim.random.below(400);
+    let fault_ticks = 50 + sim.random.random_range(0..400);
     let mut violation = None;
     for _ in 0..fault_ticks {
         sim.inject_faults();

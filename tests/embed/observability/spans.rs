@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use harness::pb::PutRequest;
-use harness::{Clients, Standalone, until};
+use harness::{Clients, Member, until};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -48,8 +48,8 @@ fn put(key: &'static str, traceparent: &str) -> Request<PutRequest> {
     request
 }
 
-async fn traced_member(collector: &str, flag: &str) -> Standalone {
-    Standalone::start(quorate(), &["--enable-distributed-tracing", "--distributed-tracing-address", collector, flag]).await
+async fn traced_member(collector: &str, flag: &str) -> Member {
+    Member::start(quorate(), &["--enable-distributed-tracing", "--distributed-tracing-address", collector, flag]).await
 }
 
 #[tokio::test]

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use harness::Cluster;
 use harness::nodes::{configs_with, put, start, start_all, stop_all};
+use harness::ports::url;
 use harness::raw::http_get;
-use harness::trio::{Trio, url};
 use harness::users::User;
-use harness::{Kind, Standalone, TIMEOUT, http1, reference, retry, until};
+use harness::{Kind, Member, TIMEOUT, http1, reference, retry, until};
 use quorate::backup::BackupConfig;
 use quorate::embed::{Backend, EmbedConfig, Role};
 use quorate::proto::etcdserverpb::AuthenticateRequest;
@@ -154,7 +155,7 @@ async fn missed_backup_is_shown_with_its_cause() {
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn client_shows_its_external_etcd() {
     let reference = reference();
-    let (mut etcd, dir) = (Standalone::start(Kind::Etcd(reference.etcd), &[]).await, tempfile::tempdir().unwrap());
+    let (mut etcd, dir) = (Member::start(Kind::Etcd(reference.etcd), &[]).await, tempfile::tempdir().unwrap());
     let mut config = configs(&dir, 1).remove(0);
     (config.backend, config.addr) = (Backend::Etcd, vec![etcd.url().parse().unwrap()]);
     let (node, at) = (start(&config).await.unwrap(), page_of(&config));
@@ -174,11 +175,11 @@ fn get_with(at: &str, path: &str, authorization: &str) -> String {
 
 #[tokio::test]
 async fn page_requires_the_authentication_of_its_port() {
-    let (mut trio, metrics) = (Trio::new(quorate()), url(free_port()));
-    trio.spawn(0, &["--bcrypt-cost=4", "--listen-metrics-urls", &metrics]);
-    (1..3).for_each(|at| trio.spawn(at, &[]));
-    let at = trio.url(0);
-    until_status(&at, &[], |status| column(&status["servers"], "name") == ["a", "b", "c"]).await;
+    let (mut trio, metrics) = (Cluster::builder(quorate().program()).build(), url(free_port()));
+    trio[0].spawn_with(&["--bcrypt-cost=4", "--listen-metrics-urls", &metrics]);
+    (1..3).for_each(|at| trio[at].spawn());
+    let at = trio[0].url();
+    until_status(&at, &[], |status| column(&status["servers"], "name") == ["m0", "m1", "m2"]).await;
     let nobody = User::nobody(&Endpoint::from_shared(at.clone()).unwrap().connect_lazy());
     let mut token = String::new();
     until("a login", async || {
@@ -189,8 +190,8 @@ async fn page_requires_the_authentication_of_its_port() {
         login.map(|login| token = login.into_inner().token).is_ok()
     })
     .await;
-    trio.kill("b");
-    trio.kill("c");
+    trio[1].kill();
+    trio[2].kill();
     until_status(&metrics, &["no-quorum"], |status| column(&status["problems"], "action")[0].contains("--force-new-cluster")).await;
     let basic = |login: &str| format!("Basic {}", BASE64_STANDARD.encode(login));
     for path in ["/status", "/status.json"] {

@@ -254,8 +254,8 @@ impl Run {
         }
     }
 
-    /// Checks that all nodes are writable and without warnings, that each zone has one voting server that routes its requests locally, and that there are no
-    /// other members.
+    /// Checks that all nodes are writable and without warnings, that each zone has one voting server that routes its requests locally, and
+    /// that there are no other members.
     async fn check_redundancy(&self) -> Result<(), String> {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let (all, listed) = (self.observe().await, list(&self.fleet));

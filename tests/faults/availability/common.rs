@@ -46,7 +46,7 @@ pub async fn write_and_read(cluster: &Cluster, members: &[usize]) -> Result<(), 
 
 /// Waits until one of `candidates` is the leader.
 pub async fn assert_leader_among(cluster: &Cluster, candidates: &[usize]) {
-    eventually(&format!("one of {candidates:?} leads"), TIMEOUT, async || match cluster.current_leader().await {
+    eventually(&format!("one of {candidates:?} leads"), TIMEOUT, async || match cluster.current_leader(&cluster.all()).await {
         Some(leader) if candidates.contains(&leader) => Ok(()),
         leader => Err(format!("the leader is {leader:?}")),
     })

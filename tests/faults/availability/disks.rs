@@ -34,7 +34,7 @@ async fn leadership_does_not_flap_when_all_disks_are_slow() {
     let load = Probe::start(cluster.clients(&cluster.all()), Duration::from_millis(200));
     let end = Instant::now() + Duration::from_secs(25);
     while Instant::now() < end {
-        leaders.extend(cluster.current_leader().await);
+        leaders.extend(cluster.current_leader(&cluster.all()).await);
         sleep(Duration::from_millis(200)).await;
     }
     leaders.dedup();

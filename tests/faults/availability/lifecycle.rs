@@ -44,10 +44,10 @@ async fn stop_under_load(cluster: &mut Cluster, member: usize, round: usize) {
         count => Err(format!("{count} writes were acknowledged")),
     })
     .await;
-    cluster[member].terminate().await;
+    cluster[member].stop().await;
     let failures = writers.join_all().await;
 
-    cluster[member].start();
+    cluster[member].spawn();
     cluster.wait_until_ready().await;
     let mut stored = Vec::new();
     for (key, status) in failures {
@@ -112,9 +112,9 @@ async fn member_that_lost_entries_elects_no_leader_without_them() {
     // Only the leader has the put now.
     cluster[leader].kill();
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert_eq!(cluster.current_leader().await, None);
+    assert_eq!(cluster.current_leader(&cluster.all()).await, None);
     cluster.network().heal();
-    cluster[leader].start();
+    cluster[leader].spawn();
     let value = eventually("a read succeeds", TIMEOUT, async || cluster[restored].client().get("acknowledged").await).await;
     assert!(value.is_some(), "an acknowledged put was lost");
 }
@@ -135,7 +135,7 @@ async fn members_that_lost_entries_elect_one_that_has_them() {
     }
     cluster[leader].kill();
     cluster.network().heal();
-    cluster[leader].start();
+    cluster[leader].spawn();
     let value = eventually("a read succeeds", TIMEOUT, async || cluster[followers[0]].client().get("acknowledged").await).await;
     assert!(value.is_some(), "an acknowledged put was lost");
 }
@@ -167,13 +167,13 @@ async fn restored_majority_outlives_the_return_of_an_old_member() {
     }
     cluster.restore(&restored, harness::reference().etcdutl.parent().unwrap()).await;
     assert_serving(&cluster, &restored).await;
-    cluster[old].start();
+    cluster[old].spawn();
     for member in restored {
         assert_logs(&cluster, member, "a peer refused a call from this member").await;
     }
     // The claim does not stop them while they have no leader either.
     restored.into_iter().for_each(|member| cluster[member].kill());
-    restored.into_iter().for_each(|member| cluster[member].start());
+    restored.into_iter().for_each(|member| cluster[member].spawn());
     assert_serving(&cluster, &restored).await;
     assert_eq!(cluster[old].client().health().await.unwrap(), 503);
 }
@@ -188,7 +188,7 @@ async fn removed_member_exits_without_logging_an_error() {
     let earlier_lines = cluster[removed].log().lines().count();
     // Retry, because a newly started cluster refuses membership changes.
     eventually("the removal succeeds", TIMEOUT, async || cluster[leader].client().remove_member(id).await).await;
-    cluster[removed].wait_for_exit().await;
+    cluster[removed].wait().await;
 
     let log = cluster[removed].log();
     // A line that is not JSON, such as a panic message, counts as an error.

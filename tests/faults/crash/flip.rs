@@ -14,16 +14,16 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use harness::{Kind, Standalone, log_tail, until_within};
+use harness::{Kind, Member, log_tail, until_within};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::crash::ledger::{Ledger, read_all, replay};
-use crate::crash::load::{Load, Shape};
+use crate::crash::load::{LedgerLoad, Shape};
 use crate::crash::model::{Event, Item, Op, Text};
 use crate::crash::wire::{Client, Found};
 use crate::crash::{random, setting};
-use crate::home::Home;
+use harness::Home;
 
 /// All data that a member serves.
 #[derive(Debug, PartialEq)]
@@ -34,7 +34,7 @@ struct Served {
     leases: Vec<i64>,
 }
 
-async fn served(member: &Standalone) -> Served {
+async fn served(member: &Member) -> Served {
     let mut client = Client::new(member);
     let hash = client.hash().await.expect("HashKV succeeds");
     let Found { header, items } = read_all(&mut client, 0).await;
@@ -45,20 +45,10 @@ async fn served(member: &Standalone) -> Served {
 
 /// The files of a data directory, by relative path.
 fn files(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(next) = dirs.pop() {
-        for entry in std::fs::read_dir(&next).expect("a directory can be listed") {
-            let path = entry.expect("a directory can be listed").path();
-            if path.is_dir() {
-                dirs.push(path);
-            } else {
-                found.push(path.strip_prefix(dir).expect("the path is inside the directory").to_owned());
-            }
-        }
-    }
-    found.sort();
-    found
+    harness::disk::files_below(dir)
+        .iter()
+        .map(|path| path.strip_prefix(dir).expect("the path is inside the directory").to_owned())
+        .collect()
 }
 
 /// The kind of a file: its name without the number.
@@ -96,8 +86,7 @@ fn flip(file: &Path, at: u64, mask: u8) {
 /// Copies a directory without preallocated space, which is faster.
 fn copy(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    let (from, to) = (from.to_string_lossy(), to.to_string_lossy());
-    harness::disk::run("cp", &["-a", "--sparse=always", &from, &to]).expect("a directory can be copied");
+    harness::run(std::process::Command::new("cp").args(["-a", "--sparse=always"]).args([from, to]));
 }
 
 /// Offsets to flip: both ends, where the formats have their headers and their newest records, and random ones in between.
@@ -142,7 +131,7 @@ async fn await_mark(wal: &Path) {
 /// Creates a data directory with some history, and returns it with the data that its member serves.
 async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, killed: bool) -> (PathBuf, Served) {
     let data = home.path().join(name);
-    let mut member = Standalone::in_dir(program, home.path(), &data, &[]);
+    let mut member = Member::in_dir(program, home.path(), &data, &[]);
     let mut ledger = Ledger::new();
     member.launch().await;
     // The member runs twice, with a clean stop in between. After a clean stop the state contains every log entry; without one, a
@@ -153,7 +142,7 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
             member.launch().await;
         }
         let shape = Shape { writers: 3, heavy: false, compact: true, defragment: true };
-        let load = Load::start(&member, &ledger, shape, rng).await;
+        let load = LedgerLoad::start(&member, &ledger, shape, rng).await;
         while load.acknowledged() < 600 {
             assert!(member.exited().is_none(), "the member has exited:\n{}", log_tail(&member.log()));
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -184,7 +173,7 @@ async fn template(program: &Kind, home: &Home, name: &str, rng: &mut StdRng, kil
 }
 
 /// Starts a member on a damaged copy. Returns whether it refused to start.
-async fn start_damaged(member: &mut Standalone, file: &Path, expected: &Served) -> bool {
+async fn start_damaged(member: &mut Member, file: &Path, expected: &Served) -> bool {
     match member.try_launch().await {
         Ok(()) => {
             assert_eq!(&served(member).await, expected, "the served data");
@@ -223,7 +212,7 @@ async fn flips(killed: bool) {
     let how = if killed { "killed" } else { "closed" };
     let (data, expected) = template(&program, &home, how, &mut rng, killed).await;
     let damaged = home.path().join("damaged");
-    let mut member = Standalone::in_dir(&program, home.path(), &damaged, &[]);
+    let mut member = Member::in_dir(&program, home.path(), &damaged, &[]);
     let mut tally: BTreeMap<String, (u64, u64)> = BTreeMap::new();
     for file in files(&data) {
         let used = used(&data.join(&file));

@@ -4,15 +4,15 @@
 use std::time::{Duration, Instant};
 
 use harness::disk::{fill, small_disk};
-use harness::{Kind, Standalone, log_tail, until_within};
+use harness::{Kind, Member, log_tail, until_within};
 
 use crate::crash::ledger::Mirror;
-use crate::crash::load::{Entry, Load, Outcome, Round, Shape};
+use crate::crash::load::{Entry, LedgerLoad, Outcome, Round, Shape};
 use crate::crash::model::Op;
 use crate::crash::random;
 use crate::crash::trial::Trial;
 use crate::crash::wire::Client;
-use crate::home::Home;
+use harness::Home;
 
 /// Room for two segments of the log, a small state, and not much more.
 const DISK_BYTES: u64 = 160 << 20;
@@ -39,7 +39,7 @@ const LIGHT: Shape = Shape { writers: 4, heavy: false, compact: true, defragment
 ///
 /// # Panics
 /// When the member exits, or the counter does not start to grow, or stops growing.
-async fn load_until(trial: &mut Trial<'_>, shape: Shape, what: &str, count: impl Fn(&Load) -> bool) {
+async fn load_until(trial: &mut Trial<'_>, shape: Shape, what: &str, count: impl Fn(&LedgerLoad) -> bool) {
     let load = trial.load(shape).await;
     let member = &mut trial.member;
     let mut progress = (Instant::now(), 0);
@@ -172,6 +172,6 @@ async fn recovers_from_exceeded_quota() {
     println!("{}", trial.ledger.summary("quota"));
 }
 
-async fn has_alarm(member: &Standalone) -> bool {
+async fn has_alarm(member: &Member) -> bool {
     Client::new(member).has_alarm().await.expect("Alarm succeeds")
 }

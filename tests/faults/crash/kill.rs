@@ -1,12 +1,12 @@
 //! kill -9 at random times, and SIGTERM: the process exits, but the operating system keeps running.
 
-use harness::{Kind, Reference, Standalone};
+use harness::{Kind, Member, Reference};
 
 use crate::crash::ledger::Mirror;
 use crate::crash::load::Shape;
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use crate::home::Home;
+use harness::Home;
 
 async fn killed_under_load(name: &str, rounds: u64, reference: Option<Reference>, one_writer: bool) {
     let (mut rng, home) = (random(), Home::new(name));
@@ -66,8 +66,8 @@ async fn second_server_on_same_directory_is_refused() {
         return; // etcd waits for the lock instead.
     }
     let data = home.path().join("data");
-    let mut first = Standalone::in_dir(&program, home.path(), &data, &[]);
-    let mut second = Standalone::in_dir(&program, home.path(), &data, &[]);
+    let mut first = Member::in_dir(&program, home.path(), &data, &[]);
+    let mut second = Member::in_dir(&program, home.path(), &data, &[]);
     first.launch().await;
     let refusal = second.try_launch().await.expect_err("the directory is in use");
     assert_eq!(refusal.status.code(), Some(1), "{refusal:?}");

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use harness::{Kind, Reference, Standalone};
+use harness::{Kind, Member, Reference};
 use quorate::proto::etcdserverpb::ResponseHeader;
 use rand::prelude::*;
 use rand::rngs::StdRng;
@@ -88,7 +88,7 @@ impl Ledger {
     ///
     /// # Panics
     /// When anything is lost, invented or contradictory.
-    pub async fn settle(&mut self, member: &Standalone, round: Round, rng: &mut StdRng) {
+    pub async fn settle(&mut self, member: &Member, round: Round, rng: &mut StdRng) {
         let mut client = Client::new(member);
         let Found { header, items } = read_all(&mut client, 0).await;
         let head = header.revision;
@@ -338,7 +338,7 @@ async fn check_below_compaction(client: &mut Client, compacted: i64) {
 
 /// A reference member that gets the requests that the ledger recorded as applied.
 pub struct Mirror {
-    member: Standalone,
+    member: Member,
 }
 
 impl Mirror {
@@ -346,7 +346,7 @@ impl Mirror {
     pub async fn start(reference: Option<Reference>, home: &Path) -> Option<Mirror> {
         // Syncing is disabled only for speed; this member will not crash.
         let flags = ["--unsafe-no-fsync", "--quota-backend-bytes=8589934592"];
-        let mut member = Standalone::in_dir(&Kind::Etcd(reference?.etcd), home, &home.join("mirror"), &flags);
+        let mut member = Member::in_dir(&Kind::Etcd(reference?.etcd), home, &home.join("mirror"), &flags);
         member.launch().await;
         Some(Mirror { member })
     }
@@ -355,7 +355,7 @@ impl Mirror {
     ///
     /// # Panics
     /// When they differ.
-    pub async fn compare(&mut self, ledger: &mut Ledger, member: &Standalone) {
+    pub async fn compare(&mut self, ledger: &mut Ledger, member: &Member) {
         let mut client = Client::new(&self.member);
         for (op, revision) in std::mem::take(&mut ledger.applied) {
             let answer = client.send(&op).await.unwrap_or_else(|err| panic!("the reference refused {op:?}: {err}"));

@@ -10,10 +10,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use harness::Standalone;
+use harness::Member;
+use harness::lock;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -126,21 +127,17 @@ fn lease_owner(id: i64) -> usize {
     (id >> 32) as usize - 1
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A running load.
-pub struct Load {
+pub struct LedgerLoad {
     shared: Arc<Shared>,
     writers: Vec<JoinHandle<Vec<Entry>>>,
     janitor: JoinHandle<Vec<Entry>>,
     observers: Vec<JoinHandle<()>>,
 }
 
-impl Load {
+impl LedgerLoad {
     /// Starts the load, with the ledger's state as the writers' initial state.
-    pub async fn start(member: &Standalone, ledger: &Ledger, shape: Shape, rng: &mut StdRng) -> Load {
+    pub async fn start(member: &Member, ledger: &Ledger, shape: Shape, rng: &mut StdRng) -> LedgerLoad {
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
             newest: AtomicI64::new(ledger.head),
@@ -165,7 +162,7 @@ impl Load {
             tokio::spawn(read(Client::new(member), shared.clone(), shape, seeded())),
         ];
         println!("{shape:?}");
-        Load { shared, writers, janitor, observers }
+        LedgerLoad { shared, writers, janitor, observers }
     }
 
     pub fn acknowledged(&self) -> u64 {
@@ -184,7 +181,7 @@ impl Load {
 
     /// The errors of requests with an unknown outcome.
     pub fn unknown(&self) -> Vec<String> {
-        locked(&self.shared.unknown).clone()
+        lock(&self.shared.unknown).clone()
     }
 
     /// Stops the load, unless the member's exit has already stopped it, and returns the record.
@@ -201,8 +198,8 @@ impl Load {
         for observer in self.observers {
             observer.await.expect("nothing stale or repeated is seen");
         }
-        round.witnessed = std::mem::take(&mut *locked(&self.shared.witnessed));
-        round.sightings = std::mem::take(&mut *locked(&self.shared.sightings));
+        round.witnessed = std::mem::take(&mut *lock(&self.shared.witnessed));
+        round.sightings = std::mem::take(&mut *lock(&self.shared.sightings));
         round
     }
 }
@@ -214,7 +211,7 @@ impl Shared {
 
     /// Records a read; returns false when enough reads have been recorded.
     fn note(&self, sighting: Sighting) -> bool {
-        let mut sightings = locked(&self.sightings);
+        let mut sightings = lock(&self.sightings);
         sightings.push(sighting);
         sightings.len() < SIGHTINGS
     }
@@ -224,7 +221,7 @@ impl Shared {
         let floor = self.newest.load(SeqCst);
         let sent = Instant::now();
         let unknown = |reason: String| {
-            locked(&self.unknown).push(format!("{op:.60?} after {:?}: {reason}", sent.elapsed()));
+            lock(&self.unknown).push(format!("{op:.60?} after {:?}: {reason}", sent.elapsed()));
             Outcome::Unknown(reason)
         };
         let outcome = match tokio::time::timeout(REQUEST_LIMIT, client.send(&op)).await {
@@ -357,7 +354,7 @@ async fn run_janitor(mut client: Client, shared: Arc<Shared>, shape: Shape, mut 
             // The outcome does not affect the data.
             let _ = tokio::time::timeout(REQUEST_LIMIT, client.defragment()).await;
         }
-        let seen = locked(&shared.witnessed).last_key_value().map_or(0, |(revision, _)| *revision);
+        let seen = lock(&shared.witnessed).last_key_value().map_or(0, |(revision, _)| *revision);
         let revision = seen - rng.random_range(0..KEEP.min(seen / 2 + 1));
         if !shape.compact || revision <= compacted {
             continue;
@@ -388,7 +385,7 @@ async fn witness(mut client: Client, shared: Arc<Shared>, from: i64) {
         for (revision, events) in message {
             assert!(revision > last, "the watch sent revision {revision} after {last}");
             last = revision;
-            locked(&shared.witnessed).insert(revision, events);
+            lock(&shared.witnessed).insert(revision, events);
         }
     }
 }

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use crate::crash::ledger::Mirror;
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use crate::home::Home;
+use harness::Home;
 
 const DISK_BYTES: u64 = 3 << 30;
 

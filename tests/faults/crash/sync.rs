@@ -7,12 +7,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::{Process, Standalone, log_tail, read_log};
+use harness::{Member, Process, log_tail, read_log};
 
 use crate::crash::load::{Outcome, Shape};
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use crate::home::Home;
+use harness::Home;
+
+/// The time within which the member must make the system call that is to fail.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An strace attached to a member. It is killed on drop; a traced process continues when its tracer is gone.
 struct Fault {
@@ -26,7 +29,7 @@ struct Fault {
 impl Fault {
     /// Makes these calls fail with EIO in all threads; strace counts the calls of each thread separately. If a thread named `thread`
     /// exists, the fault counts as triggered only when a call of that thread has failed.
-    fn inject(member: &Standalone, home: &Home, inject: &str, thread: Option<&str>) -> Fault {
+    fn inject(member: &Member, home: &Home, inject: &str, thread: Option<&str>) -> Fault {
         let (trace, stderr_path) = (home.path().join("trace"), home.path().join("strace"));
         let _ = std::fs::remove_file(&trace);
         let _ = std::fs::remove_file(&stderr_path);
@@ -49,7 +52,7 @@ impl Fault {
     }
 
     /// Waits until a call has failed. Returns an error if strace does not work here.
-    async fn wait_for_trigger(&mut self, member: &mut Standalone) -> Result<(), String> {
+    async fn wait_for_trigger(&mut self, member: &mut Member) -> Result<(), String> {
         let begun = Instant::now();
         while !self.has_triggered() && member.exited().is_none() {
             if let Some(status) = self.strace.exit_status()
@@ -57,7 +60,7 @@ impl Fault {
             {
                 return Err(format!("strace: {status}: {}", read_log(&self.stderr_path)));
             }
-            assert!(begun.elapsed() < Duration::from_secs(60), "the member made no such call");
+            assert!(begun.elapsed() < CALL_TIMEOUT, "the member made no such call");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         Ok(())

@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::{Kind, Standalone};
+use harness::{Kind, Member};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::crash::ledger::{Ledger, Mirror};
-use crate::crash::load::{Load, Round, Shape};
-use crate::home::Home;
+use crate::crash::load::{LedgerLoad, Round, Shape};
+use harness::Home;
 
 /// The largest number of requests in a round. More requests would not add coverage.
 const MAX_REQUESTS: u64 = 800;
 
 /// The member under test, and the data that it must have.
 pub struct Trial<'a> {
-    pub member: Standalone,
+    pub member: Member,
     pub ledger: Ledger,
     rng: &'a mut StdRng,
 }
@@ -24,13 +24,13 @@ pub struct Trial<'a> {
 impl<'a> Trial<'a> {
     /// Starts a new member with its data in `data`.
     pub async fn start(home: &Home, data: &Path, flags: &[&str], rng: &'a mut StdRng) -> Trial<'a> {
-        let mut member = Standalone::in_dir(&Kind::subject(), home.path(), data, flags);
+        let mut member = Member::in_dir(&Kind::subject(), home.path(), data, flags);
         member.launch().await;
         Trial { member, ledger: Ledger::new(), rng }
     }
 
-    pub async fn load(&mut self, shape: Shape) -> Load {
-        Load::start(&self.member, &self.ledger, shape, self.rng).await
+    pub async fn load(&mut self, shape: Shape) -> LedgerLoad {
+        LedgerLoad::start(&self.member, &self.ledger, shape, self.rng).await
     }
 
     /// Load parameters that vary between rounds.
@@ -45,7 +45,7 @@ impl<'a> Trial<'a> {
 
     /// Starts a load, and waits until a random number of requests is acknowledged, and sometimes for several seconds, during which the log
     /// is purged.
-    pub async fn load_for_a_while(&mut self, shape: Shape) -> Load {
+    pub async fn load_for_a_while(&mut self, shape: Shape) -> LedgerLoad {
         /// Even a slow disk acknowledges requests within this time.
         const TIMEOUT: Duration = Duration::from_secs(10);
         let (load, begun) = (self.load(shape).await, Instant::now());

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use harness::build::{self, IntoOp};
+use harness::build;
 use harness::checkers::requests::revision;
 use harness::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use harness::pb::*;
-use harness::{Clients, Standalone};
+use harness::watch::Watch;
+use harness::{Clients, Member};
 use quorate::proto::mvccpb::event::EventType;
 use tonic::Status;
 
 use crate::crash::model::{Answer, Event, Item, Op, Text};
-use crate::wire::Watch;
 
 /// Timeout for a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +29,7 @@ pub struct Found {
 
 impl Client {
     /// The connection is opened by the first request.
-    pub fn new(member: &Standalone) -> Client {
+    pub fn new(member: &Member) -> Client {
         Client(Clients::lazy(&member.url(), CONNECT_TIMEOUT))
     }
 
@@ -75,7 +75,7 @@ impl Client {
 
     /// All events from this revision on.
     pub async fn watch(&mut self, start_revision: i64) -> Result<Watching, Status> {
-        Watch::open(&mut self.0, build::watch("\0", "\0", start_revision)).await.map(Watching)
+        Watch::open(self.0.channel.clone(), build::watch("\0", "\0", start_revision), false).await.map(Watching)
     }
 
     /// Revision, compacted revision (0: none) and hash of the history.
@@ -150,8 +150,8 @@ fn delete(key: &Text, end: &Text) -> DeleteRangeRequest {
 
 fn txn_op(op: &Op) -> RequestOp {
     match op {
-        Op::Put { key, value, lease } => put(key, value, *lease).op(),
-        Op::Delete { key, end } => delete(key, end).op(),
+        Op::Put { key, value, lease } => put(key, value, *lease).into(),
+        Op::Delete { key, end } => delete(key, end).into(),
         other => panic!("{other:?} in a Txn"),
     }
 }

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use harness::checkers::history::Request;
 use harness::disk::PowerDisk;
+use harness::pb::StatusRequest;
+use harness::pb::maintenance_client::MaintenanceClient;
 use harness::raw::http_get;
-use harness::trio::NAMES;
-use harness::{Kind, Standalone, retry};
+use harness::{Kind, retry};
 use quorate::storage::wal;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use crate::home::Home;
 use crate::random::TIMEOUT;
 use crate::random::links::{Links, MEMBERS};
 use crate::random::load::Record;
@@ -39,14 +39,8 @@ const DISK_BYTES: u64 = 3 << 30;
 /// The member that is killed in a soak. The others run throughout, so that leaks become visible.
 pub const SOAK_VICTIM: usize = MEMBERS - 1;
 
-const FLAGS: &[&str] = &["--experimental-watch-progress-notify-interval=200ms"];
-
 pub struct Cluster {
-    // Fields are dropped in this order.
-    pub members: Vec<Standalone>,
-    /// The members' disks; empty if this machine cannot create them.
-    disks: Vec<PowerDisk>,
-    _home: Home,
+    pub members: harness::Cluster,
     pub links: Links,
     pub record: Arc<Record>,
     /// An unexpected exit or panic of a member, which `check_running` reports.
@@ -100,42 +94,29 @@ const FAULTS: [(Fault, u32); 15] = [
 impl Cluster {
     /// Starts three new members, which retain this many log entries for lagging followers.
     pub async fn start(program: &Kind, record: &Arc<Record>, catchup_entries: u64) -> Cluster {
-        let (home, mut links) = (Home::new("faults"), Links::new().await);
-        let disk = |at: usize| {
-            let place = home.path().join(format!("disk-{at}"));
-            std::fs::create_dir(&place).map_err(|err| err.to_string())?;
-            PowerDisk::new(&place, DISK_BYTES)
-        };
-        let disks = (0..MEMBERS).map(disk).collect::<Result<Vec<_>, _>>().unwrap_or_else(|why| {
+        let builder = harness::Cluster::builder(program.program()).flag("--experimental-watch-progress-notify-interval=200ms");
+        let mut members = builder.flag(format!("--experimental-snapshot-catchup-entries={catchup_entries}")).build();
+        if let Err(why) = members.iter_mut().try_for_each(|member| member.mount_disk(DISK_BYTES)) {
             // The test runner would capture `eprintln!`.
             let _ = writeln!(std::io::stderr(), "skipped: disk faults, because no test disks are available: {why}");
             assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "no fault may be skipped with CI=true");
-            Vec::new()
-        });
-        let data = |at: usize, name: &str| disks.get(at).map_or_else(|| home.path().join(name), |disk| disk.mount.path.join("data"));
-        let urls: Vec<String> = links.addresses.iter().map(|address| format!("http://{address}")).collect();
-        let all = urls.iter().enumerate().map(|(at, url)| format!("{}={url}", NAMES[at])).collect::<Vec<_>>().join(",");
-        let members: Vec<Standalone> = (0..MEMBERS)
-            .map(|at| {
-                let mut member = Standalone::in_dir(program, home.path(), &data(at, NAMES[at]), FLAGS);
-                member.name = NAMES[at].into();
-                member.add_flag(format!("--initial-advertise-peer-urls={}", urls[at]));
-                member.add_flag(format!("--initial-cluster={all}"));
-                member.add_flag(format!("--experimental-snapshot-catchup-entries={catchup_entries}"));
-                if !program.is_etcd() {
-                    member.add_flag(format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or([1, 2, 8][at])));
-                }
-                member
-            })
-            .collect();
-        links.serve(std::array::from_fn(|at| ([127, 0, 0, 1], members[at].peer_port).into()));
-        let mut cluster = Cluster { _home: home, members, disks, links, record: record.clone(), deferred_error: None };
+        }
+        for (member, threads) in members.iter_mut().zip([1, 2, 8]).filter(|_| !program.is_etcd()) {
+            member.add_flag(format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or(threads)));
+        }
+        members.iter_mut().for_each(|member| member.exit_timeout = TIMEOUT);
+        let links = Links::between(&mut members).await;
+        let mut cluster = Cluster { members, links, record: record.clone(), deferred_error: None };
         (0..MEMBERS).for_each(|at| cluster.spawn(at));
         cluster
     }
 
     pub fn urls(&self) -> [String; MEMBERS] {
         std::array::from_fn(|at| self.members[at].url())
+    }
+
+    fn disk(&mut self, at: usize) -> &mut PowerDisk {
+        self.members[at].disk.as_mut().expect("disk faults need disks")
     }
 
     fn spawn(&mut self, at: usize) {
@@ -162,9 +143,9 @@ impl Cluster {
         let mut ids = [0; MEMBERS];
         let mut leaders = Vec::new();
         for at in (0..MEMBERS).filter(|at| Some(*at) != without) {
-            if let Some((id, leader)) = attempt(self.client(at).leader()).await {
-                ids[at] = id;
-                leaders.push(leader);
+            if let Ok(status) = self.members[at].client().reconnect().status().await {
+                ids[at] = status.header.map_or(0, |header| header.member_id);
+                leaders.push(status.leader);
             }
         }
         leaders.iter().find_map(|leader| ids.iter().position(|id| id == leader && *id != 0))
@@ -177,7 +158,9 @@ impl Cluster {
 
     /// Injects one random fault, and heals it.
     pub async fn inject_fault(&mut self, rng: &mut StdRng) -> Result<(), String> {
-        let weight = |(fault, weight): &(Fault, u32)| if fault.needs_disk() && self.disks.is_empty() { 0 } else { *weight };
+        let weight = |(fault, weight): &(Fault, u32)| {
+            if fault.needs_disk() && self.members.iter().any(|member| member.disk.is_none()) { 0 } else { *weight }
+        };
         let (mut fault, _) = *FAULTS.choose_weighted(rng, weight).expect("not empty");
         if self.members[0].kind.is_etcd() && fault == Fault::FullDisk {
             // Kill the member instead, because etcd exits when its disk is full.
@@ -226,8 +209,8 @@ impl Cluster {
                 self.stall_disk(leader, Duration::from_millis(duration_ms)).await?;
             }
             Fault::FullDisk => {
-                let ballast = self.disks[leader].mount.path.join("ballast");
-                self.disks[leader].fill(&ballast)?;
+                let ballast = self.disk(leader).mount.path.join("ballast");
+                self.disk(leader).fill(&ballast)?;
                 self.record.note(&format!("the disk of member {leader} is full"));
                 pause().await;
                 std::fs::remove_file(&ballast).map_err(|err| err.to_string())?;
@@ -240,20 +223,20 @@ impl Cluster {
             Fault::OneWay => {
                 let outward = rng.random();
                 self.record.note(if outward { "outbound links are cut" } else { "inbound links are cut" });
-                self.links.change(|from, to, link| link.is_cut = if outward { from == leader } else { to == leader });
+                self.links.change(|from, to, link| link.is_held = if outward { from == leader } else { to == leader });
                 pause().await;
             }
             Fault::Partial => {
                 let other = (leader + rng.random_range(1..MEMBERS)) % MEMBERS;
                 self.record.note(&format!("between {leader} and {other}"));
-                self.links.change(|from, to, link| link.is_cut = [(leader, other), (other, leader)].contains(&(from, to)));
+                self.links.change(|from, to, link| link.is_held = [(leader, other), (other, leader)].contains(&(from, to)));
                 pause().await;
             }
             Fault::Slow => {
                 let delay = Duration::from_millis(rng.random_range(1..300));
                 let all = rng.random_ratio(1, 3);
                 self.record.note(&format!("by {delay:?}, all links: {all}"));
-                self.links.change(|from, to, link| link.delay = if all || from == leader || to == leader { delay } else { Duration::ZERO });
+                self.links.change(|from, to, link| link.pause = if all || from == leader || to == leader { delay } else { Duration::ZERO });
                 pause().await;
             }
             Fault::IsolateAndKill => {
@@ -280,14 +263,15 @@ impl Cluster {
 
     /// Performs one routine operation, followed by a quiet period.
     pub async fn routine(&mut self, rng: &mut StdRng) -> Result<(), String> {
-        let mut any = self.client(rng.random_range(0..MEMBERS));
+        let any = self.members[rng.random_range(0..MEMBERS)].client().reconnect();
         match rng.random_range(0..10) {
             0 => {
                 self.kill(SOAK_VICTIM);
                 self.spawn(SOAK_VICTIM);
             }
             1..4 => {
-                let (to, _) = any.leader().await.map_err(|status| format!("failed to get the status: {status}"))?;
+                let status = MaintenanceClient::new(any.channel()).status(StatusRequest {}).await.map(tonic::Response::into_inner);
+                let to = status.map_err(|status| format!("failed to get the status: {status}"))?.header.unwrap_or_default().member_id;
                 // The transfer may fail because an election happened first.
                 let moved = self.client(self.leader_or_any(rng).await).move_leader(to).await;
                 self.record.note(&format!("leadership transfer: {moved:?}"));
@@ -319,11 +303,13 @@ impl Cluster {
         let defragmented = Arc::new(AtomicU32::new(0));
         let mut busy = Vec::new();
         for at in 0..MEMBERS {
-            let (mut client, defragmented) = (self.client(at), defragmented.clone());
+            let mut client = self.client(at);
+            let compactor = self.members[at].client().reconnect();
+            let defragmented = defragmented.clone();
             busy.push(tokio::spawn(async move {
                 loop {
                     defragmented.fetch_add(u32::from(attempt(client.defragment()).await.is_some()), SeqCst);
-                    attempt(client.compact(compact_at)).await;
+                    attempt(compactor.compact(compact_at)).await;
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
             }));
@@ -388,15 +374,15 @@ impl Cluster {
 
     /// Removes a member, wipes its data, adds it as a learner, and promotes it to a voter.
     pub async fn replace(&mut self, at: usize) -> Result<(), String> {
-        let mut client = self.client((at + 1) % MEMBERS);
-        let url = format!("http://{}", self.links.addresses[at]);
-        let members = async |client: &mut Client| {
+        let client = self.members[(at + 1) % MEMBERS].client().reconnect();
+        let url = self.members[at].peer_url().to_owned();
+        let members = async || {
             let members = attempt(client.members()).await?;
-            Some(members.into_iter().find(|(_, theirs, _)| *theirs == url).map(|(id, _, learner)| (id, learner)))
+            Some(members.into_iter().find(|member| member.peer_urls == [url.as_str()]).map(|member| (member.id, member.is_learner)))
         };
         // An attempt that returns an error may still take effect, so each retry checks the member list first.
         self.record.note(&format!("member {at} is removed"));
-        wait_for("removing a member", async || match members(&mut client).await {
+        wait_for("removing a member", async || match members().await {
             Some(None) => true,
             Some(Some((id, _))) => attempt(client.remove_member(id)).await.is_some(),
             None => false,
@@ -409,17 +395,17 @@ impl Cluster {
         }
         self.links.set_pid(at, 0);
         std::fs::remove_dir_all(self.members[at].data_dir()).map_err(|err| err.to_string())?;
-        wait_for("adding a learner", async || match members(&mut client).await {
+        wait_for("adding a learner", async || match members().await {
             Some(Some(_)) => true,
-            Some(None) => attempt(client.add_learner(&url)).await.is_some(),
+            Some(None) => attempt(client.add_member(&url, true)).await.is_some(),
             None => false,
         })
         .await?;
         self.members[at].add_flag("--initial-cluster-state=existing");
         self.spawn(at);
-        wait_for("promoting the learner", async || match members(&mut client).await {
+        wait_for("promoting the learner", async || match members().await {
             Some(Some((_, false))) => true,
-            Some(Some((id, true))) => attempt(client.promote_member(id)).await.is_some(),
+            Some(Some((id, true))) => attempt(self.client((at + 1) % MEMBERS).promote_member(id)).await.is_some(),
             _ => false,
         })
         .await?;
@@ -433,24 +419,24 @@ impl Cluster {
         which.iter().for_each(|at| self.signal(*at, Signal::STOP));
         tokio::time::sleep(Duration::from_millis(30)).await;
         for at in which {
-            self.disks[*at].cut_power()?;
+            self.disk(*at).cut_power()?;
         }
         for at in which {
             self.kill(*at);
-            self.disks[*at].power_off()?;
+            self.disk(*at).power_off()?;
         }
         Ok(())
     }
 
     fn power_on(&mut self, at: usize) -> Result<(), String> {
         self.record.note(&format!("member {at} has power again"));
-        self.disks[at].power_on()
+        self.disk(at).power_on()
     }
 
     /// Stalls a member's disk for `at_least`, and then until another member is the leader. Returns how long the leader change took, or
     /// `None` if the members have no disks of their own.
     pub async fn stall_disk(&self, at: usize, at_least: Duration) -> Result<Option<Duration>, String> {
-        let Some(disk) = self.disks.get(at) else { return Ok(None) };
+        let Some(disk) = &self.members[at].disk else { return Ok(None) };
         let still = disk.stand_still()?;
         let began = Instant::now();
         self.record.note(&format!("the disk of member {at} is stalled"));

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use harness::checkers::history::{Op, Outcome, Request};
 use harness::checkers::requests::{SCOPES, choose};
 use harness::checkers::watch::{Scope, Told};
+use harness::lock;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
@@ -65,10 +66,6 @@ pub struct Record {
     errors: Mutex<BTreeMap<String, u64>>,
     values: AtomicU64,
     clients: AtomicU32,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Record {
@@ -137,7 +134,7 @@ impl Record {
         self.values.fetch_add(1, SeqCst)
     }
 
-    pub fn told(&self, witness: usize) -> MutexGuard<'_, Vec<Told>> {
+    pub fn told(&self, witness: usize) -> std::sync::MutexGuard<'_, Vec<Told>> {
         lock(&self.told[witness])
     }
 
@@ -178,15 +175,15 @@ fn is_refusal(status: &tonic::Status) -> bool {
 }
 
 /// Running clients.
-pub struct Load {
+pub struct RecordedLoad {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
     holders: Vec<JoinHandle<Option<Held>>>,
 }
 
-impl Load {
+impl RecordedLoad {
     /// Starts the clients; `held` has the leases that the previous load still held at its end.
-    pub fn start(record: &Arc<Record>, urls: &[String; MEMBERS], held: Vec<Option<Held>>, rng: &mut StdRng) -> Load {
+    pub fn start(record: &Arc<Record>, urls: &[String; MEMBERS], held: Vec<Option<Held>>, rng: &mut StdRng) -> RecordedLoad {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = Vec::new();
         let holder = |held| {
@@ -200,7 +197,7 @@ impl Load {
                 tasks.push(tokio::spawn(work(record, stop, member, client, StdRng::from_rng(rng))));
             }
         }
-        Load { stop, tasks, holders }
+        RecordedLoad { stop, tasks, holders }
     }
 
     /// Waits for all requests in progress. Returns the leases that are still held.
@@ -217,7 +214,7 @@ impl Load {
     }
 }
 
-impl Drop for Load {
+impl Drop for RecordedLoad {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
         self.holders.iter().for_each(JoinHandle::abort);

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::Path;
 
-use harness::Standalone;
+use harness::Member;
 use harness::checkers::history::Op;
 
 /// Each measure, with the factor and the amount by which it may grow. Latency comes last.
@@ -25,13 +25,13 @@ pub struct Trends(Vec<[f64; MEASURES.len()]>);
 
 impl Trends {
     /// Records the highest usage among these members, and the latency of a round's operations.
-    pub fn sample(&mut self, members: &[Standalone], ops: &[Op]) {
-        let of = |member: &Standalone, name: &str| format!("/proc/{}/{name}", member.process().id());
-        let most = |used: &dyn Fn(&Standalone) -> u64| members.iter().map(used).max().unwrap_or(0) as f64;
+    pub fn sample(&mut self, members: &[Member], ops: &[Op]) {
+        let of = |member: &Member, name: &str| format!("/proc/{}/{name}", member.process().id());
+        let most = |used: &dyn Fn(&Member) -> u64| members.iter().map(used).max().unwrap_or(0) as f64;
         let count = |name| most(&|member| fs::read_dir(of(member, name)).unwrap().count() as u64);
         let pages = most(&|member| fs::read_to_string(of(member, "statm")).unwrap().split(' ').nth(1).unwrap().parse().unwrap());
         let latencies = ops.iter().filter_map(|op| Some((op.answer()?.0 - op.call) as f64 / 1e6));
-        let (memory, disk) = (pages * rustix::param::page_size() as f64, most(&|member| size(&member.data_dir())));
+        let (memory, disk) = (pages * rustix::param::page_size() as f64, most(&|member| size(member.data_dir())));
         self.0.push([memory / 1e6, count("fd"), count("task"), disk / 1e6, quantile(latencies, 0.99)]);
     }
 

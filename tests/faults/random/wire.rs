@@ -7,13 +7,12 @@ use harness::checkers::history::{Answer, Change, Item, Request};
 use harness::checkers::log::Hash;
 use harness::checkers::requests::{answer_of, answer_of_read, delete, put, read, revision, txn, watch};
 use harness::checkers::watch::{Event, Scope, Told};
+use harness::watch::Watch;
 use quorate::proto::EncodedKv;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::*;
 use quorate::proto::mvccpb::event::EventType;
 use tonic::Status;
-
-use crate::wire::Watch;
 
 /// Time limit of a connection attempt.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
@@ -49,22 +48,11 @@ impl Client {
     /// Watches from this revision on, with progress notifications. Each message to the watch's channel requests another progress
     /// notification.
     pub async fn watch(&mut self, scope: Scope, start_revision: i64) -> Result<Watching, Status> {
-        Watch::open(&mut self.0, watch(scope, start_revision)).await.map(Watching)
-    }
-
-    pub async fn compact(&mut self, revision: i64) -> Result<(), Status> {
-        self.0.kv.compact(CompactionRequest { revision, physical: false }).await.map(drop)
+        Watch::open(self.0.channel.clone(), watch(scope, start_revision), false).await.map(Watching)
     }
 
     pub async fn move_leader(&mut self, target_id: u64) -> Result<(), Status> {
         self.0.maintenance.move_leader(MoveLeaderRequest { target_id }).await.map(drop)
-    }
-
-    /// Reads a snapshot to its end.
-    pub async fn snapshot(&mut self) -> Result<(), Status> {
-        let mut parts = self.0.maintenance.snapshot(SnapshotRequest {}).await?.into_inner();
-        while parts.message().await?.is_some() {}
-        Ok(())
     }
 
     pub async fn defragment(&mut self) -> Result<(), Status> {
@@ -99,28 +87,8 @@ impl Client {
         answers.message().await?.map(|answer| answer.ttl).ok_or_else(|| Status::aborted("the stream ended"))
     }
 
-    /// All members: id, peer URL, and whether it is a learner.
-    pub async fn members(&mut self) -> Result<Vec<(u64, String, bool)>, Status> {
-        let answer = self.0.cluster.member_list(MemberListRequest { linearizable: true }).await?.into_inner();
-        Ok(answer.members.into_iter().map(|member| (member.id, member.peer_urls.concat(), member.is_learner)).collect())
-    }
-
-    pub async fn remove_member(&mut self, id: u64) -> Result<(), Status> {
-        self.0.cluster.member_remove(MemberRemoveRequest { id }).await.map(drop)
-    }
-
-    pub async fn add_learner(&mut self, peer_url: &str) -> Result<(), Status> {
-        self.0.cluster.member_add(MemberAddRequest { peer_urls: vec![peer_url.to_owned()], is_learner: true }).await.map(drop)
-    }
-
     pub async fn promote_member(&mut self, id: u64) -> Result<(), Status> {
         self.0.cluster.member_promote(MemberPromoteRequest { id }).await.map(drop)
-    }
-
-    /// The member's own id, and the leader's (0: none).
-    pub async fn leader(&mut self) -> Result<(u64, u64), Status> {
-        let answer = self.0.maintenance.status(StatusRequest {}).await?.into_inner();
-        Ok((answer.header.map_or(0, |header| header.member_id), answer.leader))
     }
 }
 

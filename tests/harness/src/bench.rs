@@ -9,7 +9,7 @@ use clap::builder::RangedU64ValueParser;
 use futures_util::{StreamExt, stream};
 use tonic::transport::Channel;
 
-use crate::build::{IntoOp, txn};
+use crate::build::txn;
 use crate::pb::PutRequest;
 use crate::pb::kv_client::KvClient;
 
@@ -89,7 +89,7 @@ pub fn node_variables(network: u8, node: usize, dir: &Path, is_tls: bool) -> Vec
 pub async fn fill(channel: Channel, keys: usize, value_bytes: usize) -> Result<()> {
     let txns = (0..keys).step_by(KEYS_AT_ONCE).map(|first| {
         let value = bytes::Bytes::from(vec![b'v'; value_bytes]);
-        let put = |number| PutRequest { key: key(number), value: value.clone(), ..Default::default() }.op();
+        let put = |number| PutRequest { key: key(number), value: value.clone(), ..Default::default() }.into();
         let (mut kv, request) = (KvClient::new(channel.clone()), txn((first..keys.min(first + KEYS_AT_ONCE)).map(put)));
         tokio::spawn(async move { kv.txn(request).await })
     });

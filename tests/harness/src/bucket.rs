@@ -11,8 +11,10 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+
+use crate::lock;
 
 pub const KEY: &str = "a-key";
 pub const SECRET: &str = "hunter2-never-shown";
@@ -68,7 +70,7 @@ impl Store {
             let mut answering = Vec::new();
             for stream in listener.incoming() {
                 let Ok(stream) = stream else { return };
-                if locked(&shared).next == usize::MAX {
+                if lock(&shared).next == usize::MAX {
                     break;
                 }
                 let state = shared.clone();
@@ -98,7 +100,7 @@ impl Store {
     }
 
     pub fn set(&self, fault: Fault) {
-        let mut state = locked(&self.state);
+        let mut state = lock(&self.state);
         state.fault = Some(fault);
         for stream in state.hanging.drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
@@ -106,46 +108,41 @@ impl Store {
     }
 
     pub fn objects(&self) -> Vec<String> {
-        locked(&self.state).objects.keys().cloned().collect()
+        lock(&self.state).objects.keys().cloned().collect()
     }
 
     pub fn put(&self, name: &str, bytes: &[u8]) {
-        locked(&self.state).objects.insert(name.to_owned(), bytes.to_vec());
+        lock(&self.state).objects.insert(name.to_owned(), bytes.to_vec());
     }
 
     pub fn get(&self, name: &str) -> Option<Vec<u8>> {
-        locked(&self.state).objects.get(name).cloned()
+        lock(&self.state).objects.get(name).cloned()
     }
 
     /// The number of uploads that are neither completed nor aborted.
     pub fn uploads(&self) -> usize {
-        locked(&self.state).uploads.len()
+        lock(&self.state).uploads.len()
     }
 
     /// The number of connections currently hanging.
     pub fn hanging(&self) -> usize {
-        locked(&self.state).hanging.len()
+        lock(&self.state).hanging.len()
     }
 
     pub fn requests(&self) -> Vec<String> {
-        locked(&self.state).requests.clone()
+        lock(&self.state).requests.clone()
     }
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
-        locked(&self.state).next = usize::MAX;
+        lock(&self.state).next = usize::MAX;
         self.set(Fault::None);
         let _ = TcpStream::connect(self.at);
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
         }
     }
-}
-
-/// Ignores poisoning, because the panic has already failed the test.
-fn locked(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn decoded(text: &str) -> String {
@@ -165,7 +162,7 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Vec<&'a str> {
 }
 
 fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
-    let fault = locked(state).fault.unwrap_or(Fault::None);
+    let fault = lock(state).fault.unwrap_or(Fault::None);
     if fault == Fault::Away {
         return Ok(());
     }
@@ -190,14 +187,14 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         .map(|(name, value)| (decoded(name), decoded(value)))
         .collect();
     let key = decoded(path.strip_prefix("/bucket").unwrap_or_default().trim_start_matches('/'));
-    locked(state).requests.push(format!("{method} {key}"));
+    lock(state).requests.push(format!("{method} {key}"));
     if fault == Fault::Hang || fault == Fault::HangParts && query.contains_key("partNumber") {
-        locked(state).hanging.push(stream);
+        lock(state).hanging.push(stream);
         return Ok(());
     }
     let length: usize = headers.get("content-length").map_or(0, |text| text.parse().unwrap());
     let is_cut = || {
-        let mut state = locked(state);
+        let mut state = lock(state);
         match state.fault {
             Some(Fault::Cut(left)) if left > 0 => {
                 state.fault = Some(Fault::Cut(left - 1));
@@ -232,7 +229,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     let ok = |text: String| reply(&stream, "200 OK", &[], text.as_bytes(), true);
     match (method.as_str(), id) {
         ("POST", None) if query.contains_key("uploads") => {
-            let mut state = locked(state);
+            let mut state = lock(state);
             state.next += 1;
             let id = state.next.to_string();
             state.uploads.insert(id.clone(), BTreeMap::new());
@@ -240,7 +237,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         }
         ("PUT", Some(id)) => {
             let number: usize = query["partNumber"].parse().unwrap();
-            match locked(state).uploads.get_mut(&id) {
+            match lock(state).uploads.get_mut(&id) {
                 Some(parts) => drop(parts.insert(number, body)),
                 // The upload was aborted meanwhile.
                 None => return reply(&stream, "404 Not Found", &[], b"<Error><Code>NoSuchUpload</Code></Error>", true),
@@ -248,7 +245,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
             reply(&stream, "200 OK", &[etag], b"", true)
         }
         ("POST", Some(id)) => {
-            let mut state = locked(state);
+            let mut state = lock(state);
             let Some(parts) = state.uploads.remove(&id) else {
                 return reply(&stream, "404 Not Found", &[], b"<Error><Code>NoSuchUpload</Code></Error>", true);
             };
@@ -262,21 +259,21 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
             ok("<CompleteMultipartUploadResult><ETag>\"an-etag\"</ETag></CompleteMultipartUploadResult>".into())
         }
         ("DELETE", Some(id)) => {
-            locked(state).uploads.remove(&id);
+            lock(state).uploads.remove(&id);
             reply(&stream, "204 No Content", &[], b"", true)
         }
         ("PUT", None) => {
-            locked(state).objects.insert(key, kept(body));
+            lock(state).objects.insert(key, kept(body));
             reply(&stream, "200 OK", &[etag], b"", true)
         }
         ("DELETE", None) => {
-            locked(state).objects.remove(&key);
+            lock(state).objects.remove(&key);
             reply(&stream, "204 No Content", &[], b"", true)
         }
         // Like some S3-compatible stores, this one has no bulk delete.
         ("POST", None) => reply(&stream, "501 Not Implemented", &[], b"", true),
         ("GET", None) if query.contains_key("list-type") => {
-            let state = locked(state);
+            let state = lock(state);
             let after = query.get("continuation-token").cloned().unwrap_or_default();
             let prefix = query.get("prefix").cloned().unwrap_or_default();
             let found: Vec<_> = state.objects.iter().filter(|(key, _)| key.starts_with(&prefix) && **key > after).collect();
@@ -292,7 +289,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
             ok(format!("<ListBucketResult>{page}{more}</ListBucketResult>"))
         }
         _ => {
-            let Some(bytes) = locked(state).objects.get(&key).cloned() else {
+            let Some(bytes) = lock(state).objects.get(&key).cloned() else {
                 return reply(&stream, "404 Not Found", &[], b"<Error><Code>NoSuchKey</Code></Error>", method != "HEAD");
             };
             let mut known = vec![etag, ("Last-Modified", "Mon, 23 Nov 2026 12:00:00 GMT".to_owned())];

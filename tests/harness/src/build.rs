@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 
-use crate::pb::request_op::Request;
 use crate::pb::*;
 
 pub fn put(key: &str, value: &str) -> PutRequest {
@@ -27,38 +26,16 @@ pub fn txn(ops: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
     TxnRequest { success: ops.into_iter().collect(), ..Default::default() }
 }
 
-/// Converts a request into a Txn operation.
-pub trait IntoOp {
-    fn op(self) -> RequestOp;
-}
-
-impl IntoOp for PutRequest {
-    fn op(self) -> RequestOp {
-        RequestOp { request: Some(Request::RequestPut(self)) }
-    }
-}
-
-impl IntoOp for RangeRequest {
-    fn op(self) -> RequestOp {
-        RequestOp { request: Some(Request::RequestRange(self)) }
-    }
-}
-
-impl IntoOp for DeleteRangeRequest {
-    fn op(self) -> RequestOp {
-        RequestOp { request: Some(Request::RequestDeleteRange(self)) }
-    }
-}
-
-impl IntoOp for TxnRequest {
-    fn op(self) -> RequestOp {
-        RequestOp { request: Some(Request::RequestTxn(self)) }
-    }
-}
-
 /// A watch on a key or range, from this revision (0: from now).
 pub fn watch(key: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest { key: key.to_owned().into(), range_end: end.to_owned().into(), start_revision, ..Default::default() }
+}
+
+/// A request that fails while the member has no leader.
+pub fn with_leader<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    request
 }
 
 /// Returns `size` bytes that are the same in every run and compress badly.

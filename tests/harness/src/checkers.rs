@@ -12,8 +12,8 @@
 //! `kv.rs` and `log.rs` check each other: both must accept the same histories, and they share only the history format.
 //!
 //! # What a history is
-//! Clients never write the same value twice, so a value identifies the request that wrote it. A request without a response may be applied at any
-//! time after it was sent, or never; the log shows which. Each response carries the member's revision:
+//! Clients never write the same value twice, so a value identifies the request that wrote it. A request without a response may be applied
+//! at any time after it was sent, or never; the log shows which. Each response carries the member's revision:
 //!
 //! ```text
 //! a: put x=1 ........ revision 7        real time: the put ended before the get began, so the get's revision is 7 or more;

@@ -13,10 +13,7 @@ use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
 use quorate::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::proto::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest,
-    StatusRequest, StatusResponse,
-};
+use quorate::proto::etcdserverpb::*;
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
@@ -118,14 +115,24 @@ impl Client {
         Ok(call(timeout, renewal).await?.ttl)
     }
 
-    /// Adds a voter.
-    pub async fn add_member(&self, peer_url: &str) -> Result<(), Status> {
-        let request = MemberAddRequest { peer_urls: vec![peer_url.into()], is_learner: false };
+    pub async fn members(&self) -> Result<Vec<Member>, Status> {
+        Ok(call(REQUEST_TIMEOUT, ClusterClient::new(self.channel()).member_list(MemberListRequest { linearizable: true })).await?.members)
+    }
+
+    pub async fn add_member(&self, peer_url: &str, is_learner: bool) -> Result<(), Status> {
+        let request = MemberAddRequest { peer_urls: vec![peer_url.into()], is_learner };
         call(REQUEST_TIMEOUT, ClusterClient::new(self.channel()).member_add(request)).await.map(drop)
     }
 
     pub async fn remove_member(&self, id: u64) -> Result<(), Status> {
         call(REQUEST_TIMEOUT, ClusterClient::new(self.channel()).member_remove(MemberRemoveRequest { id })).await.map(drop)
+    }
+
+    /// Reads a snapshot to its end, without a timeout.
+    pub async fn snapshot(&self) -> Result<(), Status> {
+        let mut parts = MaintenanceClient::new(self.channel()).max_decoding_message_size(usize::MAX).snapshot(SnapshotRequest {}).await?;
+        while parts.get_mut().message().await?.is_some() {}
+        Ok(())
     }
 
     pub async fn status(&self) -> Result<StatusResponse, Status> {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
 
+use crate::pb::LeaseKeepAliveRequest;
 use crate::pb::cluster_client::ClusterClient;
 use crate::pb::kv_client::KvClient;
 use crate::pb::lease_client::LeaseClient;
 use crate::pb::maintenance_client::MaintenanceClient;
 use crate::pb::watch_client::WatchClient;
-use crate::pb::{LeaseKeepAliveRequest, RangeRequest};
 
 /// Timeout for a single call. Only a stuck member reaches it.
 pub const CALL_LIMIT: Duration = Duration::from_secs(30);
@@ -28,7 +28,8 @@ pub struct Clients {
 
 impl Clients {
     pub async fn connect(url: &str) -> Clients {
-        Clients::over(endpoint(url).connect().await.unwrap_or_else(|e| panic!("{url}: {e}")), url)
+        let endpoint = Endpoint::from_shared(url.to_owned()).expect("a valid URL").connect_timeout(Duration::from_secs(5));
+        Clients::over(endpoint.timeout(CALL_LIMIT).connect().await.unwrap_or_else(|e| panic!("{url}: {e}")), url)
     }
 
     /// Clients without a request timeout. They connect with the first request, and again after the connection has broken.
@@ -53,15 +54,4 @@ impl Clients {
         let renewals = self.lease.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await.expect("a stream");
         renewals.into_inner().message().await.expect("a keep-alive response").map(|renewal| renewal.ttl)
     }
-}
-
-fn endpoint(url: &str) -> Endpoint {
-    let endpoint = Endpoint::from_shared(url.to_owned()).expect("a member's URL is valid");
-    endpoint.connect_timeout(Duration::from_secs(5)).timeout(CALL_LIMIT)
-}
-
-/// Whether the member at `url` serves a linearizable read.
-pub async fn serves(url: &str) -> bool {
-    let Ok(channel) = endpoint(url).connect().await else { return false };
-    KvClient::new(channel).range(RangeRequest { key: "a".into(), ..Default::default() }).await.is_ok()
 }

@@ -2,32 +2,57 @@
 
 mod builder;
 
-use std::ops::{Index, IndexMut};
-use std::path::Path;
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tempfile::TempDir;
 use tonic::Status;
 
 use crate::dns::NameServer;
 use crate::etcd_tools::restore_with;
-use crate::{Client, Dns, Member, Network, eventually, log_tail, moving};
+use crate::{Client, Dns, Home, Kind, Member, Network, eventually, moving};
 pub use builder::Builder;
 
 /// Timeout for a cluster without faults to elect a leader or to serve.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Members, by index. Dropping the cluster kills them and deletes their files; during a panic it first prints the end of their logs.
+/// Members `m0`, `m1` and so on, as a slice. Dropping the cluster kills them and deletes their files.
 pub struct Cluster {
     members: Vec<Member>,
     network: Option<Network>,
     name_server: Option<NameServer>,
     /// Declared last, so that it is deleted after the members have exited.
-    dir: TempDir,
+    dir: Home,
 }
 
 impl Cluster {
+    /// Starts three members with default flags, and waits until each serves a read. Their store stays empty.
+    pub async fn launch(kind: Kind) -> Cluster {
+        let mut cluster = Cluster::builder(kind.program()).build();
+        cluster.iter_mut().for_each(Member::spawn);
+        cluster.until_serving().await;
+        cluster
+    }
+
+    pub async fn until_serving(&self) {
+        join_all(self.iter().map(Member::until_serving)).await;
+    }
+
+    /// Sets the peer URLs of members that have never started, such as those of [gates](crate::gate) to their peer ports.
+    pub fn advertise(&mut self, peer_urls: Vec<String>) {
+        let all: Vec<_> = self.iter().zip(&peer_urls).map(|(member, url)| format!("{}={url}", member.name)).collect();
+        for (member, url) in self.iter_mut().zip(peer_urls) {
+            member.peer_url = url;
+            member.initial_cluster = Some(all.join(","));
+        }
+    }
+
+    /// A path for the test's own files.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
     /// The indexes of all members.
     pub fn all(&self) -> Vec<usize> {
         (0..self.members.len()).collect()
@@ -49,19 +74,25 @@ impl Cluster {
         self.name_server.as_ref().expect("the cluster was built with `peer_names`").set(behaviour);
     }
 
-    /// The member that reports itself as leader, unless another member reports a later term.
-    pub async fn current_leader(&self) -> Option<usize> {
-        let statuses = join_all(self.members.iter().map(|member| member.client().status())).await;
+    /// The one of `members` that reports itself as leader, unless another reports a later term.
+    pub async fn current_leader(&self, members: &[usize]) -> Option<usize> {
+        let statuses = join_all(members.iter().map(|member| self[*member].client().status())).await;
         let term = statuses.iter().flatten().map(|status| status.raft_term).max()?;
-        statuses.iter().position(|status| {
+        let position = statuses.iter().position(|status| {
             let Ok(status) = status else { return false };
             status.raft_term == term && status.header.as_ref().is_some_and(|header| header.member_id == status.leader)
-        })
+        });
+        position.map(|position| members[position])
+    }
+
+    /// Waits until one of `members` is the leader, and returns it.
+    pub async fn leader_among(&self, members: &[usize]) -> usize {
+        eventually("a leader", READY_TIMEOUT, async || self.current_leader(members).await.ok_or("no member claims to lead")).await
     }
 
     /// Waits for a leader, and returns it and its followers.
     pub async fn roles(&self) -> (usize, Vec<usize>) {
-        let leader = eventually("a leader", READY_TIMEOUT, async || self.current_leader().await.ok_or("no member claims to lead")).await;
+        let leader = self.leader_among(&self.all()).await;
         (leader, self.all_except(leader))
     }
 
@@ -77,23 +108,23 @@ impl Cluster {
         };
         eventually("the removal succeeds", READY_TIMEOUT, async || or_done(client.remove_member(id).await, "member not found")).await;
         let url = self[member].peer_url();
-        eventually("the addition succeeds", READY_TIMEOUT, async || or_done(client.add_member(url).await, "already exists")).await;
+        eventually("the addition succeeds", READY_TIMEOUT, async || or_done(client.add_member(url, false).await, "already exists")).await;
         std::fs::remove_dir_all(self[member].data_dir()).expect("the member has a data directory");
         self[member].add_flag("--initial-cluster-state=existing");
-        self[member].start();
+        self[member].spawn();
     }
 
     /// Stops the cluster, and starts `restored` from a snapshot. The others stay down, and keep their directories, which have later writes.
     /// `tools` is the directory of etcdctl and etcdutl.
     pub async fn restore(&mut self, restored: &[usize], tools: &Path) {
-        let snapshot = self.dir.path().join("snapshot.db").display().to_string();
+        let snapshot = self.path("snapshot.db").display().to_string();
         moving::run(&tools.join("etcdctl"), &[&format!("--endpoints={}", self[0].client().address()), "snapshot", "save", &snapshot]);
         self.wait_until_ready().await;
         self.members.iter_mut().for_each(Member::kill);
         for &member in restored {
             restore_with(&tools.join("etcdutl"), &self[member], &snapshot, &[]);
         }
-        restored.iter().for_each(|member| self[*member].start());
+        restored.iter().for_each(|member| self[*member].spawn());
     }
 
     /// Waits until every member has acknowledged a write.
@@ -111,27 +142,16 @@ impl Cluster {
     }
 }
 
-impl Index<usize> for Cluster {
-    type Output = Member;
+impl Deref for Cluster {
+    type Target = [Member];
 
-    fn index(&self, member: usize) -> &Member {
-        &self.members[member]
+    fn deref(&self) -> &[Member] {
+        &self.members
     }
 }
 
-impl IndexMut<usize> for Cluster {
-    fn index_mut(&mut self, member: usize) -> &mut Member {
-        &mut self.members[member]
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            return;
-        }
-        for (index, member) in self.members.iter().enumerate() {
-            eprintln!("--- end of the log of m{index}\n{}", log_tail(&member.log()));
-        }
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut [Member] {
+        &mut self.members
     }
 }

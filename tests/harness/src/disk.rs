@@ -1,20 +1,17 @@
 //! Disks with faults: a file system on a loop device whose power can be cut, and which can stall or fill up; and a small in-memory file
 //! system, which soon fills up. Both need root; if a disk cannot be created, its constructor returns the reason.
 //!
-//! The power cut is a feature of ext4: the ioctl GOINGDOWN drops all data that has not reached the disk, without writing the journal, as if the
-//! power had failed. The next mount replays the journal, as after a real power failure.
+//! The power cut is a feature of ext4: the ioctl GOINGDOWN drops all data that has not reached the disk, without writing the journal, as if
+//! the power had failed. The next mount replays the journal, as after a real power failure.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Runs a program, and returns its output, or its error output if it fails.
-pub fn run(program: &str, args: &[&str]) -> Result<String, String> {
-    let output = Command::new(program).args(args).output().map_err(|err| format!("{program}: {err}"))?;
-    if output.status.success() {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
-    }
-    Err(format!("{program} {}: {} {}", args.join(" "), output.status, String::from_utf8_lossy(&output.stderr).trim()))
+fn run(program: &str, args: &[&str]) -> Result<String, String> {
+    // Through `env`, a missing program is an error instead of a panic.
+    crate::try_run(Command::new("env").arg(program).args(args)).map_err(|stderr| format!("{program} {}: {}", args.join(" "), stderr.trim()))
 }
 
 /// A directory with a mounted file system, which is unmounted on drop.
@@ -158,4 +155,12 @@ impl Drop for StandStill {
             eprintln!("{err}");
         }
     }
+}
+
+/// The files below a directory, sorted.
+pub fn files_below(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).expect("the directory exists").map(|entry| entry.expect("the directory can be listed").path());
+    let mut files: Vec<_> = paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect();
+    files.sort();
+    files
 }

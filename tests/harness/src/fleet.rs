@@ -1,4 +1,4 @@
-//! Nodes of the embedded mode as `quorate embed` processes, each on an isolated host.
+//! Nodes of the embedded mode as `quorate embed` processes, each on an isolated host or on a loopback address of its own.
 //!
 //! A node is defined by its directory and its environment variables. An address belongs to a host, so moving a node to another host changes
 //! its address. An extra host belongs to the operator, and is never cut off.
@@ -44,7 +44,7 @@ pub struct Fleet {
     hosts: Vec<Host>,
     /// The address of each host.
     addresses: Vec<Ipv4Addr>,
-    network: Network,
+    network: Option<Network>,
     name_server: Option<NameServer>,
     dir: TempDir,
 }
@@ -52,15 +52,28 @@ pub struct Fleet {
 impl Fleet {
     /// Prepares `count` nodes, with the addresses of the first `listed` in `JOIN`. No node is started.
     pub fn new(binary: impl Into<PathBuf>, parent_dir: impl AsRef<Path>, count: usize, listed: usize) -> Fleet {
-        let binary = binary.into();
-        let hosts: Vec<Host> = (0..=count).map(|_| Host::isolated()).collect();
-        let nodes = (0..count).map(|host| Node { process: None, binary: binary.clone(), host, variables: Variables::new() }).collect();
-        let dir = tempfile::Builder::new().prefix("fleet-").tempdir_in(parent_dir).expect("the parent directory is writable");
-        let addresses = (0..=count).map(member_ip).collect();
-        let network = Network::connect(&hosts);
-        let mut fleet = Fleet { nodes, binary, variables: Variables::new(), hosts, addresses, network, name_server: None, dir };
-        fleet.set_all("JOIN", &(0..listed).map(|host| member_ip(host).to_string()).collect::<Vec<_>>().join(","));
+        let hosts = (0..=count).map(|host| (Host::isolated(), member_ip(host)));
+        let mut fleet = Fleet::on_hosts(binary.into(), parent_dir.as_ref(), hosts, listed);
+        fleet.network = Some(Network::connect(&fleet.hosts));
         fleet
+    }
+
+    /// Like [`Fleet::new`], without root and without network faults.
+    pub fn on_loopback(binary: impl Into<PathBuf>, parent_dir: impl AsRef<Path>, count: usize, listed: usize) -> Fleet {
+        let [a, b] = [rand::random_range(1..255), rand::random()];
+        let hosts = (0..=count).map(|host| (Host::shared(), Ipv4Addr::new(127, a, b, host as u8 + 1)));
+        let mut fleet = Fleet::on_hosts(binary.into(), parent_dir.as_ref(), hosts, listed);
+        (0..count).for_each(|node| fleet.set(node, "ADVERTISE_IP", &fleet.address(node).to_string()));
+        fleet
+    }
+
+    fn on_hosts(binary: PathBuf, parent_dir: &Path, hosts: impl Iterator<Item = (Host, Ipv4Addr)>, listed: usize) -> Fleet {
+        let (hosts, addresses): (Vec<_>, Vec<_>) = hosts.unzip();
+        let nodes = (0..hosts.len() - 1).map(|host| Node { process: None, binary: binary.clone(), host, variables: Variables::new() });
+        let dir = TempDir::with_prefix_in("fleet-", parent_dir).expect("the parent directory is writable");
+        let join = addresses[..listed].iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(",");
+        let variables = [("JOIN".into(), join)].into();
+        Fleet { nodes: nodes.collect(), binary, variables, hosts, addresses, network: None, name_server: None, dir }
     }
 
     pub fn all(&self) -> Vec<usize> {
@@ -98,27 +111,27 @@ impl Fleet {
 
     // ---- Processes and files
 
+    /// The node's binary, with the node's variables.
+    pub fn node_command(&self, node: usize) -> Command {
+        let mut command = Process::command(&self.nodes[node].binary);
+        command.env("HOSTNAME", format!("n{node}")).env("KV_DATA_DIR", self.dir(node)).env("KV_HEALTH_PORT", HEALTH_PORT.to_string());
+        command.envs(&self.variables).envs(&self.nodes[node].variables);
+        command
+    }
+
     /// Starts the nodes, and does not wait until they serve.
     pub fn start(&mut self, nodes: &[usize]) {
         for &at in nodes {
-            let (node, log) = (&self.nodes[at], self.log_path(at));
-            assert!(node.process.is_none(), "n{at} is already running");
-            let own = [
-                ("HOSTNAME", format!("n{at}")),
-                ("KV_DATA_DIR", self.dir(at).display().to_string()),
-                ("KV_HEALTH_PORT", HEALTH_PORT.to_string()),
-            ];
-            let variables = own
-                .iter()
-                .map(|(name, value)| (*name, value))
-                .chain(self.variables.iter().chain(&node.variables).map(|(name, value)| (&**name, value)));
-            let args: Vec<String> = variables
-                .map(|(name, value)| format!("{name}={value}"))
-                .chain([node.binary.display().to_string(), "embed".into()])
-                .collect();
-            let process = self.hosts[node.host].run(move || Process::spawn(Path::new("env"), &args, &log));
-            self.nodes[at].process = Some(process);
+            assert!(self.process(at).is_none(), "n{at} is already running");
+            let mut command = self.node_command(at);
+            let log = self.log_path(at);
+            self.nodes[at].process = Some(self.beside(at, move || Process::logged(command.arg("embed"), &log)));
         }
+    }
+
+    /// The node's process, unless it was stopped.
+    pub fn process(&self, node: usize) -> Option<&Process> {
+        self.nodes[node].process.as_ref()
     }
 
     /// Sends SIGKILL, and waits for the exits.
@@ -148,21 +161,15 @@ impl Fleet {
     /// Copies a node's directory, like a snapshot of its disk. The node may be running.
     pub fn take_image(&mut self, node: usize) -> Image {
         let image = Image(tempfile::tempdir_in(self.dir.path()).expect("the fleet's directory is writable"));
-        let dir = self.dir(node);
-        let copy = || self.hosts[0].exec("cp", [Path::new("-aT"), Path::new("--sparse=always"), &dir, image.0.path()]);
-        match &mut self.nodes[node].process {
-            Some(process) => process.while_paused(copy),
-            None => copy(),
-        }
+        let copy = || self.hosts[0].copy_dir(&self.dir(node), image.0.path());
+        self.process(node).map_or_else(copy, |process| process.while_paused(copy));
         image
     }
 
     /// Kills a node, and replaces its directory.
     pub fn install(&mut self, node: usize, image: &Image) {
         self.kill(&[node]);
-        let dir = self.dir(node);
-        self.hosts[0].exec("rm", [Path::new("-rf"), &dir]);
-        self.hosts[0].exec("cp", [Path::new("-aT"), Path::new("--sparse=always"), image.0.path(), &dir]);
+        self.hosts[0].copy_dir(image.0.path(), &self.dir(node));
     }
 
     pub fn dir(&self, node: usize) -> PathBuf {
@@ -180,8 +187,17 @@ impl Fleet {
 
     // ---- The network
 
+    pub fn network(&self) -> &Network {
+        self.network.as_ref().expect("the fleet is not on loopback")
+    }
+
     pub fn address(&self, node: usize) -> Ipv4Addr {
         self.addresses[self.nodes[node].host]
+    }
+
+    /// The URL of a server's client port, without TLS.
+    pub fn client_url(&self, node: usize) -> String {
+        format!("http://{}:{CLIENT_PORT}", self.address(node))
     }
 
     /// Changes the address of a node's host, while the node may be running.
@@ -193,19 +209,19 @@ impl Fleet {
     /// Drops all packets between the two groups.
     pub fn cut(&self, some: &[usize], others: &[usize]) {
         for (a, b) in some.iter().flat_map(|a| others.iter().map(move |b| (*a, *b))) {
-            self.network.cut(self.nodes[a].host, self.nodes[b].host);
+            self.network().cut(self.nodes[a].host, self.nodes[b].host);
         }
     }
 
     /// Drops all packets from this node to other nodes' peer ports, and from other nodes to this node's peer port. Client ports still work.
     pub fn cut_peer_traffic(&self, node: usize) {
         for (a, b) in (0..self.nodes.len()).flat_map(|other| [(self.nodes[node].host, other), (other, self.nodes[node].host)]) {
-            self.network.change(a, b, |link| link.blocked_port = Some(PEER_PORT));
+            self.network().change(a, b, |link| link.blocked_port = Some(PEER_PORT));
         }
     }
 
     pub fn heal(&self) {
-        self.network.heal();
+        self.network().heal();
     }
 
     // ---- The operator
@@ -263,9 +279,7 @@ impl Fleet {
     fn command_on(&self, host: usize, args: &[&str]) -> Result<String, String> {
         let mut command = Command::new(&self.binary);
         command.arg("node").args(args).env_clear().envs(&self.variables);
-        let output = self.hosts[host].run(move || command.output()).expect("the binary can be run");
-        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+        self.hosts[host].run(move || crate::try_run(&mut command))
     }
 }
 

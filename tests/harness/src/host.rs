@@ -4,7 +4,7 @@
 //! a thread that sets up its environment once and then runs jobs in it. The rest of the test process is unaffected.
 
 use std::ffi::OsStr;
-use std::io;
+use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 
@@ -47,11 +47,12 @@ impl Host {
     pub fn exec(&self, tool: &str, args: impl IntoIterator<Item = impl AsRef<OsStr>>) {
         let mut command = Command::new(tool);
         command.args(args);
-        let line = format!("{command:?}");
-        match self.run(move || command.output()) {
-            Ok(output) => assert!(output.status.success(), "{line} failed: {}", String::from_utf8_lossy(&output.stderr).trim()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => panic!("`{tool}` is required, but is not in PATH"),
-            Err(error) => panic!("failed to run {line}: {error}"),
-        }
+        self.run(move || crate::try_run(&mut command)).unwrap_or_else(|stderr| panic!("{tool} failed: {stderr}"));
+    }
+
+    /// Replaces the directory `to` with a copy of `from`.
+    pub fn copy_dir(&self, from: &Path, to: &Path) {
+        self.exec("rm", [Path::new("-rf"), to]);
+        self.exec("cp", [Path::new("-aT"), Path::new("--sparse=always"), from, to]);
     }
 }

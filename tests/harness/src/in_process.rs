@@ -1,13 +1,15 @@
 //! Members in the test's process: a single one, or three over loopback.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use quorate::{Client, Config, Error, Server};
+use quorate::{Client, Config, Error, ErrorKind, Server};
+use tonic::transport::Channel;
 
 use crate::TIMEOUT;
-use crate::ports::free_port;
-use crate::trio::{NAMES, url};
+use crate::ports::{free_port, url};
+
+pub const NAMES: [&str; 3] = ["a", "b", "c"];
 
 pub fn ports() -> [u16; 3] {
     [(); 3].map(|()| free_port())
@@ -30,11 +32,7 @@ pub fn member_config(data_dir: &Path, name: &str, port: u16, cluster: &[(&str, u
 
 /// Configures a single member without listeners.
 pub fn single_member_config(data_dir: &Path) -> Config {
-    let mut config = Config::default();
-    config.data_dir = Some(data_dir.to_owned());
-    config.listen_client_urls.clear();
-    config.listen_peer_urls.clear();
-    config
+    Config::default().with_data_dir(data_dir).without_listeners()
 }
 
 /// Starts the three members with the configurations that `config` returns.
@@ -46,23 +44,40 @@ pub async fn start_all(config: impl Fn(usize) -> Config) -> Vec<Server> {
     servers
 }
 
-/// Retries until the attempt succeeds; it may fail while there is no leader.
-pub async fn insist<T, F: Future<Output = quorate::Result<T>>>(operation: &str, mut attempt: impl FnMut() -> F) -> T {
+/// A channel to the member's client port. It connects with the first request.
+pub fn channel(server: &Server) -> Channel {
+    Channel::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy()
+}
+
+/// Retries until the attempt succeeds. Panics at an error that is not transient, and after [`TIMEOUT`].
+pub async fn retry_if<T, F: Future<Output = quorate::Result<T>>>(
+    operation: &str,
+    is_transient: fn(&Error) -> bool,
+    mut attempt: impl FnMut() -> F,
+) -> T {
     let began = Instant::now();
     loop {
         match attempt().await {
             Ok(done) => return done,
-            Err(err) => {
-                assert!(began.elapsed() < TIMEOUT, "{operation}: {err}");
-                assert!(matches!(err, Error::Timeout | Error::Apply(_)), "{operation}: {err}");
-            }
+            Err(err) => assert!(is_transient(&err) && began.elapsed() < TIMEOUT, "{operation}: {err}"),
         }
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Writes a key, and retries as [`insist`] does.
-pub async fn put(client: &Client, key: &str, value: &str) {
-    insist(&format!("a put of {key}"), || client.put(key.to_owned(), value.to_owned())).await;
+/// Retries a request to a member in this process, which may fail while there is no leader.
+pub async fn insist<T, F: Future<Output = quorate::Result<T>>>(operation: &str, attempt: impl FnMut() -> F) -> T {
+    retry_if(operation, |err| matches!(err, Error::Timeout | Error::Apply(_)), attempt).await
+}
+
+/// Retries a request to a remote member, which may also lose its connection.
+pub async fn insist_remotely<T, F: Future<Output = quorate::Result<T>>>(operation: &str, attempt: impl FnMut() -> F) -> T {
+    retry_if(operation, |err| err.kind().nothing_was_done() || err.kind() == ErrorKind::OutcomeUnknown, attempt).await
+}
+
+/// Writes a key, retries as [`insist`] does, and returns the revision.
+pub async fn put(client: &Client, key: &str, value: &str) -> i64 {
+    insist(&format!("a put of {key}"), || client.put(key.to_owned(), value.to_owned())).await.header.unwrap().revision
 }
 
 pub async fn stop_all(servers: Vec<Server>) {

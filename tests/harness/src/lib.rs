@@ -2,10 +2,12 @@
 //!
 //! | need | use |
 //! |---|---|
-//! | a child process, free ports, a wait | [`Process`], [`ports`], [`eventually()`], [`until`] |
-//! | quorate or etcd as processes, to compare their responses | [`Standalone`], [`trio`], [`Clients`], [`generate`], [`render`] |
+//! | a child process, free ports, a wait | [`Process`], [`run`], [`ports`], [`eventually()`], [`until`] |
+//! | members of quorate or etcd as processes | [`Member`], [`Cluster`] |
+//! | embedded nodes as processes | [`Fleet`] |
+//! | requests, and comparison of responses | [`Client`], [`Clients`], [`watch`], [`generate`], [`render`] |
 //! | members or embedded nodes in the test's process | [`in_process`], [`nodes`] |
-//! | processes under faults and load | [`Cluster`], [`Fleet`], [`Probe`], [`load`], [`disk`], [`gate`] |
+//! | faults and load | [`Network`], [`gate`], [`disk`], [`Probe`], [`load`] |
 //! | checks of a recorded history | [`checkers`] |
 //! | HTTP, TLS, users, an object store | [`http1`], [`TlsClient`], [`certificates`], [`secure`], [`users`], [`bucket`] |
 //! | a benchmark's main function and measurements | [`mod@bench`], [`Usage`] |
@@ -25,14 +27,16 @@
 //!
 //! | fault | call | [`Builder`] option | needs |
 //! |---|---|---|---|
-//! | SIGKILL, SIGTERM | [`Member::kill`], [`Member::terminate`] | | |
+//! | SIGKILL, SIGTERM | [`Member::kill`], [`Member::stop`] | | |
 //! | older data directory | [`Member::save_directory`], [`Member::roll_back_directory`] | | |
 //! | slow syncs, stalled disk | [`Member::syncs`] | `sync_faults` | Linux 5.19 |
 //! | delay, bandwidth, loss, cut, blocked port | [`Cluster::network`] | `isolated` | root, `ip`, `mount`, `/dev/net/tun` |
 //! | slow or failing DNS | [`Cluster::set_dns`] | `peer_names` | as `isolated` |
+//! | cut, held or delayed connections, without root | [`gate::Gate`], [`Cluster::advertise`] | | |
+//! | power cut | [`Member::mount_disk`] | | root, loop devices |
 //! | full disk | [`Member::fill_disk`] | `volumes` | as `isolated` |
 //!
-//! A [`Fleet`] runs nodes of the embedded mode on isolated hosts. Members and nodes are started through `setpriv`, from util-linux.
+//! A [`Fleet`] runs its nodes on isolated hosts, or on loopback. Members and nodes are started through `setpriv`, from util-linux.
 //!
 //! # Invariants
 //!
@@ -50,6 +54,7 @@ pub mod checkers;
 mod client;
 mod clients;
 mod cluster;
+mod command;
 pub mod disk;
 mod dns;
 pub mod etcd_tools;
@@ -57,6 +62,7 @@ mod eventually;
 mod fleet;
 pub mod gate;
 pub mod generate;
+mod home;
 mod host;
 pub mod http1;
 pub mod in_process;
@@ -74,33 +80,37 @@ mod program;
 pub mod raw;
 pub mod render;
 pub mod secure;
-mod standalone;
 mod syncs;
 mod test_process;
 mod test_server;
 mod tls_client;
-pub mod trio;
 mod usage;
 pub mod users;
 mod volume;
 pub mod watch;
 
 pub use client::Client;
-pub use clients::{CALL_LIMIT, Clients, serves};
+pub use clients::{CALL_LIMIT, Clients};
 pub use cluster::{Builder, Cluster};
+pub use command::{outcome, run, try_run};
 pub use dns::Dns;
 pub use eventually::{TIMEOUT, eventually, retry, until, until_some, until_within};
 pub use fleet::{Fleet, Image};
+pub use home::Home;
 pub use lease::RenewedLease;
-pub use member::Member;
+pub use member::{Member, Refusal};
 pub use network::{Link, Network};
 pub use ports::free_addresses;
 pub use probe::Probe;
 pub use process::{Process, log_tail, read_log};
 pub use program::{Kind, Reference, Version, binary, optional_reference, reference};
-pub use standalone::{Refusal, Standalone};
 pub use syncs::{Disk, Syncs};
 pub use test_process::{in_own_process, setting};
 pub use test_server::TestServer;
 pub use tls_client::TlsClient;
 pub use usage::Usage;
+
+/// Locks a mutex even if a thread has panicked with it, so that the first failure is the one reported.
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -5,19 +5,16 @@ use std::process::Command;
 
 use crate::pb::auth_client::AuthClient;
 use crate::pb::*;
-use crate::{Clients, Kind, Reference, Standalone};
+use crate::{Clients, Kind, Member, Reference};
 
 pub fn run(program: &Path, args: &[&str]) -> String {
     // On a busy machine a login takes longer than etcdctl's default timeout of two seconds.
     let timeouts = [("ETCDCTL_DIAL_TIMEOUT", "60s"), ("ETCDCTL_COMMAND_TIMEOUT", "60s")];
-    let run = Command::new(program).args(args).envs(timeouts).output().unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&run.stdout), String::from_utf8_lossy(&run.stderr));
-    assert!(run.status.success(), "{} {args:?}: {stdout}{stderr}", program.display());
-    stdout.into_owned()
+    crate::run(Command::new(program).args(args).envs(timeouts))
 }
 
 /// Everything that can be read from a member, except its own IDs.
-pub async fn content(member: &Standalone) -> Vec<String> {
+pub async fn content(member: &Member) -> Vec<String> {
     content_at(&member.url()).await
 }
 
@@ -72,12 +69,12 @@ pub async fn content_at(url: &str) -> Vec<String> {
 }
 
 /// Starts a member of the given kind from a snapshot of `from`. Also checks that etcdutl can read the file.
-pub async fn moved(reference: &Reference, from: &Standalone, into: Kind) -> Standalone {
+pub async fn moved(reference: &Reference, from: &Member, into: Kind) -> Member {
     let file = from.scratch().join("snapshot.db");
     let path = file.to_str().unwrap();
     run(&reference.etcdctl, &["--endpoints", &from.url(), "snapshot", "save", path]);
     let status: serde_json::Value = serde_json::from_str(&run(&reference.etcdutl, &["snapshot", "status", path, "-w", "json"])).unwrap();
-    let mut to = Standalone::new(into, &[]);
+    let mut to = Member::new(into, &[]);
     let identity = to.identity();
     let args: Vec<&str> = identity.iter().map(String::as_str).chain([path]).collect();
     if to.kind.is_etcd() {

@@ -6,7 +6,7 @@
 
 mod router;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::host::Host;
 const SUBNET: [u8; 3] = [192, 0, 2];
 /// Packets to the address that is higher than a member's by this much also go to that member.
 const SECOND_ADDRESS_OFFSET: u8 = 100;
-const PEER_PORT: u16 = 2380;
+pub(crate) const PEER_PORT: u16 = 2380;
 const DEVICE: &str = "peers";
 const MTU: usize = 1500;
 
@@ -122,10 +122,6 @@ pub(crate) fn renumber(host: &Host, current: Ipv4Addr) -> Ipv4Addr {
     host.exec("ip", ["address", "del", &format!("{current}/24"), "dev", DEVICE]);
     host.exec("ip", ["address", "add", &format!("{next}/24"), "dev", DEVICE]);
     next
-}
-
-pub(crate) fn peer_address(member: usize) -> SocketAddr {
-    (member_ip(member), PEER_PORT).into()
 }
 
 fn attach(member: usize, host: &Host) -> SyncDevice {

@@ -11,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use quorate::embed::{Access, Availability, EmbedConfig, Node, Role, Token};
 use quorate::{Client, Error};
+use tokio::time::sleep;
 
+use crate::in_process::retry_if;
 use crate::ports::free_port;
 use crate::{TIMEOUT, eventually};
 
@@ -58,9 +60,7 @@ pub async fn start(config: &EmbedConfig) -> Result<Node, Error> {
     let began = Instant::now();
     loop {
         match Node::start(config.clone()).await {
-            Err(Error::Locked { .. } | Error::Io { .. }) if began.elapsed() < TIMEOUT => {
-                tokio::time::sleep(Duration::from_millis(50)).await
-            }
+            Err(Error::Locked { .. } | Error::Io { .. }) if began.elapsed() < TIMEOUT => sleep(Duration::from_millis(50)).await,
             started => return started,
         }
     }
@@ -135,21 +135,11 @@ pub async fn until_refused(expected: &str, request: impl AsyncFn() -> Result<(),
 
 /// Writes a key, and retries until that succeeds.
 pub async fn put(client: &Client, key: &str, value: &str) {
-    let began = Instant::now();
-    while let Err(err) = client.put(key.to_owned(), value.to_owned()).await {
-        assert!(began.elapsed() < TIMEOUT, "failed to put {key}: {err}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    retry_if(&format!("a put of {key}"), |_| true, || client.put(key.to_owned(), value.to_owned())).await;
 }
 
 /// Reads a key, and retries until that succeeds.
 pub async fn get(client: &Client, key: &str) -> Option<String> {
-    let began = Instant::now();
-    loop {
-        match client.get(key.to_owned()).await {
-            Ok(kv) => return kv.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap()),
-            Err(err) => assert!(began.elapsed() < TIMEOUT, "failed to get {key}: {err}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let found = retry_if(&format!("a get of {key}"), |_| true, || client.get(key.to_owned())).await;
+    found.map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())
 }

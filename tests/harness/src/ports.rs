@@ -54,3 +54,7 @@ fn reserve_block() -> Range<u16> {
     let count = blocks.len();
     blocks.cycle().skip(std::process::id() as usize % count).take(count).find_map(reserve).expect("no free port on loopback")
 }
+
+pub fn url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}")
+}

@@ -1,7 +1,8 @@
 //! Measures the longest time without an acknowledged write.
 //!
-//! Puts are sent at a fixed rate, whether or not earlier ones were answered. A put that was forwarded to a dead leader may hang for seconds,
-//! so a client that waited for each response would measure its own timeout. The request timeout bounds the number of puts in flight.
+//! Puts are sent at a fixed rate, whether or not earlier ones were answered. A put that was forwarded to a dead leader may hang for
+//! seconds, so a client that waited for each response would measure its own timeout. The request timeout bounds the number of puts in
+//! flight.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

@@ -39,13 +39,13 @@ impl Process {
         Process::start(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr))
     }
 
-    /// Like [`Process::logged`], but with only `PATH` in the environment. The process is also killed when the calling thread exits, so it
-    /// does not survive a test process that is killed.
-    pub fn spawn(binary: &Path, args: &[String], log: &Path) -> Process {
+    /// A command with only `PATH` in its environment. Its process is killed when the thread that started it exits, so it does not survive a
+    /// test process that is killed.
+    pub fn command(binary: &Path) -> Command {
         // setpriv execs the binary, so the process ID is the binary's.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL", "--"]).arg(binary).args(args);
-        Process::logged(command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path))), log)
+        command.args(["--pdeathsig", "KILL", "--"]).arg(binary).env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command
     }
 
     pub fn id(&self) -> u32 {
@@ -94,7 +94,7 @@ impl Process {
     }
 
     /// Runs `action` while all threads of the process are stopped.
-    pub fn while_paused<T>(&mut self, action: impl FnOnce() -> T) -> T {
+    pub fn while_paused<T>(&self, action: impl FnOnce() -> T) -> T {
         self.signal(Signal::STOP);
         let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pid(self.pid()), options).expect("the process is running");

@@ -62,6 +62,12 @@ impl Kind {
         if std::env::var("QUORATE_SUBJECT").is_ok_and(|v| v == "etcd") { Kind::Etcd(reference().etcd) } else { Kind::Quorate(binary()) }
     }
 
+    /// The kind that a binary reports. Panics if the binary cannot run.
+    pub fn of(binary: impl Into<PathBuf>) -> Kind {
+        let binary = binary.into();
+        if Version::of(&binary).is_quorate { Kind::Quorate(binary) } else { Kind::Etcd(binary) }
+    }
+
     pub fn is_etcd(&self) -> bool {
         matches!(self, Kind::Etcd(_))
     }
@@ -83,9 +89,7 @@ pub struct Version {
 impl Version {
     /// Runs `binary --version`.
     pub fn of(binary: &Path) -> Version {
-        let output = Command::new(binary).arg("--version").output();
-        let output = output.unwrap_or_else(|error| panic!("failed to run {}: {error}", binary.display()));
-        let text = String::from_utf8_lossy(&output.stdout);
+        let (_, text, _) = crate::outcome(Command::new(binary).arg("--version"));
         // The output of both binaries starts with an etcd version; quorate adds a line with its own version.
         let own_line = text.lines().find(|line| line.starts_with("quorate"));
         let number = own_line.or(text.lines().next()).and_then(|line| line.split_whitespace().last());

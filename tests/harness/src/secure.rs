@@ -8,9 +8,9 @@ use quorate::config::TransportSecurity;
 use quorate::proto::authpb::Permission;
 use quorate::proto::authpb::permission::Type;
 use tempfile::TempDir;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::Standalone;
+use crate::Member;
 use crate::certificates::{Ca, replace};
 use crate::pb::{AuthDisableRequest, AuthEnableRequest, AuthRoleGrantPermissionRequest};
 use crate::users::{ROOT_PASSWORD, User};
@@ -78,8 +78,8 @@ pub struct Users {
 }
 
 impl Users {
-    pub async fn of(process: &Standalone) -> Users {
-        let channel = Endpoint::from_shared(process.url()).unwrap().connect().await.unwrap();
+    pub async fn of(process: &Member) -> Users {
+        let channel = process.clients().await.channel;
         Users { caller: User::nobody(&channel), channel }
     }
 

@@ -66,7 +66,7 @@ impl TlsClient {
     /// All bytes that the server sends in response to `GET /health`. Fails if the server refuses the client, or omits close_notify.
     pub async fn health(&self) -> io::Result<String> {
         let (mut stream, mut response) = (self.connect("http/1.1").await?, String::new());
-        stream.write_all(b"GET /health HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await?;
+        stream.write_all(crate::http1::encode(&crate::http1::get("/health"), "").as_bytes()).await?;
         stream.read_to_string(&mut response).await.map(|_| response)
     }
 }

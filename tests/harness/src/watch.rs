@@ -1,19 +1,46 @@
-//! A Watch stream whose responses are collected by a separate task, so that a test can keep writing meanwhile.
+//! Watch streams: one that the test reads itself, and one whose responses are collected while the test keeps writing.
 
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 
 use crate::pb::watch_client::WatchClient;
 use crate::pb::watch_request::RequestUnion;
 use crate::pb::{self, WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::users::User;
 
 /// Timeout for an expected response. Only a broken server reaches it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Interval between progress requests. They are repeated because etcd drops them while a watch of the stream is catching up.
-const PROGRESS_RETRY: Duration = Duration::from_millis(20);
+pub const PROGRESS_RETRY: Duration = Duration::from_millis(20);
+
+/// A stream with one watch.
+pub struct Watch {
+    pub answers: tonic::Streaming<WatchResponse>,
+    /// Dropping this would close the watch.
+    pub requests: mpsc::Sender<WatchRequest>,
+}
+
+impl Watch {
+    pub async fn open(channel: Channel, request: WatchCreateRequest, wants_leader: bool) -> Result<Watch, tonic::Status> {
+        let (requests, receiver) = mpsc::channel(1);
+        requests.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) }).await.expect("the channel has capacity");
+        let stream = ReceiverStream::new(receiver);
+        let stream = if wants_leader { crate::build::with_leader(stream) } else { tonic::Request::new(stream) };
+        Ok(Watch { answers: WatchClient::new(channel).max_decoding_message_size(usize::MAX).watch(stream).await?.into_inner(), requests })
+    }
+
+    /// Like [`Watch::open`], and waits for the confirmation.
+    pub async fn confirmed(channel: Channel, request: WatchCreateRequest, wants_leader: bool) -> Watch {
+        let mut watch = Watch::open(channel, request, wants_leader).await.unwrap();
+        assert!(watch.answers.message().await.unwrap().unwrap().created);
+        watch
+    }
+}
 
 /// One stream. [`WatchStream::seen`] has the responses in the order of their arrival.
 pub struct WatchStream {
@@ -27,20 +54,27 @@ pub struct WatchStream {
 impl WatchStream {
     pub async fn open(client: &WatchClient<Channel>) -> WatchStream {
         let mut client = client.clone();
+        WatchStream::spawn(|requests| async move { client.watch(requests).await })
+    }
+
+    /// A user's stream. It opens with its first request, because etcd sends nothing before that, not even headers, and the client would
+    /// time out waiting for them.
+    pub fn of(user: &User) -> WatchStream {
+        let mut client = user.watch();
+        WatchStream::spawn(|mut requests| async move { client.watch(tokio_stream::iter(requests.next().await).chain(requests)).await })
+    }
+
+    fn spawn<F>(call: impl FnOnce(ReceiverStream<WatchRequest>) -> F) -> WatchStream
+    where
+        F: Future<Output = Result<tonic::Response<tonic::Streaming<WatchResponse>>, tonic::Status>> + Send + 'static,
+    {
         let (requests, to_send) = mpsc::channel(256);
         let (deliver, answers) = mpsc::unbounded_channel();
+        let opening = call(ReceiverStream::new(to_send));
         tokio::spawn(async move {
-            let mut stream = match client.watch(tokio_stream::wrappers::ReceiverStream::new(to_send)).await {
-                Ok(answer) => answer.into_inner(),
-                Err(status) => return drop(deliver.send(Err(status))),
-            };
-            loop {
-                match stream.message().await {
-                    Ok(Some(answer)) => drop(deliver.send(Ok(answer))),
-                    Ok(None) => return,
-                    Err(status) => return drop(deliver.send(Err(status))),
-                }
-            }
+            let mut stream = opening.await.map_err(|status| deliver.send(Err(status))).ok()?.into_inner();
+            while deliver.send(stream.next().await?).is_ok() {}
+            Some(())
         });
         WatchStream { requests, answers, seen: Vec::new(), ended: None }
     }
@@ -90,6 +124,12 @@ impl WatchStream {
                 self.take(answer);
             }
         }
+    }
+
+    /// Removes and returns the first matching response; `None` if there is none within `limit`, or the stream has ended.
+    pub async fn remove(&mut self, limit: Duration, matches: impl Fn(&WatchResponse) -> bool) -> Option<WatchResponse> {
+        self.until(limit, |seen| seen.iter().any(&matches)).await;
+        Some(self.seen.remove(self.seen.iter().position(matches)?))
     }
 
     /// Creates a watch and returns the response to it, which may be a refusal.

@@ -109,8 +109,8 @@ fn step(state: &State, step: &Step) -> Option<State> {
 
 /// Checks the linearizable operations of a history, and returns the errors for each set of related keys.
 ///
-/// `start` is the store's content at `base`, before the first operation. `effects`, if known, gives for each operation the revision at which it
-/// took effect, or None if it did not.
+/// `start` is the store's content at `base`, before the first operation. `effects`, if known, gives for each operation the revision at
+/// which it took effect, or None if it did not.
 pub fn check(ops: &[Op], base: i64, start: &BTreeMap<Key, Item>, effects: Option<&[Option<i64>]>) -> Vec<String> {
     let mut violations = Vec::new();
     for keys in partitions(ops) {

@@ -1,8 +1,8 @@
 //! Linearizability: the search of Wing and Gong with Lowe's cache of visited states, as in porcupine.
 //!
-//! Calls and returns are in one list, ordered by time. An operation can be next if its call precedes the first return in the list: the search
-//! applies it and removes its call and return. When the search reaches that first return without success, it undoes its last choice. It never
-//! tries the same state twice after the same set of operations.
+//! Calls and returns are in one list, ordered by time. An operation can be next if its call precedes the first return in the list: the
+//! search applies it and removes its call and return. When the search reaches that first return without success, it undoes its last choice.
+//! It never tries the same state twice after the same set of operations.
 //!
 //! ```text
 //! call a, call b, return b, call c, return a, return c        next may be a or b; not c, which was called after b's return
@@ -42,7 +42,8 @@ struct Node {
     after: usize,
 }
 
-/// Finds an order, or reports the longest valid prefix. `step` returns the state after an operation, or None if it is impossible in this state.
+/// Finds an order, or reports the longest valid prefix. `step` returns the state after an operation, or None if it is impossible in this
+/// state.
 pub fn linearize<S, O>(start: S, history: &[Timed<O>], step: impl Fn(&S, &O) -> Option<S>) -> Result<Vec<usize>, Stuck>
 where
     S: Clone + Ord,

@@ -6,8 +6,8 @@
 //!   change has a revision in the log; a refused request, or a request whose guard did not hold, has no revision.
 //! - *Real time.* An operation's revision is no lower than any revision acknowledged before it was sent; the revision of a change is
 //!   strictly higher.
-//! - *Reads.* Each result, range reads included, matches the log at the response's revision, or at the earlier revision requested, with version
-//!   and create revision; and the outcome of each guard matches the log.
+//! - *Reads.* Each result, range reads included, matches the log at the response's revision, or at the earlier revision requested, with
+//!   version and create revision; and the outcome of each guard matches the log.
 //! - *No member goes backwards.* While a member runs, the revisions in its responses do not decrease, serializable reads included.
 //!
 //! An unanswered delete cannot be distinguished from another delete of the same key. So each unclaimed deletion in the log is attributed to

@@ -1,20 +1,17 @@
 //! Configures and starts a cluster.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::Cluster;
 use crate::dns::{self, NameServer};
 use crate::host::Host;
 use crate::volume::Volume;
-use crate::{Client, Member, Network, Syncs, Version, network, ports};
-
-/// The client address of an isolated member, within its own namespace.
-const ISOLATED_CLIENT_ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 2379);
+use crate::{Home, Kind, Member, Network, Syncs, network};
 
 /// Options of a [`Cluster`]. The default is three members on loopback with default flags.
 pub struct Builder {
-    binary: PathBuf,
+    kind: Kind,
     parent_dir: PathBuf,
     size: usize,
     flags: Vec<String>,
@@ -27,7 +24,7 @@ pub struct Builder {
 impl Cluster {
     pub fn builder(binary: impl Into<PathBuf>) -> Builder {
         Builder {
-            binary: binary.into(),
+            kind: Kind::of(binary),
             parent_dir: std::env::temp_dir(),
             size: 3,
             flags: Vec::new(),
@@ -57,7 +54,7 @@ impl Builder {
 
     /// Adds a flag unless the binary is etcd.
     pub fn quorate_flag(self, flag: impl Into<String>) -> Builder {
-        if Version::of(&self.binary).is_quorate { self.flag(flag) } else { self }
+        if self.kind.is_etcd() { self } else { self.flag(flag) }
     }
 
     /// Gives each member its own namespaces, and enables [`Cluster::network`]. Needs root.
@@ -82,72 +79,43 @@ impl Builder {
 
     /// Starts the members, and waits until each has acknowledged a write.
     pub async fn start(self) -> Cluster {
-        // Fails early and clearly if the binary cannot run.
-        Version::of(&self.binary);
-        let dir = std::fs::create_dir_all(&self.parent_dir).and_then(|()| tempfile::tempdir_in(&self.parent_dir));
-        let dir = dir.unwrap_or_else(|error| panic!("failed to create a directory in {}: {error}", self.parent_dir.display()));
-        let hosts: Vec<_> = (0..self.size).map(|_| if self.isolated { Host::isolated() } else { Host::shared() }).collect();
-        let network = self.isolated.then(|| Network::connect(&hosts));
-        let name_server = self.peer_names.then(|| NameServer::start(&hosts, dir.path()));
-
-        let addresses = self.addresses();
-        let members = hosts.into_iter().enumerate().map(|(index, host)| self.start_member(index, host, dir.path(), &addresses));
-        let cluster = Cluster { members: members.collect(), network, name_server, dir };
+        let mut cluster = self.build();
+        cluster.iter_mut().for_each(Member::spawn);
         cluster.wait_until_ready().await;
         cluster
     }
 
-    fn addresses(&self) -> Vec<Addresses> {
-        if !self.isolated {
-            let free = ports::free_addresses(2 * self.size);
-            return free
-                .chunks(2)
-                .map(|pair| Addresses { client: pair[0], peer: pair[1], peer_url: format!("http://{}", pair[1]) })
-                .collect();
-        }
-        let of_member = |index| {
-            let peer = network::peer_address(index);
-            let name = if self.peer_names { dns::peer_name(index) } else { peer.ip().to_string() };
-            Addresses { client: ISOLATED_CLIENT_ADDRESS.into(), peer, peer_url: format!("http://{name}:{}", peer.port()) }
-        };
-        (0..self.size).map(of_member).collect()
+    /// Prepares the members without starting them.
+    pub fn build(self) -> Cluster {
+        let dir = Home::below(&self.parent_dir, "cluster");
+        let members: Vec<Member> = (0..self.size).map(|index| self.member(index, dir.path())).collect();
+        let hosts: Vec<Host> = members.iter().map(|member| member.host.clone()).collect();
+        let network = self.isolated.then(|| Network::connect(&hosts));
+        let name_server = self.peer_names.then(|| NameServer::start(&hosts, dir.path()));
+        let peer_urls = members.iter().enumerate().map(|(index, member)| {
+            let name = if self.peer_names { dns::peer_name(index) } else { member.peer_ip.to_string() };
+            format!("http://{name}:{}", member.peer_port)
+        });
+        let peer_urls = peer_urls.collect();
+        let mut cluster = Cluster { members, network, name_server, dir };
+        cluster.advertise(peer_urls);
+        cluster
     }
 
-    fn start_member(&self, index: usize, host: Host, cluster_dir: &Path, addresses: &[Addresses]) -> Member {
+    fn member(&self, index: usize, cluster_dir: &Path) -> Member {
         let home = cluster_dir.join(format!("m{index}"));
         std::fs::create_dir(&home).expect("the cluster's directory is writable");
-        let data_dir = home.join("data");
-        let Addresses { client, peer, peer_url } = &addresses[index];
-        let peers: Vec<_> = addresses.iter().enumerate().map(|(index, other)| format!("m{index}={}", other.peer_url)).collect();
-        let mut args = vec![
-            format!("--name=m{index}"),
-            format!("--data-dir={}", data_dir.display()),
-            format!("--listen-client-urls=http://{client}"),
-            format!("--advertise-client-urls=http://{client}"),
-            format!("--listen-peer-urls=http://{peer}"),
-            format!("--initial-advertise-peer-urls={peer_url}"),
-            format!("--initial-cluster={}", peers.join(",")),
-        ];
-        args.extend(self.flags.iter().cloned());
-        let mut member = Member {
-            process: None,
-            binary: self.binary.clone(),
-            args,
-            data_dir,
-            log: home.with_extension("log"),
-            client: Client::new(host.clone(), *client),
-            volume: self.volumes.then(|| Volume::mount(&host, &home)),
-            syncs: self.sync_faults.then(|| Syncs::install(&host)),
-            host,
-        };
-        member.start();
+        let mut member = Member::in_dir(&self.kind, cluster_dir, &home.join("data"), &[]);
+        member.name = format!("m{index}");
+        member.exit_timeout = Duration::from_secs(30);
+        self.flags.iter().for_each(|flag| member.add_flag(flag));
+        if self.isolated {
+            member.host = Host::isolated();
+            member.peer_ip = network::member_ip(index);
+            member.peer_port = network::PEER_PORT;
+        }
+        member.volume = self.volumes.then(|| Volume::mount(&member.host, &home));
+        member.syncs = self.sync_faults.then(|| Syncs::install(&member.host));
         member
     }
-}
-
-struct Addresses {
-    client: SocketAddr,
-    peer: SocketAddr,
-    /// The advertised form of `peer`.
-    peer_url: String,
 }

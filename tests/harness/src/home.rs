@@ -9,8 +9,12 @@ pub struct Home(TempDir);
 
 impl Home {
     pub fn new(name: &str) -> Home {
-        let dir = tempfile::Builder::new().prefix(&format!("quorate-crash-{name}-")).tempdir();
-        Home(dir.expect("a temporary directory"))
+        Home::below(&std::env::temp_dir(), name)
+    }
+
+    pub(crate) fn below(parent: &Path, name: &str) -> Home {
+        let dir = std::fs::create_dir_all(parent).and_then(|()| TempDir::with_prefix_in(format!("quorate-{name}-"), parent));
+        Home(dir.unwrap_or_else(|error| panic!("failed to create a directory in {}: {error}", parent.display())))
     }
 
     pub fn path(&self) -> &Path {
