@@ -118,11 +118,11 @@ mod raw;
 
 #[doc(inline)]
 pub use self::grpc::health::v1 as health;
-#[doc(inline)]
+#[doc(hidden)]
 pub use self::quorate::founding;
-#[doc(inline)]
+#[doc(hidden)]
 pub use self::quorate::internal;
-#[doc(inline)]
+#[doc(hidden)]
 pub use self::quorate::peer;
 pub(crate) use raw::RawMessage;
 

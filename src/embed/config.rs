@@ -176,6 +176,7 @@ pub struct EmbedConfig {
     /// The address to listen on. If `None`, it is the advertised address, or `0.0.0.0` for an advertised name.
     pub listen_ip: Option<IpAddr>,
     /// The address of this node. If `None`, the node detects at startup the source address from which it reaches the other nodes.
+    /// If the node has a stable DNS name, set [`advertise_name`](Self::advertise_name) instead.
     pub advertise_ip: Option<IpAddr>,
     /// The port for clients of this node's server.
     pub client_port: u16,

@@ -83,6 +83,10 @@ impl State {
         self.streams.iter().rev().find(|stream| stream.lane() == lane)
     }
 
+    fn round_trip(&self) -> Option<Duration> {
+        self.stream(Lane::Control).map(|stream| stream.round_trip())
+    }
+
     fn is_connected(&self) -> bool {
         self.stream(Lane::Control).is_some() || self.unary.is_some()
     }
@@ -198,7 +202,7 @@ impl Link {
     /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
-        let Some(round_trip) = state.stream(Lane::Control).map(|stream| stream.round_trip()) else {
+        let Some(round_trip) = state.round_trip() else {
             return state.probes.shortest() >= limit;
         };
         let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
@@ -207,7 +211,7 @@ impl Link {
 
     /// The shortest recent round trip of pings; `None` without a control stream.
     pub fn round_trip(&self) -> Option<Duration> {
-        lock(&self.state).stream(Lane::Control).map(|stream| stream.round_trip())
+        lock(&self.state).round_trip()
     }
 
     /// Records the round trip of a small call. Without streams there are no pings, so these calls show whether the link is slow.
