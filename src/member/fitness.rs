@@ -186,18 +186,12 @@ impl Fitness {
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
         let not_replicating =
             lock(&self.problems).iter().filter_map(is_not_replicating).filter(|_| self.ctx.leadership.is_leader()).collect();
-        // A member that is joining may vote before it knows the voters.
-        let voters: Vec<u64> = if self.ctx.leadership.is_member() {
-            stored.voter_ids().collect()
-        } else {
-            self.ctx.network.transport.linked_ids().into_iter().chain([self.ctx.id()]).collect()
-        };
         Condition {
             not_replicating,
             problem: problem.into(),
             log_delay_ms: log.recent().as_millis() as u64,
             state_delay_ms: state.recent().as_millis() as u64,
-            reaches: voters.into_iter().filter(is_reached).collect(),
+            reaches: self.ctx.leadership.presumed_voters().into_iter().filter(is_reached).collect(),
             ..self.service.condition()
         }
     }

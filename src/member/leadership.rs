@@ -179,6 +179,15 @@ impl LeaderTracker {
         self.is_member.load(Ordering::Relaxed)
     }
 
+    /// The voters. A joining member takes part before it knows them, and assumes that it and all its peers vote.
+    pub(super) fn presumed_voters(&self) -> Vec<u64> {
+        if self.is_member() {
+            self.raft.metrics().borrow_watched().membership_config.voter_ids().collect()
+        } else {
+            self.network.transport.linked_ids().into_iter().chain([self.id]).collect()
+        }
+    }
+
     pub fn is_learner(&self) -> bool {
         self.is_learner.load(Ordering::Relaxed)
     }

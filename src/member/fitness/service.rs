@@ -95,15 +95,16 @@ impl Service {
     pub fn poll(&self, findings: Findings, period: Duration) -> bool {
         let ctx = &self.ctx;
         let leadership = &ctx.leadership;
-        let (committed, last, membership) = {
+        let (committed, last) = {
             let metrics = ctx.raft.metrics();
             let now = metrics.borrow_watched();
-            (now.local_committed.map_or(0, |id| id.index), now.last_log_index.unwrap_or(0), now.membership_config.clone())
+            (now.local_committed.map_or(0, |id| id.index), now.last_log_index.unwrap_or(0))
         };
         let leader = leadership.leader();
         let term = leadership.term();
-        // A member that is joining may know no voter but the leader.
-        let links: Vec<_> = membership.voter_ids().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
+        // The leader may be missing from an outdated membership.
+        let links: Vec<_> =
+            leadership.presumed_voters().into_iter().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
         let peers: Vec<Condition> =
             links.iter().filter(|link| link.is_connected()).map(|link| link.condition().unwrap_or_default()).collect();
         let is_leader = leadership.is_leader();
