@@ -1,4 +1,4 @@
-//! Problems reported by users of etcd and of programs that embed it. `REPORTS.md` links each test to its public report.
+//! Problems reported by users of etcd and of programs that embed it. `REPORTS.md` names the public reports.
 
 mod clocks;
 mod leases;
