@@ -24,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::error::{ApplyError, Result};
+use crate::proto::stream::{Condition, Problem};
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::raft::{Membership, Raft, TypeConfig};
@@ -115,6 +116,12 @@ pub(super) fn quorum(voters: usize) -> usize {
 /// Whether these members are a quorum of each set of voters.
 pub(super) fn is_quorum(members: &BTreeSet<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
     voter_sets.iter().all(|voters| voters.intersection(members).count() >= quorum(voters.len()))
+}
+
+/// Whether a member that reports this condition is fit, keeps up, and reaches a quorum of fit voters other than `without`.
+pub(super) fn can_lead(condition: &Condition, without: Option<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
+    let reached = condition.reaches.iter().copied().filter(|id| Some(*id) != without).collect();
+    condition.problem() == Problem::None && !condition.is_lagging && is_quorum(&reached, voter_sets)
 }
 
 /// The greatest value that a quorum of each set of voters has reached.

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use prost::Message;
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
+use super::leadership::can_lead;
 use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
@@ -70,15 +72,23 @@ impl ProposalQueue {
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
         // The queue's byte count already includes this command.
         if self.ctx.wal.room_for(0, self.commands.bytes()) == Room::Exhausted {
-            return Err(ApplyError::NoSpace.into());
+            // A full leader is about to hand over if it can. The caller then repeats the command at the successor.
+            return Err(if self.has_successor() { ApplyError::NotLeader } else { ApplyError::NoSpace }.into());
         }
         Ok(self.commands.push(command, bytes, Some(reserved))?)
+    }
+
+    /// Whether another voter reports that it could lead a quorum without this member.
+    fn has_successor(&self) -> bool {
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let mut reports = stored.voter_ids().filter_map(|id| self.ctx.network.transport.get(id)?.condition());
+        reports.any(|report| can_lead(&report, Some(self.ctx.id()), stored.membership().get_joint_config()))
     }
 
     /// Queues a command, waiting for capacity.
     ///
     /// # Errors
-    /// `TooManyRequests` and `NoSpace`; in both cases nothing was proposed.
+    /// `TooManyRequests`, `NoSpace` and `NotLeader`; in all cases nothing was proposed.
     pub async fn enqueue(&self, command: Command, deadline: Instant) -> Result<oneshot::Receiver<Outcome>> {
         let bytes = command.encoded_len();
         let reserved = match self.try_reserve(bytes) {

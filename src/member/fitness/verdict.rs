@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::leadership::is_quorum;
+use super::super::leadership::{can_lead, is_quorum};
 use crate::proto::stream::{Condition, Problem};
 use crate::util::environment::{self, Fault};
 
@@ -147,9 +147,8 @@ impl LeaderView {
     /// Whether a follower is fit, keeps up, and reaches a quorum of fit voters. The follower's report may predate this leader's problem, so
     /// the leader counts only if it is currently fit.
     fn can_replace(&self, follower: &Follower) -> bool {
-        let reached = follower.condition.reaches.iter().copied();
-        let reached = reached.filter(|id| *id != self.id || (self.can_commit && self.condition.problem() == Problem::None)).collect();
-        follower.condition.problem() == Problem::None && !follower.condition.is_lagging && is_quorum(&reached, &self.voter_sets)
+        let is_fit = self.can_commit && self.condition.problem() == Problem::None;
+        can_lead(&follower.condition, (!is_fit).then_some(self.id), &self.voter_sets)
     }
 
     /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the voters reached and served, then by log

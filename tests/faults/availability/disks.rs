@@ -50,8 +50,12 @@ async fn leader_with_a_full_disk_hands_over_and_is_unhealthy() {
     let cluster = builder().volumes().start().await;
     let (leader, followers) = cluster.roles().await;
     cluster[leader].fill_disk();
-    // Uses up the space that the leader has preallocated.
-    load::write_megabytes(cluster[followers[0]].client(), 100, TIMEOUT).await;
+    // Uses up the space that the leader has preallocated. The majority has room, so no put may be refused for lack of it.
+    for _ in 0..100 {
+        if let Err(status) = cluster[followers[0]].client().put("large", load::megabyte()).await {
+            assert!(!status.message().contains("space exceeded"), "{status}");
+        }
+    }
     assert_serving(&cluster, &followers).await;
     assert_leader_among(&cluster, &followers).await;
     eventually("/health of the full member is 503", TIMEOUT, async || match cluster[leader].client().health().await {
