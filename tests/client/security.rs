@@ -27,7 +27,8 @@ fn client(url: &str, options: RemoteOptions) -> Client {
 
 /// Writes a key, retrying on timeouts, because a busy machine may exceed the request timeout.
 async fn put(client: &Client, key: &'static str, value: &'static str) {
-    harness::in_process::insist_remotely(key, || client.put(key, value)).await;
+    let written = harness::in_process::insist_remotely(key, || client.put(key, value));
+    tokio::time::timeout(TIMEOUT, written).await.expect("the key is written in time");
 }
 
 /// Asserts that a write fails without having been applied, and that the error contains one of the `wanted` strings. Retries, because on a
