@@ -1,6 +1,6 @@
 //! A TCP proxy that can cut connections, and hold, drop or delay their bytes. Unlike the [`Network`](crate::Network), it needs no root.
 //!
-//! The proxy acknowledges bytes at once, so TCP's windows do not limit a transfer as they would on a real link.
+//! With a delay, the proxy acknowledges bytes at once, so TCP's windows do not limit a transfer as they would on a real link.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
