@@ -73,6 +73,9 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// The etcd storage version that Status and snapshots report.
 pub(crate) const STORAGE_VERSION: &str = "3.7.0";
 
+/// The label of the metric `etcd_cluster_version`, which has no patch number.
+pub(crate) const MINOR_VERSION: &str = "3.7";
+
 /// The space quota if `quota_backend_bytes` is 0: 2 GiB.
 pub const DEFAULT_QUOTA_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 

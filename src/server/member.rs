@@ -16,7 +16,7 @@ use crate::api::peer::StreamHandler;
 use crate::auth::TokenProvider;
 use crate::background::BackgroundWriter;
 use crate::channel::{ChannelConnector, SocketFilter};
-use crate::config::{ClusterState, Config, ETCD_VERSION, Url};
+use crate::config::{ClusterState, Config, ETCD_VERSION, MINOR_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::{EtcdDirectory, remove_stray_database};
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
@@ -136,8 +136,7 @@ impl OpenMember {
             dir.set_identity(identity.clone())?;
         }
 
-        let started = std::time::Instant::now();
-        let clock: Clock = Arc::new(move || started.elapsed());
+        let clock = start_clock();
         if config.unsafe_no_fsync {
             tracing::warn!("unsafe-no-fsync: writes are not synced to disk, so a machine crash can lose acknowledged writes");
         }
@@ -147,8 +146,8 @@ impl OpenMember {
         let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
         let wal = Arc::new(wal);
         recovery::check_log_exists(&dir, &recovered.state).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
-        let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier_of(&wal)) };
-        let metrics = Metrics::new(ETCD_VERSION, "3.7");
+        let history = history_options(config, &wal);
+        let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
         let counters = metrics.counters.clone();
         let had_state = dir.state().exists();
         let opener = StateOpener {
@@ -230,7 +229,9 @@ impl OpenMember {
     ) -> Result<Identity> {
         match origin {
             Origin::Promoted(promotion) => join_promoted(config, promotion, connector, given_up).await,
-            _ => Self::identify(config, IdScheme::Sha256, connector, given_up).await,
+            Origin::Founder | Origin::Configured => Self::identify(config, IdScheme::Sha256, connector, given_up).await,
+            #[cfg(feature = "testing")]
+            Origin::Memory(_) => memory::identity(config),
         }
     }
 
@@ -352,6 +353,16 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
         return Err(Error::Config("the names and URLs of the members in initial-cluster are too long: use shorter ones".into()));
     }
     Ok(members)
+}
+
+/// A monotonic clock that starts at zero.
+fn start_clock() -> Clock {
+    let started = std::time::Instant::now();
+    Arc::new(move || started.elapsed())
+}
+
+fn history_options(config: &Config, wal: &Arc<Wal>) -> HistoryOptions {
+    HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier_of(wal)) }
 }
 
 /// A barrier that delays writing the state until everything appended to the log is durable.

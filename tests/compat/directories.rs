@@ -167,6 +167,7 @@ async fn member_among_etcds_waits_and_etcd_can_return() {
         ("/livez", 200, "ok"),
         ("/health?serializable=true", 200, "true"),
         ("/metrics", 200, "quorate_conversion_pending{reason=\"etcd_running\"} 1"),
+        ("/metrics", 200, "etcd_cluster_version{cluster_version=\"3.7\"} 1"),
     ] {
         let response = http1::request(cluster[0].client().address(), &http1::get(path), "").unwrap();
         assert_eq!(response.status, status, "{path}");

@@ -15,7 +15,7 @@ use super::super::DRAIN;
 use super::super::bind::bind_all;
 use crate::api::http::{Access, Checks, Http, Versions};
 use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
-use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
+use crate::config::{Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::metrics::{Gauges, Metrics, WriteGauges};
@@ -44,7 +44,7 @@ impl Waiting {
     /// `Io` if a port cannot be opened.
     pub async fn start(config: &Config, tls: &Tls, etcd: &EtcdDirectory) -> Result<Waiting> {
         let reason = Arc::new(Mutex::new(Reason { label: "converting", text: "checking etcd's data directory".into() }));
-        let metrics = Metrics::new(ETCD_VERSION, STORAGE_VERSION);
+        let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
         let gauges = Gauges { member_id: etcd.member_id, quota_bytes: config.quota().unwrap_or(u64::MAX), ..Gauges::default() };
         metrics.set_source(Some(Arc::new(move || gauges.clone())));
         let current = reason.clone();

@@ -4,18 +4,16 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use super::client_port::ClientPort;
-use super::{MemberParts, OpenMember, log_barrier_of};
+use super::{MemberParts, OpenMember, history_options, start_clock};
 use crate::api::intercept::TestHooks;
 use crate::auth::TokenProvider;
 use crate::channel::SocketFilter;
-use crate::config::{Config, ETCD_VERSION};
+use crate::config::{Config, ETCD_VERSION, MINOR_VERSION};
 use crate::error::Result;
 use crate::metrics::Metrics;
-use crate::raft::machine::Clock;
 use crate::server::bootstrap::{IdScheme, bootstrap_identity};
 use crate::server::state::{OpenError, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
-use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 use crate::storage::wal::MemoryDisk;
 use crate::tls::Tls;
@@ -56,17 +54,20 @@ impl MemoryMember {
     pub(super) async fn open(&self, config: &Config) -> Result<OpenMember> {
         let tls = Tls::open(config)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
-        // All members lose their data together, so the same incarnation can be used for all runs.
-        let identity = Identity { incarnation: 1, ..bootstrap_identity(config, &config.listen_peer_urls, IdScheme::Sha1)? };
-        let started = std::time::Instant::now();
-        let clock: Clock = Arc::new(move || started.elapsed());
+        let identity = identity(config)?;
+        let clock = start_clock();
         let wal = Arc::new(self.data.log.read()?);
-        let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier_of(&wal)) };
-        let metrics = Metrics::new(ETCD_VERSION, "3.7");
+        let history = history_options(config, &wal);
+        let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
         let machine = load_state_machine(config, Arc::new(self.data.state.reopened()), &history, &clock, &metrics.counters)?;
         check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;
         let peer_filter = Some(self.peer_filter.clone());
         let parts = MemberParts { identity, wal, machine, metrics, history, clock, member_dir: None, dir: None, tls, tokens, peer_filter };
         OpenMember::assemble(config, parts).await
     }
+}
+
+/// All members lose their data together, so the same incarnation can be used for all runs.
+pub(super) fn identity(config: &Config) -> Result<Identity> {
+    Ok(Identity { incarnation: 1, ..bootstrap_identity(config, &config.listen_peer_urls, IdScheme::Sha1)? })
 }
