@@ -309,15 +309,15 @@ impl EtcdDirectory {
         self.check_data()?;
         self.check_member()?;
         let is_in_place = files::resolved(data_dir) == files::resolved(&self.path);
-        let (wal_dir, linked) = if is_in_place { converted_log(data_dir, wal_dir)? } else { (wal_dir, None) };
-        let wal_dir = wal_dir.or(linked.as_deref());
+        let place = if is_in_place { converted_log(data_dir, wal_dir)? } else { wal_dir.map_or(LogPlace::Default, LogPlace::Configured) };
+        let wal_dir = place.separate_dir();
         let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
         if let Some((wal, aside)) = &shared {
             // A quorate log may already be here, left by an interrupted conversion or by a rollback to etcd.
             log_dir::set_log_aside(wal, aside)?;
         }
         let (converted, aside) = replace_member(data_dir, wal_dir, |dir| {
-            if let Some(target) = &linked {
+            if let LogPlace::Linked(target) = &place {
                 let link = dir.member().join("wal");
                 std::os::unix::fs::symlink(target, &link).map_err(|err| Error::io("create the link", &link, err))?;
             }
@@ -375,19 +375,39 @@ fn hex(ids: impl IntoIterator<Item = u64>) -> String {
     ids.into_iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(", ")
 }
 
-fn is_default_log(data_dir: &Path, wal: &Path) -> bool {
-    wal.file_name() == Some("wal".as_ref()) && wal.parent().map(files::resolved) == Some(files::resolved(&data_dir.join(MEMBER)))
+/// The location of a converted member's log.
+pub(crate) enum LogPlace<'a> {
+    /// The directory `member/wal`.
+    Default,
+    /// The directory that `--wal-dir` names.
+    Configured(&'a Path),
+    /// The target of the link `member/wal`.
+    Linked(PathBuf),
 }
 
-/// The log directory of a member that is converted in place: the configured one unless it is the default, or else the target of a link.
+impl LogPlace<'_> {
+    /// The log's directory, if it is outside the member's.
+    fn separate_dir(&self) -> Option<&Path> {
+        match self {
+            LogPlace::Default => None,
+            LogPlace::Configured(dir) => Some(dir),
+            LogPlace::Linked(target) => Some(target),
+        }
+    }
+}
+
+/// The location of the log of a member that is converted in place.
 ///
 /// # Errors
 /// `Config` if the log cannot stay there.
-pub(crate) fn converted_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> Result<(Option<&'a Path>, Option<PathBuf>)> {
-    match wal_dir.filter(|wal| !is_default_log(data_dir, wal)) {
-        Some(wal) => Ok((separate_log(data_dir, Some(wal))?, None)),
-        None => Ok((None, linked_log(data_dir)?)),
-    }
+pub(crate) fn converted_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> Result<LogPlace<'a>> {
+    // Only the parent is resolved, because `member/wal` may be a link that the new member needs too.
+    let member = files::resolved(&data_dir.join(MEMBER));
+    let names_default = |wal: &Path| wal.ends_with("wal") && wal.parent().is_some_and(|parent| files::resolved(parent) == member);
+    Ok(match wal_dir.filter(|wal| !names_default(wal)) {
+        Some(wal) => separate_log(data_dir, Some(wal))?.map_or(LogPlace::Default, LogPlace::Configured),
+        None => linked_log(data_dir)?.map_or(LogPlace::Default, LogPlace::Linked),
+    })
 }
 
 /// Returns the target of `member/wal` if it is a symbolic link.
