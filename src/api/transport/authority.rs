@@ -17,7 +17,7 @@
 use bytes::{BufMut, BytesMut};
 use http::uri::Authority;
 
-use super::frame::{FRAME_HEAD, FRAME_MAX, HEADERS, PREFACE};
+use super::frame::{FRAME_HEAD, FRAME_MAX, HEADERS, PREFACE, payload_len};
 
 /// HEADERS frame flags that insert bytes before the fields: one byte for PADDED, five for PRIORITY.
 const PADDED: u8 = 0x08;
@@ -57,13 +57,13 @@ impl AuthorityFilter {
             let skipped = if self.is_done() { self.input.len() } else { self.skip.min(self.input.len()) };
             out.unsplit(self.input.split_to(skipped));
             self.skip = self.skip.saturating_sub(skipped);
-            let Some(&[a, b, c, kind, ..]) = self.input.first_chunk::<FRAME_HEAD>() else { return };
-            let len = u32::from_be_bytes([0, a, b, c]);
-            if kind != HEADERS || len > FRAME_MAX {
-                self.skip = FRAME_HEAD + len as usize;
+            let Some(head @ &[_, _, _, kind, ..]) = self.input.first_chunk::<FRAME_HEAD>() else { return };
+            let len = payload_len(head);
+            if kind != HEADERS || len > FRAME_MAX as usize {
+                self.skip = FRAME_HEAD + len;
                 continue;
             }
-            let Some(frame) = self.input.get(..FRAME_HEAD + len as usize) else { return };
+            let Some(frame) = self.input.get(..FRAME_HEAD + len) else { return };
             let replaced = replace(frame);
             self.is_needed.get_or_insert(replaced.is_some());
             let frame = self.input.split_to(frame.len());

@@ -10,7 +10,7 @@
 use bytes::BytesMut;
 use tokio::io::ReadBuf;
 
-use super::frame::{FRAME_HEAD, HEADERS, stream_id};
+use super::frame::{FRAME_HEAD, HEADERS, payload_len, stream_id};
 
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
@@ -61,7 +61,8 @@ impl DrainFilter {
     fn begin_frame(&mut self) {
         let Some((head, payload)) = self.input.split_first_chunk_mut::<FRAME_HEAD>() else { return };
         let stream = stream_id(head);
-        let [a, b, c, kind, flags, ..] = head;
+        let len = payload_len(head);
+        let [_, _, _, kind, flags, ..] = head;
         match *kind {
             HEADERS if !self.has_pong => self.last_stream = self.last_stream.max(stream),
             PING if payload.len() < SHUTDOWN_PAYLOAD.len() => return,
@@ -69,7 +70,7 @@ impl DrainFilter {
             WINDOW_UPDATE if self.has_pong && stream > self.last_stream => *kind = IGNORED,
             _ => {}
         }
-        self.left = FRAME_HEAD + u32::from_be_bytes([0, *a, *b, *c]) as usize;
+        self.left = FRAME_HEAD + len;
     }
 }
 

@@ -1,4 +1,4 @@
-//! Constants and size limits of HTTP/2's framing, shared by the connection and by the code that inspects its bytes before h2 does.
+//! Constants, size limits and header fields of HTTP/2's framing, for the connection and the code that inspects its bytes before h2 does.
 
 /// The first bytes of every HTTP/2 connection.
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -17,6 +17,11 @@ pub(super) const FRAME_MAX: u32 = 16 << 10;
 /// large (HEADERS with endless CONTINUATION) closes the connection. The total across requests is limited too: see
 /// [`headers`](super::headers).
 pub(super) const HEADER_LIST_MAX: u32 = 16 << 20;
+
+/// The size of a frame's payload.
+pub(super) fn payload_len(&[a, b, c, ..]: &[u8; FRAME_HEAD]) -> usize {
+    u32::from_be_bytes([0, a, b, c]) as usize
+}
 
 /// The stream that a frame belongs to; 0 for the connection.
 pub(super) fn stream_id(&[.., a, b, c, d]: &[u8; FRAME_HEAD]) -> u32 {

@@ -14,6 +14,8 @@
 //! h2 reads all available data from the socket before it yields a request, and closes the connection if too many frames pile up. The meter
 //! therefore also [pauses](HeaderMeter::is_full) reading until the connection's task has handled the frames read so far.
 //!
+//! The meter tracks the boundaries of frames, so it also holds the [`DrainFilter`], which starts in the middle of the byte stream.
+//!
 //! # Invariants
 //! - The estimate is released once all received requests have become calls, which count their headers exactly.
 //! - A connection whose headers exceed the limits of [`HeaderBytes`] is closed.
@@ -28,7 +30,7 @@ use bytes::Buf;
 
 use super::super::limits::HeaderBytes;
 use super::drain::DrainFilter;
-use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE, stream_id};
+use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE, payload_len, stream_id};
 
 /// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
@@ -113,9 +115,9 @@ impl HeaderMeter {
     }
 
     fn begin_frame(&mut self) {
-        let [a, b, c, kind, flags, ..] = self.head;
+        let [_, _, _, kind, flags, ..] = self.head;
         self.seen = 0;
-        self.left = u32::from_be_bytes([0, a, b, c]) as usize;
+        self.left = payload_len(&self.head);
         self.is_block = matches!(kind, HEADERS | CONTINUATION);
         self.batch.0 += 1;
         if kind == HEADERS {

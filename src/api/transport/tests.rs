@@ -12,7 +12,7 @@ use super::super::testing::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, WINDOW_UPDATE, frame, frames, headers, hello,
 };
 use super::super::testing::*;
-use super::frame::PREFACE;
+use super::frame::{FRAME_HEAD, PREFACE, payload_len, stream_id};
 use super::*;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
 
@@ -50,16 +50,22 @@ async fn send_raw(server: &TestServer, bytes: &[u8]) -> Vec<u8> {
     received
 }
 
+async fn read_frame(stream: &mut (impl AsyncReadExt + Unpin)) -> ([u8; FRAME_HEAD], Vec<u8>) {
+    let mut head = [0; FRAME_HEAD];
+    stream.read_exact(&mut head).await.expect("the connection stays open");
+    let mut payload = vec![0; payload_len(&head)];
+    stream.read_exact(&mut payload).await.unwrap();
+    (head, payload)
+}
+
 /// Sends frames and then a put, and reads until the put is answered. Panics if the server resets the put or closes the connection.
 async fn serves_after(stream: &mut TcpStream, bytes: &[u8], id: u32, block: &[u8]) {
     let bytes = [bytes, &frame(HEADERS, END_HEADERS, id, block), &frame(DATA, END_STREAM, id, &put("k"))].concat();
     let (mut read, mut write) = stream.split();
     let reading = async {
         loop {
-            let mut head = [0; 9];
-            read.read_exact(&mut head).await.expect("the connection stays open");
-            read.read_exact(&mut vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize]).await.unwrap();
-            if head[5..] == id.to_be_bytes() {
+            let (head, _) = read_frame(&mut read).await;
+            if stream_id(&head) == id {
                 assert_ne!(head[3], RST_STREAM);
                 if head[3] == DATA {
                     return;
@@ -508,10 +514,7 @@ async fn stop_drains_requests() {
 }
 
 async fn next_frame(stream: &mut TcpStream) -> (u8, Vec<u8>) {
-    let mut head = [0; 9];
-    stream.read_exact(&mut head).await.expect("the connection stays open");
-    let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
-    stream.read_exact(&mut payload).await.unwrap();
+    let (head, payload) = read_frame(stream).await;
     (head[3], payload)
 }
 
