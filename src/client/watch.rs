@@ -36,7 +36,7 @@ pub struct Watcher(Streamed<Watch>);
 
 impl_stream!(Watcher => WatchMessage);
 
-/// A watch on a mirror's copy.
+/// A watch on a mirror's copy. It is a trait because the mirror is built on this module.
 pub(super) trait CachedWatch: Send {
     /// The next message; `None` if the watch has to continue at the store. Cancel-safe.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>>;

@@ -23,7 +23,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::context::MemberContext;
 use super::leadership::{has_applied_own_term, is_quorum};
@@ -108,20 +108,17 @@ impl LeaderCheck {
         let first = fastest.as_ref().and_then(|fastest| fewest(&fastest.members, &confirmed, voter_sets));
         let mut calls: FuturesUnordered<_> = first.iter().flatten().map(|id| ask(*id)).collect();
         if let (Some(fastest), Some(_)) = (&fastest, &first) {
-            let mut late = std::pin::pin!(sleep_until(began + 2 * fastest.round_trip + LATE_MARGIN));
-            loop {
-                tokio::select! {
-                    biased;
-                    reply = calls.next() => match reply {
-                        Some((id, Some(true))) => drop(confirmed.insert(id)),
-                        Some((_, Some(false))) => return false,
-                        Some((_, None)) => break,
-                        None => return true,
-                    },
-                    () = &mut late => break,
+            let late = began + 2 * fastest.round_trip + LATE_MARGIN;
+            while let Ok(reply) = timeout_at(late, calls.next()).await {
+                match reply {
+                    Some((id, Some(true))) => drop(confirmed.insert(id)),
+                    Some((_, Some(false))) => return false,
+                    Some((_, None)) => break,
+                    None => return true,
                 }
             }
         }
+        // Ask all other voters, and rank them by the order of their replies.
         let asked = Instant::now();
         let mut members = Vec::new();
         let is_new = |id: &u64| !confirmed.contains(id) && !first.iter().flatten().any(|first| first == id);
