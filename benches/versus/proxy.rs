@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use harness::bench::percentile;
-use harness::ports::free_port;
-use harness::ports::url;
+use harness::ports::{free_port, url};
 use harness::{Process, Usage, http1, log_tail, read_log, retry};
 use quorate::Client;
 use quorate::client::RemoteOptions;

@@ -3,15 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use harness::Cluster;
 use harness::build::with_leader;
 use harness::etcd_tools::etcdctl;
 use harness::pb::*;
-use harness::ports::free_port;
-use harness::ports::url;
-use harness::until;
+use harness::ports::{free_port, url};
 use harness::watch::Watch;
-use harness::{Kind, Member, TIMEOUT, until_some};
+use harness::{Cluster, Kind, Member, TIMEOUT, until, until_some};
 use tokio_stream::StreamExt;
 use tonic::Status;
 

@@ -4,8 +4,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use harness::Process;
-use harness::outcome;
+use harness::{Process, outcome};
 use rustix::process::Signal;
 
 /// Builds a command that runs the binary in its own empty directory, without the environment variables of the test run.
@@ -20,6 +19,7 @@ fn run(args: &[&str]) -> (i32, String, String) {
     let result = outcome(&mut quorate(dir.path(), args));
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
     assert!(left.is_empty(), "{args:?} left {left:?} behind");
+    assert!(![&result.1, &result.2].iter().any(|text| text.contains(char::REPLACEMENT_CHARACTER)), "invalid UTF-8: {result:?}");
     result
 }
 

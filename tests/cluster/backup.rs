@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use harness::in_process::{insist_remotely, member_config, single_member_config, start_all, stop_all};
 use harness::load::Load;
-use harness::ports::free_port;
-use harness::ports::url;
+use harness::ports::{free_port, url};
 use harness::{Kind, Member, build, disk, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, restore};
 use quorate::client::WatchMessage;

@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use harness::build;
 use harness::in_process::{config, insist, member_config, ports, put, single_member_config, start_all, stop_all};
-use harness::{until, until_within};
+use harness::{build, until, until_within};
 use quorate::proto::etcdserverpb::response_op::Response;
 use quorate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use quorate::proto::internal::Command;

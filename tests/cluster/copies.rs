@@ -5,8 +5,7 @@ use std::process::Command;
 use harness::TIMEOUT;
 use harness::in_process::{config, ports, put, start_all, stop_all};
 use harness::nodes::get;
-use harness::ports::free_port;
-use harness::ports::url;
+use harness::ports::{free_port, url};
 use quorate::Server;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

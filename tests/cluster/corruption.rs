@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use harness::in_process::{insist, ports, single_member_config, start_all, stop_all};
-use harness::ports::free_port;
-use harness::ports::url;
+use harness::ports::{free_port, url};
 use harness::{build, in_process, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;

@@ -6,12 +6,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use harness::Cluster;
 use harness::in_process::single_member_config;
 use harness::pb::{HashKvRequest, MemberListRequest, MoveLeaderRequest, PutRequest, RangeRequest};
 use harness::ports::free_port;
-use harness::until;
-use harness::{Kind, Member, nodes};
+use harness::{Cluster, Kind, Member, nodes, until};
 use quorate::backup::{BUMP_REVISION, InspectOptions, RestoreOptions, inspect, restore};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::{Error, Server};

@@ -30,8 +30,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::build::txn;
-use harness::in_process::{channel, put};
-use harness::in_process::{insist, ports, start_all, stop_all};
+use harness::in_process::{channel, insist, ports, put, start_all, stop_all};
 use harness::{TIMEOUT, in_process, until};
 use quorate::client::{EventKind, WatchMessage, Watcher};
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;

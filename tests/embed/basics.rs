@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use harness::nodes::{
     config, configs, configs_with, put, start_all, start_writable, stop_all, until_access, until_available, until_removed, until_writable,
 };
-use harness::ports::free_port;
-use harness::ports::url;
+use harness::ports::{free_port, url};
 use harness::{TIMEOUT, until};
 use quorate::Error;
 use quorate::embed::{Access, Node, Role, Token};

@@ -3,11 +3,9 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use harness::build;
 use harness::nodes::{configs, configs_with, get, put, start_writable, stop_all, until_access, until_writable};
-use harness::ports::free_port;
-use harness::ports::url;
-use harness::{TIMEOUT, http1, nodes, until};
+use harness::ports::{free_port, url};
+use harness::{TIMEOUT, build, http1, nodes, until};
 use quorate::backup::BUMP_REVISION;
 use quorate::embed::{Access, BackupConfig, EmbedConfig, Node, Role, Servers};
 use quorate::proto::etcdserverpb::RangeRequest;

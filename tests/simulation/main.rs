@@ -39,8 +39,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use harness::lock;
-use harness::setting;
+use harness::{lock, setting};
 use quorate::sim::{Cluster, Fault};
 
 use scenario::Report;

@@ -17,12 +17,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::prelude::*;
-use harness::Cluster;
-use harness::lock;
 use harness::pb::*;
 use harness::ports::url;
 use harness::users::{ROOT_PASSWORD, User, changed, enable, settled};
-use harness::{Kind, TIMEOUT, TlsClient, eventually, http1, setting};
+use harness::{Cluster, Kind, TIMEOUT, TlsClient, eventually, http1, lock, setting};
 use quorate::ApplyError;
 use quorate::proto::authpb::permission::Type;
 use rand::prelude::*;

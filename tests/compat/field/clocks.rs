@@ -3,11 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use harness::Cluster;
-use harness::Member;
 use harness::build::put;
-use harness::until;
 use harness::users::User;
+use harness::{Cluster, Member, until};
 
 use crate::field::leases::{LEASE, open_session};
 use crate::field::quorate;

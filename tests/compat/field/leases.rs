@@ -3,10 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
-use harness::Cluster;
 use harness::build::{put, range};
 use harness::pb::*;
-use harness::{until, until_some};
+use harness::{Cluster, until, until_some};
 use rustix::process::Signal;
 
 use crate::field::{quorate, start};

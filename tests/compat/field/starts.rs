@@ -4,14 +4,12 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use harness::Cluster;
 use harness::certificates::Ca;
 use harness::etcd_tools::etcdctl;
 use harness::pb::*;
-use harness::ports::free_port;
-use harness::ports::url;
+use harness::ports::{free_port, url};
 use harness::secure::Pki;
-use harness::{Fleet, Member, TIMEOUT, retry, until, until_some};
+use harness::{Cluster, Fleet, Member, TIMEOUT, retry, until, until_some};
 use quorate::client::RemoteOptions;
 use quorate::{Client, Config, Server, Url};
 

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use harness::Cluster;
 use harness::nodes::{configs_with, put, start, start_all, stop_all};
 use harness::ports::url;
 use harness::raw::http_get;
 use harness::users::User;
-use harness::{Kind, Member, TIMEOUT, http1, reference, retry, until};
+use harness::{Cluster, Kind, Member, TIMEOUT, http1, reference, retry, until};
 use quorate::backup::BackupConfig;
 use quorate::embed::{Backend, EmbedConfig, Role};
 use quorate::proto::etcdserverpb::AuthenticateRequest;

@@ -14,7 +14,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use harness::{Kind, Member, log_tail, until_within};
+use harness::{Home, Kind, Member, log_tail, until_within};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
@@ -23,7 +23,6 @@ use crate::crash::load::{LedgerLoad, Shape};
 use crate::crash::model::{Event, Item, Op, Text};
 use crate::crash::wire::{Client, Found};
 use crate::crash::{random, setting};
-use harness::Home;
 
 /// All data that a member serves.
 #[derive(Debug, PartialEq)]

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use harness::disk::{fill, small_disk};
-use harness::{Kind, Member, log_tail, until_within};
+use harness::{Home, Kind, Member, log_tail, until_within};
 
 use crate::crash::ledger::Mirror;
 use crate::crash::load::{Entry, LedgerLoad, Outcome, Round, Shape};
@@ -12,7 +12,6 @@ use crate::crash::model::Op;
 use crate::crash::random;
 use crate::crash::trial::Trial;
 use crate::crash::wire::Client;
-use harness::Home;
 
 /// Room for two segments of the log, a small state, and not much more.
 const DISK_BYTES: u64 = 160 << 20;

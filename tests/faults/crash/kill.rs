@@ -1,12 +1,11 @@
 //! kill -9 at random times, and SIGTERM: the process exits, but the operating system keeps running.
 
-use harness::{Kind, Member, Reference};
+use harness::{Home, Kind, Member, Reference};
 
 use crate::crash::ledger::Mirror;
 use crate::crash::load::Shape;
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use harness::Home;
 
 async fn killed_under_load(name: &str, rounds: u64, reference: Option<Reference>, one_writer: bool) {
     let (mut rng, home) = (random(), Home::new(name));

@@ -13,8 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use harness::Member;
-use harness::lock;
+use harness::{Member, lock};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;

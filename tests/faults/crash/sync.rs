@@ -7,12 +7,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::{Member, Process, log_tail, read_log};
+use harness::{Home, Member, Process, log_tail, read_log};
 
 use crate::crash::load::{Outcome, Shape};
 use crate::crash::trial::Trial;
 use crate::crash::{random, setting};
-use harness::Home;
 
 /// The time within which the member must make the system call that is to fail.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::{Kind, Member};
+use harness::{Home, Kind, Member};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::crash::ledger::{Ledger, Mirror};
 use crate::crash::load::{LedgerLoad, Round, Shape};
-use harness::Home;
 
 /// The largest number of requests in a round. More requests would not add coverage.
 const MAX_REQUESTS: u64 = 800;

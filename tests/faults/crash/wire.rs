@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use harness::build;
 use harness::checkers::requests::revision;
 use harness::pb::compare::{CompareResult, CompareTarget, TargetUnion};
 use harness::pb::*;
 use harness::watch::Watch;
-use harness::{Clients, Member};
+use harness::{Clients, Member, build};
 use quorate::proto::mvccpb::event::EventType;
 use tonic::Status;
 

@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use crate::disk::PowerDisk;
 use crate::host::Host;
 use crate::ports::{free_port, url};
+use crate::process::read_log_from;
 use crate::volume::Volume;
 use crate::{Client, Clients, Home, Kind, Process, Syncs, TIMEOUT, TestServer, log_tail, pb, read_log, until};
 
@@ -52,7 +53,7 @@ pub struct Member {
     flags: Vec<String>,
     log: PathBuf,
     /// The length of the log at the latest start.
-    log_offset: usize,
+    log_offset: u64,
     /// The directory of the data and the log, unless the caller owns it.
     home: Option<Home>,
 }
@@ -177,7 +178,7 @@ impl Member {
     /// Like [`Member::spawn`], with further flags for this start only.
     pub fn spawn_with(&mut self, flags: &[&str]) {
         assert!(self.process.is_none(), "the member is already running");
-        self.log_offset = self.log().len();
+        self.log_offset = self.log.metadata().map_or(0, |file| file.len());
         let mut command = Process::command(self.kind.program());
         command.envs(self.variables.clone()).args(self.flags()).args(flags);
         let log = self.log.clone();
@@ -306,7 +307,7 @@ impl Member {
 
     /// The output since the latest start.
     pub fn recent_log(&self) -> String {
-        self.log().split_off(self.log_offset)
+        read_log_from(&self.log, self.log_offset)
     }
 
     /// Whether quorate has panicked since its latest start, even if it kept running.

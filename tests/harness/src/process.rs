@@ -1,6 +1,7 @@
 //! A child process that never outlives its owner.
 
 use std::fs::File;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -120,7 +121,13 @@ impl Drop for Process {
 
 /// The content of a log file; empty if the file does not exist.
 pub fn read_log(path: &Path) -> String {
-    String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned()
+    read_log_from(path, 0)
+}
+
+pub(crate) fn read_log_from(path: &Path, offset: u64) -> String {
+    let mut bytes = Vec::new();
+    let _ = File::open(path).and_then(|mut file| file.seek(SeekFrom::Start(offset)).and_then(|_| file.read_to_end(&mut bytes)));
+    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// The last lines of a log, for failure reports.
