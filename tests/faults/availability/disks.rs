@@ -51,10 +51,12 @@ async fn leader_with_a_full_disk_hands_over_and_is_unhealthy() {
     let (leader, followers) = cluster.roles().await;
     cluster[leader].fill_disk();
     // Uses up the space that the leader has preallocated. The majority has room, so no put may be refused for lack of it.
+    let put = async || {
+        let outcome = cluster[followers[0]].client().put("large", load::megabyte()).await;
+        outcome.inspect_err(|status| assert!(!status.message().contains("space exceeded"), "{status}"))
+    };
     for _ in 0..100 {
-        if let Err(status) = cluster[followers[0]].client().put("large", load::megabyte()).await {
-            assert!(!status.message().contains("space exceeded"), "{status}");
-        }
+        eventually("a large put", TIMEOUT, &put).await;
     }
     assert_serving(&cluster, &followers).await;
     assert_leader_among(&cluster, &followers).await;
