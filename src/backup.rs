@@ -349,7 +349,7 @@ impl Backups {
         self.maker.tasks.spawn_on(run, &self.runtime).await.map_err(join_error)?
     }
 
-    /// Returns the stored backups and the current progress.
+    /// Returns the stored backups and the current progress. [`list_with`] lists backups without a running server.
     ///
     /// # Errors
     /// `Io` if the stored backups cannot be listed.

@@ -204,6 +204,7 @@ impl Node {
 
     /// The backups of all nodes in [`EmbedConfig::backup`]'s directory, and any backup in progress. On a server `next` is when the leader
     /// makes the next backup, by this server's own clock and jitter; on a client it is `None`.
+    /// [`list_with`](crate::backup::list_with) lists backups without a running node.
     ///
     /// # Errors
     /// `Io` if the directory cannot be read; `Config` if no directory is set.

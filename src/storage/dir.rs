@@ -4,11 +4,11 @@
 //! <data-dir>/                 mode 0700
 //!   member/
 //!     LOCK                    locked exclusively while a server runs
-//!     identity                format version, cluster id, member id and name
+//!     identity                format version, cluster id, member id, name and incarnation
 //!     removed                 the member was removed from its cluster
 //!     forced                  --force-new-cluster was applied; removed by the first start without that flag
 //!     peers                   the last known addresses of the other members
-//!     lost-entries            the term and index of an acknowledged entry that the log lacks; no voting until it is restored
+//!     lost-entries            the term and index of an acknowledged entry that the log lacks; limits whom the member votes for
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
 //!     wal-dir                 the location of the log, with --wal-dir; see `log_dir`
 //!     state/                  the applied state
