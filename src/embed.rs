@@ -10,7 +10,8 @@
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
 //! # let dir = tempfile::tempdir()?;
 //! # let port = || std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).map(|addr| addr.port());
-//! # let (peer, client) = (port()?, port()?);
+//! # let peer = port()?;
+//! # let client = port()?;
 //! use quorate::embed::{Access, EmbedConfig, Node, Role};
 //!
 //! // In production: EmbedConfig::from_env()?

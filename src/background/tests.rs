@@ -226,7 +226,8 @@ fn large_write_triggers_early_sync() {
         fn full(&self) {}
         fn failed(&self, _: Error) {}
     }
-    let (store, (sender, durable)) = (open(&Arc::new(Mem::new())), std::sync::mpsc::channel());
+    let store = open(&Arc::new(Mem::new()));
+    let (sender, durable) = std::sync::mpsc::channel();
     let current = Arc::new(Current::new(store.clone()));
     let clock = Arc::new(|| Duration::ZERO);
     let background = BackgroundWriter::start(current, Durable(sender), "test", None, clock, Arc::default()).unwrap();

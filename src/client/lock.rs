@@ -32,7 +32,8 @@ impl Session {
     /// # let client = server.client();
     /// use quorate::proto::etcdserverpb::{PutRequest, TxnRequest};
     ///
-    /// let (mine, yours) = (client.session(10).await?, client.session(10).await?);
+    /// let mine = client.session(10).await?;
+    /// let yours = client.session(10).await?;
     /// let lock = mine.lock("maintenance").await?;
     /// assert!(yours.try_lock("maintenance").await?.is_none());
     /// // This is written only if the lock is still held.

@@ -164,7 +164,9 @@ struct Keeper {
 
 impl Keeper {
     fn start(client: &Client, ttl: i64, claim: Claim) -> Keeper {
-        let ((state, receiver), (result, closed), stop) = (watch::channel(None), oneshot::channel(), CancellationToken::new());
+        let (state, receiver) = watch::channel(None);
+        let (result, closed) = oneshot::channel();
+        let stop = CancellationToken::new();
         let keeper = Keeper { state: receiver, stop: stop.clone().drop_guard(), closed };
         let mut task =
             KeeperTask { client: client.clone(), ttl, claim, state, stop, session: None, held_with: None, backoff: RETRY_BACKOFF };

@@ -101,7 +101,8 @@ impl Fitness {
 
     /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
     pub fn problem(&self) -> Problem {
-        let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
+        let Disks { log, state } = *lock(&self.disks);
+        let timeout = self.ctx.options.election_timeout;
         let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
         // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
@@ -119,7 +120,8 @@ impl Fitness {
 
     /// Returns this member's problem if it prevents serving right now. A disk that is slow but makes progress does not count.
     pub fn serious_problem(&self) -> Option<Problem> {
-        let (Disks { log, state }, limit) = (*lock(&self.disks), STALL_TIMEOUTS * self.ctx.options.election_timeout);
+        let Disks { log, state } = *lock(&self.disks);
+        let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
         match self.problem() {
             problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
             _ if log.current() >= limit => Some(Problem::LogStalled),
@@ -175,7 +177,8 @@ impl Fitness {
     }
 
     fn condition(&self) -> Condition {
-        let (problem, Disks { log, state }) = (self.problem(), *lock(&self.disks));
+        let problem = self.problem();
+        let Disks { log, state } = *lock(&self.disks);
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
         let ping_gap = ping_gap_max(stored.membership(), self.ctx.id());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {

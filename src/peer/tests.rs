@@ -62,7 +62,8 @@ fn transport(id: u64, member: &Member) -> Arc<Transport> {
 
 /// A pipe that carries 10 kB in 100 ms each way, and nothing while it is cut.
 fn slow_pipe(is_cut: &Arc<AtomicBool>) -> [DuplexStream; 2] {
-    let ((a, near), (b, far)) = (duplex(10_000), duplex(10_000));
+    let (a, near) = duplex(10_000);
+    let (b, far) = duplex(10_000);
     let near = tokio::io::split(near);
     let far = tokio::io::split(far);
     for (mut from, mut to) in [(near.0, far.1), (far.0, near.1)] {

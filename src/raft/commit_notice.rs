@@ -35,9 +35,11 @@ type Request = AppendEntriesRequest<TypeConfig>;
 /// Passes on the requests for one member, except for the notices that a following request replaces.
 pub(super) fn coalesce(requests: impl Stream<Item = Request> + Unpin) -> impl Stream<Item = Request> + Unpin {
     let mut requests = requests.fuse();
-    let (mut held, mut timer): (Option<Request>, Option<Pin<Box<Sleep>>>) = (None, None);
+    let mut held: Option<Request> = None;
+    let mut timer: Option<Pin<Box<Sleep>>> = None;
     // The time of the first notice since the last entries.
-    let (mut noticed, mut steady): (Option<Instant>, u32) = (None, 0);
+    let mut noticed: Option<Instant> = None;
+    let mut steady: u32 = 0;
     stream::poll_fn(move |cx| {
         while let Poll::Ready(next) = requests.poll_next_unpin(cx) {
             let Some(request) = next else { return Poll::Ready(held.take()) };

@@ -97,7 +97,8 @@ async fn restored_data_matches_backup() {
         Arc::into_inner(backups).unwrap().shutdown().await;
         let listing = backup::list_verified(&dir).unwrap();
         assert!(listing.backups.iter().all(|backup| backup.soundness == Soundness::Verified), "{listing:?}");
-        assert!(listing.backups.iter().any(|backup| backup.name == made.name) && listing.backups.len() <= 2);
+        assert!(listing.backups.iter().any(|backup| backup.name == made.name));
+        assert!(listing.backups.len() <= 2);
         assert!(files(&dir).iter().all(|name| name.ends_with(".backup") || name == "LOCK" || name == "last-try"), "{:?}", files(&dir));
 
         member.launch().await;
@@ -170,7 +171,8 @@ async fn schedule_creates_and_prunes_backups() {
     let counters = server.metrics().counters.clone();
     until("four scheduled backups", async || counters.backups.made.get() >= 4).await;
     let status = backups.status().await.unwrap();
-    assert!(status.next.is_some() && status.last_try.unwrap().outcome.is_ok());
+    assert!(status.next.is_some());
+    assert!(status.last_try.unwrap().outcome.is_ok());
     // Concurrent requests are queued, and each creates its own backup.
     let (one, two) = tokio::join!(backups.back_up(), backups.back_up());
     assert_ne!(one.unwrap().name, two.unwrap().name);
@@ -426,7 +428,8 @@ async fn restore_is_atomic() {
     assert_eq!(files(&aside), ["member"]);
     let server = Server::start(single_member_config(&data)).await.unwrap();
     assert_eq!((server.cluster_id(), server.member_id()), (restored.cluster_id, restored.member_id));
-    assert!(server.client().get("a").await.unwrap().is_some() && server.client().get("b").await.unwrap().is_none());
+    assert!(server.client().get("a").await.unwrap().is_some());
+    assert!(server.client().get("b").await.unwrap().is_none());
     server.shutdown().await.unwrap();
 }
 
@@ -457,7 +460,8 @@ async fn restored_cluster_accepts_new_member() {
         options.initial_advertise_peer_urls = vec![url(ports[at]).parse().unwrap()];
         clusters.insert(restore(&made.path, &options).unwrap().cluster_id);
     }
-    assert!(clusters.len() == 1 && !clusters.contains(&old_cluster));
+    assert!(clusters.len() == 1);
+    assert!(!clusters.contains(&old_cluster));
     let mut servers = start_all(|at| config(at, 3)).await;
     let writer = servers[1].client();
     until("a write", async || writer.put("after", "1").await.is_ok()).await;

@@ -265,7 +265,8 @@ async fn each_member_lists_all_members() {
         assert_eq!(listed.name, member.name);
         assert_eq!(listed.peer_urls, [url(member.port)]);
         assert_eq!(listed.client_urls, [format!("http://{}", member.server.client_addrs()[0])]);
-        assert!(!listed.is_learner && !member.client().last_status().is_learner);
+        assert!(!listed.is_learner);
+        assert!(!member.client().last_status().is_learner);
     }
     stop(members).await;
 }
@@ -341,7 +342,9 @@ async fn invalid_changes_fail_as_in_etcd() {
         assert_refused!(member.promote(learner).await, etcd::NOT_READY);
         let listed = member.list().await;
         let entry = listed.iter().find(|entry| entry.id == learner).unwrap();
-        assert!(entry.is_learner && entry.name.is_empty() && entry.client_urls.is_empty());
+        assert!(entry.is_learner);
+        assert!(entry.name.is_empty());
+        assert!(entry.client_urls.is_empty());
     }
     until("a bad transferee", async || {
         let moved = members[leader(&members).await].move_leader(learner).await;

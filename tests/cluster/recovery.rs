@@ -87,7 +87,8 @@ async fn restore_uses_wal_dir_and_overwrites_no_log() {
     assert_eq!(checksums(dir.path()), before);
     options.wal_dir = Some(new_log.clone());
     restore(&file, &options).unwrap();
-    assert!(visit(&data, None).await.is_err() && visit(&data, Some(&old_log)).await.is_err());
+    assert!(visit(&data, None).await.is_err());
+    assert!(visit(&data, Some(&old_log)).await.is_err());
     assert_eq!(visit(&data, Some(&new_log)).await, Ok(2));
     // Restore with `wal_dir` set to the default location, reached through a symlink.
     std::os::unix::fs::symlink(&data, dir.path().join("link")).unwrap();

@@ -614,7 +614,8 @@ async fn plain_http_on_the_same_port() {
     let answer = post(&client, get("/livez?verbose"), vec![Bytes::new()]).await.unwrap();
     assert_eq!((answer.code, &answer.body[..]), (200, &b"[+]serializable_read ok\nok\n"[..]));
     let answer = post(&client, get("/metrics"), vec![Bytes::new()]).await.unwrap();
-    assert!(answer.body.ends_with(b"\n") && answer.body.len() > 20_000);
+    assert!(answer.body.ends_with(b"\n"));
+    assert!(answer.body.len() > 20_000);
     let answer = post(&client, get("/nothing"), vec![Bytes::new()]).await.unwrap();
     assert_eq!((answer.code, &answer.body[..]), (404, &b"404 page not found\n"[..]));
 }
@@ -625,9 +626,12 @@ async fn unfinished_requests_are_counted() {
     let usage = ConnectionUsage::new(limits.clone());
     let mut one = usage.partial();
     let mut other = usage.partial();
-    assert!(one.grow(PARTIAL_BYTES_MAX - 10).is_ok() && other.grow(10).is_ok() && other.grow(1).is_err());
+    assert!(one.grow(PARTIAL_BYTES_MAX - 10).is_ok());
+    assert!(other.grow(10).is_ok());
+    assert!(other.grow(1).is_err());
     drop(one);
-    assert!(usage.partial().grow(PARTIAL_BYTES_MAX - 11).is_ok() && other.grow(1).is_ok());
+    assert!(usage.partial().grow(PARTIAL_BYTES_MAX - 11).is_ok());
+    assert!(other.grow(1).is_ok());
     drop(other);
     let usages: Vec<_> = (0..9).map(|_| ConnectionUsage::new(limits.clone())).collect();
     let mut partials: Vec<_> = usages.iter().map(ConnectionUsage::partial).collect();

@@ -16,7 +16,8 @@ pub fn with_progress<T>(activity: &'static str, work: impl FnOnce(Option<Progres
     let line = ProgressBar::no_length().with_message(activity);
     let Some(style) = ProgressStyle::with_template(TEMPLATE).ok().filter(|_| !line.is_hidden()) else { return work(None) };
     line.set_style(style);
-    let (progress, (working, done)) = (Progress::default(), mpsc::channel::<()>());
+    let progress = Progress::default();
+    let (working, done) = mpsc::channel::<()>();
     let counted = progress.clone();
     std::thread::scope(|threads| {
         // If the thread cannot be started, the work is done without a progress line.

@@ -47,7 +47,8 @@ impl Fitness {
         let id = self.ctx.id();
         let membership = now.membership_config.membership();
         let Quorums { has_quorum, can_commit, has_good_links, is_dispensable } = self.quorums(&now, tenure);
-        let (Disks { log, state }, timeout) = (*lock(&self.disks), self.ctx.options.election_timeout);
+        let Disks { log, state } = *lock(&self.disks);
+        let timeout = self.ctx.options.election_timeout;
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
         let is_blocked = !can_commit || has_stalled || own.problem() == Problem::DiskFull;
         let may_guess = has_quorum

@@ -153,7 +153,8 @@ fn polling_thread_does_not_read_history() {
 fn watches_continue_after_store_is_replaced() {
     let value = Bytes::from_static(b"value");
     let key = |number: i64| [format!("k{}", number % 3)];
-    let ((_, old, hub), (_, new, other)) = (furnished(LIMITS), furnished(LIMITS));
+    let (_, old, hub) = furnished(LIMITS);
+    let (_, new, other) = furnished(LIMITS);
     for number in 0..20 {
         put(&new, &other, key(number), &value);
     }

@@ -187,7 +187,8 @@ impl Stream {
         if state.output.len() > OUTPUT_BYTES_MAX || request.encoded_len() > MESSAGE_BYTES_MAX {
             return Err(CallError::Unserved(Status::resource_exhausted("the request does not fit into the stream's buffer")));
         }
-        let (id, (sender, reply)) = (state.next_id, oneshot::channel());
+        let id = state.next_id;
+        let (sender, reply) = oneshot::channel();
         state.next_id = id.wrapping_add(1);
         state.pending.insert(id, sender);
         let timeout_ms = u32::try_from(limit.as_millis()).unwrap_or(u32::MAX);

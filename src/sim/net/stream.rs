@@ -41,7 +41,8 @@ pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) ->
         return Ok(None);
     }
     cluster.note(&format!("{from}->{} stream", path.to));
-    let ((dialer, near), (listener, far)) = (tokio::io::duplex(SOCKET_BYTES), tokio::io::duplex(SOCKET_BYTES));
+    let (dialer, near) = tokio::io::duplex(SOCKET_BYTES);
+    let (listener, far) = tokio::io::duplex(SOCKET_BYTES);
     tokio::spawn(process.enter(async move { ready.member.transport().accept(Box::new(listener), None).await }));
     tokio::spawn(carry(cluster, path, (near, dialer_terminated), (far, terminated)));
     Ok(Some(Box::new(dialer)))
@@ -52,7 +53,8 @@ type Socket = (DuplexStream, CancellationToken);
 
 /// Carries both directions until the connection has ended.
 async fn carry(cluster: Arc<Cluster>, path: Path, (near, near_gone): Socket, (far, far_gone): Socket) {
-    let ((near_reader, near_writer), (far_reader, far_writer)) = (tokio::io::split(near), tokio::io::split(far));
+    let (near_reader, near_writer) = tokio::io::split(near);
+    let (far_reader, far_writer) = tokio::io::split(far);
     let forth = forward(&cluster, path, near_reader, &near_gone, far_writer, &far_gone);
     let back = forward(&cluster, path.back(), far_reader, &far_gone, near_writer, &near_gone);
     // A break ends both directions.
@@ -68,7 +70,8 @@ async fn forward(
     mut writer: impl AsyncWrite + Unpin,
     receiver_gone: &CancellationToken,
 ) -> io::Result<()> {
-    let (net, (chunks, mut in_flight)) = (&cluster.net, mpsc::channel(CHUNKS_MAX));
+    let net = &cluster.net;
+    let (chunks, mut in_flight) = mpsc::channel(CHUNKS_MAX);
     let send = async move {
         let mut decoder = Decoder::default();
         loop {

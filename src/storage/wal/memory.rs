@@ -97,7 +97,8 @@ impl DiskFile for MemoryFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        let (Content { written, len }, end) = (&mut *lock(&self.0), offset as usize + buf.len());
+        let Content { written, len } = &mut *lock(&self.0);
+        let end = offset as usize + buf.len();
         written.resize(end.max(written.len()), 0);
         written[offset as usize..end].copy_from_slice(buf);
         *len = (end as u64).max(*len);

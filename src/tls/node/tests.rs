@@ -14,7 +14,8 @@ struct Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let ((authority, key), own) = (create_authority().unwrap(), NodeKey::generate().unwrap());
+        let (authority, key) = create_authority().unwrap();
+        let own = NodeKey::generate().unwrap();
         let cluster = Cluster { authority, key, tls: NodeTls::new(own.derived_id(), own, true).unwrap() };
         cluster.trust(|_| {});
         cluster

@@ -394,7 +394,8 @@ async fn run() {
         for at in 0..3 {
             wait_until_serving(&record, at).await;
         }
-        assert!(!users.iter().any(|user| user.is_finished()) && !root.is_finished(), "a client has failed");
+        assert!(!users.iter().any(|user| user.is_finished()), "a user's client has failed");
+        assert!(!root.is_finished(), "root's client has failed");
         println!("{:.1?}: killed {count}, all members are serving again; {} writes", record.began.elapsed(), record.count());
     }
     let are_enough = async || {
@@ -422,7 +423,8 @@ async fn run() {
     );
     let violations: Vec<String> = lock(&record.violations).iter().chain(&verdict.violations).take(5).cloned().collect();
     assert!(violations.is_empty(), "seed {seed}: {violations:#?}");
-    assert!(verdict.refused > 0 && verdict.served > 0, "no request was checked for one of the two outcomes");
+    assert!(verdict.refused > 0, "no refused request was checked");
+    assert!(verdict.served > 0, "no served request was checked");
 }
 
 /// Checks that each member has all acknowledged writes and the final permissions, and that the members agree.
