@@ -96,9 +96,12 @@ async fn reconnects_do_not_list_again() {
     for (round, writes) in ["+a/4", "-a/4", "+a/4", "-a/2", "+a/5"].into_iter().enumerate() {
         server.drop_connections().await;
         write(&remote(server.endpoints()), writes, "2").await;
-        assert!(matches!(next_change(&mut updates).await, ListUpdate::Events(events) if events.len() == 1), "{writes}");
+        let update = next_change(&mut updates).await;
+        let ListUpdate::Events(events) = &update else { panic!("{writes}: {update:?}") };
+        assert_eq!(events.len(), 1, "{writes}");
         if round >= 2 {
-            server.compact().await.unwrap();
+            // `TestServer::compact` would also cancel the watch.
+            server.client().compact(events[0].kv.mod_revision).await.unwrap();
         }
     }
 }
