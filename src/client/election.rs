@@ -9,7 +9,7 @@ use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
 use super::session::Session;
 use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::Watcher;
-use super::{Client, Result, prefix_end};
+use super::{Client, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, WatchCreateRequest};
 
@@ -186,7 +186,7 @@ impl ObserverState {
                     if !self.has_leader {
                         // The first key in an empty queue is the leader's. The new watch redelivers any later events of that key.
                         self.events.clear();
-                        self.watch_leader(event.kv.key.clone(), revision)?;
+                        self.watch_leader(&event.kv, revision);
                     }
                     if self.is_new(&event.kv) {
                         return Ok((event.kv, revision));
@@ -196,13 +196,12 @@ impl ObserverState {
             let Some(watcher) = &mut self.watcher else {
                 let (leader, revision) = head_of(&self.client, &self.name).await?;
                 let Some(leader) = leader else {
-                    let key = queue_prefix(&self.name);
-                    let range_end = prefix_end(&key);
-                    self.watch(WatchCreateRequest { key, range_end, start_revision: revision + 1, ..WatchCreateRequest::default() })?;
+                    let queue = WatchCreateRequest::prefix(queue_prefix(&self.name));
+                    self.watcher = Some(self.client.watch_after_read(queue, revision, None));
                     self.has_leader = false;
                     continue;
                 };
-                self.watch_leader(leader.key.clone(), revision)?;
+                self.watch_leader(&leader, revision);
                 if self.is_new(&leader) {
                     return Ok((leader, revision));
                 }
@@ -217,14 +216,9 @@ impl ObserverState {
     }
 
     /// Watches the leader's key after a revision.
-    fn watch_leader(&mut self, key: Bytes, revision: i64) -> Result<()> {
+    fn watch_leader(&mut self, leader: &KeyValue, revision: i64) {
         self.has_leader = true;
-        self.watch(WatchCreateRequest { key, start_revision: revision + 1, ..WatchCreateRequest::default() })
-    }
-
-    fn watch(&mut self, request: WatchCreateRequest) -> Result<()> {
-        self.watcher = Some(self.client.watch(request)?);
-        Ok(())
+        self.watcher = Some(self.client.watch_after_read(WatchCreateRequest::key(&leader.key), revision, Some(leader)));
     }
 
     /// Records the leader that is about to be returned; false if it was already returned.

@@ -232,17 +232,11 @@ impl QueueEntry {
         let QueueKey { session, key, revision } = &self.own;
         let client = session.client();
         // The predecessor: the newest key that is older than ours.
-        let previous = RangeRequest {
-            sort_order: SortOrder::Descend as i32,
-            max_create_revision: revision - 1,
-            keys_only: true,
-            ..first_in(&self.prefix)
-        };
+        let previous = RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: revision - 1, ..first_in(&self.prefix) };
         loop {
             let response = session.retry(|| client.range(previous.clone())).await?;
             let Some(previous) = response.kvs.first().map(decode).transpose()? else { break };
-            let from = revision_of(&response.header) + 1;
-            session.unless_lost(wait_deleted(client, previous.key, from)).await??;
+            session.unless_lost(wait_deleted(client, &previous, revision_of(&response.header))).await??;
         }
         let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let response = session.retry(|| client.range(own.clone())).await?;
@@ -342,9 +336,9 @@ impl Client {
     }
 }
 
-/// Waits until a key is deleted at or after revision `from`.
-async fn wait_deleted(client: &Client, key: Bytes, from: i64) -> Result<()> {
-    let mut watcher = client.watch(WatchCreateRequest { key, start_revision: from, ..WatchCreateRequest::default() })?;
+/// Waits until a key that was read at `revision` is deleted, or has to be read again.
+async fn wait_deleted(client: &Client, kv: &KeyValue, revision: i64) -> Result<()> {
+    let mut watcher = client.watch_after_read(WatchCreateRequest::key(&kv.key), revision, Some(kv));
     while let Some(message) = watcher.next().await? {
         match message {
             WatchMessage::Events(events) if events.iter().any(|event| event.kind == EventKind::Delete) => return Ok(()),

@@ -312,10 +312,8 @@ impl KeeperTask {
         // A watch ends after a compaction or a restore. The key is then read again.
         loop {
             let response = session.retry(|| self.client.range(RangeRequest::key(key))).await?;
-            if !response.key_values()?.first().is_some_and(&condition) {
-                return Ok(());
-            }
-            let mut watcher = self.client.watch(WatchCreateRequest::key(key).with_start_revision(revision_of(&response.header) + 1))?;
+            let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
+            let mut watcher = self.client.watch_after_read(WatchCreateRequest::key(key), revision_of(&response.header), Some(&kv));
             while let Some(message) = watcher.next().await? {
                 let WatchMessage::Events(events) = message else { continue };
                 if events.iter().any(|event| event.kind == EventKind::Delete || !condition(&event.kv)) {

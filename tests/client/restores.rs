@@ -1,11 +1,14 @@
 //! Tests how watches behave when the store is restored to an earlier state.
 
-use quorate::Client;
+use std::time::Duration;
+
+use harness::until;
 use quorate::client::{ListUpdate, ListWatch, WatchMessage};
 use quorate::proto::etcdserverpb::WatchCreateRequest;
-use quorate::testing::TestServer;
+use quorate::testing::{Checkpoint, Fault, TestServer};
+use quorate::{Client, Error};
 
-use crate::{put, remote, text, within};
+use crate::{TIMEOUT, put, remote, text, within};
 
 /// Executes a space-separated list of writes: `+a/1` puts the key `a/1`, and `-a/1` deletes it.
 async fn write(client: &Client, writes: &str, value: &str) {
@@ -21,7 +24,7 @@ async fn catch_up(client: &Client, watcher: &mut quorate::client::Watcher) {
     let newest = client.prefix("").list().await.unwrap().revision;
     loop {
         watcher.request_progress();
-        let message = tokio::time::timeout(std::time::Duration::from_millis(100), watcher.next()).await;
+        let message = tokio::time::timeout(Duration::from_millis(100), watcher.next()).await;
         if message.is_ok_and(|message| matches!(message.unwrap().unwrap(), WatchMessage::Progress { revision } if revision >= newest)) {
             return;
         }
@@ -101,7 +104,78 @@ async fn reconnects_do_not_list_again() {
         assert_eq!(events.len(), 1, "{writes}");
         if round >= 2 {
             // `TestServer::compact` would also cancel the watch.
-            server.client().compact(events[0].kv.mod_revision).await.unwrap();
+            client.compact(events[0].kv.mod_revision).await.unwrap();
         }
     }
+}
+
+/// Runs a wait that reads and then watches, and restores a checkpoint between the read and the creation of the watch.
+async fn restore_before_the_watch<T>(server: &TestServer, checkpoint: &Checkpoint, wait: impl Future<Output = T>) -> T {
+    server.inject(Fault::delay(TIMEOUT).method("Watch")).unwrap();
+    let restore = async {
+        until("the watch is delayed", async || server.pending_faults() == 0).await;
+        server.restore(checkpoint).await.unwrap();
+    };
+    tokio::join!(within(wait), restore).0
+}
+
+#[tokio::test]
+async fn tenure_ends_after_a_restore_that_precedes_its_watch() {
+    let server = TestServer::start().await.unwrap();
+    let checkpoint = server.checkpoint().await.unwrap();
+    let client = remote(server.endpoints());
+    restore_before_the_watch(&server, &checkpoint, async {
+        let registration = client.register("nodes/a", "up", 600);
+        registration.registered().await.unwrap().lost().await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn wait_for_a_lock_ends_after_a_restore_that_precedes_its_watch() {
+    let server = TestServer::start().await.unwrap();
+    let client = remote(server.endpoints());
+    let holder = client.session(600).await.unwrap();
+    let waiter = client.session(600).await.unwrap();
+    let checkpoint = server.checkpoint().await.unwrap();
+    let _lock = holder.lock("lock").await.unwrap();
+    let outcome = restore_before_the_watch(&server, &checkpoint, waiter.lock("lock")).await;
+    assert!(matches!(outcome, Err(Error::SessionLost)), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn observer_follows_a_restore_that_precedes_its_watch() {
+    for (lost, new, leader) in [
+        ("+e/1", "", "e/1=first"),
+        ("+e/1", "+b/1 +b/2", "e/1=first"),
+        ("-e/1", "", "e/1=first"),
+        ("+b/1 +b/2", "-e/1 +e/2 +b/1", "e/2=new"),
+    ] {
+        let server = TestServer::start().await.unwrap();
+        let client = || remote(server.endpoints()).namespaced("tenant/");
+        write(&client(), "+e/1", "first").await;
+        let backup = server.checkpoint().await.unwrap();
+        write(&client(), new, "new").await;
+        let restored_and_written = server.checkpoint().await.unwrap();
+        server.restore(&backup).await.unwrap();
+        write(&client(), lost, "lost").await;
+        let mut observer = client().observe("e");
+        let is_leader_seen = async { while text(&[observer.next().await.unwrap()]) != leader {} };
+        restore_before_the_watch(&server, &restored_and_written, is_leader_seen).await;
+    }
+}
+
+/// A candidate that mistook the history for a restored one would read the queue again and again, and never create its watch.
+#[tokio::test]
+async fn waiting_candidate_watches_its_predecessor() {
+    let server = TestServer::start().await.unwrap();
+    let client = remote(server.endpoints()).namespaced("tenant/");
+    let first = client.candidacy("e", "first", 600);
+    within(first.elected()).await.unwrap();
+    let _second = client.candidacy("e", "second", 600);
+    let address = server.endpoints()[0].to_string().replace("http://", "");
+    until("both candidates watch the leader's key", async || {
+        harness::raw::http_get(&address, "/metrics").unwrap().lines().any(|line| line == "etcd_debugging_mvcc_watcher_total 2")
+    })
+    .await;
 }

@@ -15,7 +15,8 @@
 //!
 //! # Caveat
 //! The last two checks need history. A restore goes unnoticed if, before the watch reconnects, the store passes the old revision and the
-//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old.
+//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old. It also goes unnoticed if the
+//! store has passed the old revision, and differs only between a listing's newest put and the listing, because a listing hides deletions.
 
 use bytes::Bytes;
 
@@ -91,6 +92,11 @@ impl SeenHistory {
         let last_put = newest.map(|kv| Write::new(kv, EventKind::Put));
         let quiet_after = newest.map_or(0, |kv| kv.mod_revision);
         SeenHistory { revision, quiet_after, listed: revision, last_put, ..SeenHistory::default() }
+    }
+
+    /// The history as of a read of one key. Unlike a listing, it hides no deletion after the key's last write.
+    pub fn of_key(revision: i64, kv: &KeyValue) -> SeenHistory {
+        SeenHistory { listed: 0, ..SeenHistory::of_listing(revision, Some(kv)) }
     }
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.
