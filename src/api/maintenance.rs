@@ -95,7 +95,7 @@ impl Api {
 
     pub async fn move_leader(&self, caller: &Caller, request: MoveLeaderRequest) -> Result<()> {
         self.check_admin(caller)?;
-        self.member.transfer.move_leader(request.target_id).await
+        self.member.transfer.move_leader_when_ready(request.target_id).await
     }
 
     /// A hash of the history up to a revision (0: the newest).

@@ -118,11 +118,41 @@ impl LeadershipTransfer {
         }
     }
 
+    /// As [`move_leader`](Self::move_leader), but first waits up to an election timeout for the member to be ready. A leader that was just
+    /// elected may not have heard from it yet.
+    pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
+        let deadline = Instant::now() + self.ctx.options.election_timeout;
+        while matches!(self.check_successor(to), Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))) && Instant::now() < deadline {
+            self.ctx.pause(LEADER_RETRY).await?;
+        }
+        self.move_leader(to).await
+    }
+
     /// Transfers leadership to a member, and waits until it leads.
     ///
     /// # Errors
     /// `NotLeader`; `BadLeaderTransferee` for a member that is not a voter; `TimeoutLeaderTransfer`.
     pub async fn move_leader(&self, to: u64) -> Result<()> {
+        self.check_successor(to)?;
+        if to == self.ctx.id() {
+            return Ok(());
+        }
+        tracing::info!(to = %format_args!("{to:x}"), "transferring leadership");
+        self.transfer(to).await?;
+        let taken = async {
+            while self.ctx.leadership.leader() != to {
+                self.ctx.pause(LEADER_RETRY).await?;
+            }
+            Ok(())
+        };
+        match self.ctx.within(self.ctx.request_timeout(), taken).await {
+            Err(Error::Timeout) => Err(ApplyError::TimeoutLeaderTransfer.into()),
+            taken => taken?,
+        }
+    }
+
+    /// Checks that this member leads, and that `to` is this member or can take over now.
+    fn check_successor(&self, to: u64) -> Result<()> {
         self.ctx.check_running()?;
         // A leader that has lost its quorum does not count as the leader.
         if !self.ctx.leadership.is_leader() || !self.ctx.leadership.has_leader() {
@@ -144,17 +174,6 @@ impl LeadershipTransfer {
             // Refuse an unready successor. Nothing is proposed during a transfer, so the transfer must be short.
             return Err(ApplyError::TimeoutLeaderTransfer.into());
         }
-        tracing::info!(to = %format_args!("{to:x}"), "transferring leadership");
-        self.transfer(to).await?;
-        let taken = async {
-            while self.ctx.leadership.leader() != to {
-                self.ctx.pause(LEADER_RETRY).await?;
-            }
-            Ok(())
-        };
-        match self.ctx.within(self.ctx.request_timeout(), taken).await {
-            Err(Error::Timeout) => Err(ApplyError::TimeoutLeaderTransfer.into()),
-            taken => taken?,
-        }
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate::client::WatchMessage;
 use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use quorate::sim::{Cluster, DiskFault, End, NetworkConditions};
-use quorate::{Config, ErrorKind};
+use quorate::{ApplyError, Config, Error, ErrorKind};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -167,6 +167,21 @@ fn short_partition_of_a_busy_follower_causes_no_handover() {
             sleep(10 * SECOND).await;
             assert_eq!(cluster.leader(), Some(leader), "after {millis} ms");
         }
+    });
+}
+
+#[test]
+fn new_leader_transfers_to_a_member_that_has_not_answered_yet() {
+    with_three(async |cluster, leader, [near, far]| {
+        cluster.net().set_link(far, near, NetworkConditions { delay_ms: (200, 200), ..NetworkConditions::default() });
+        let target = cluster.id(far).unwrap();
+        cluster.move_leader(leader, cluster.id(near).unwrap()).await.unwrap().unwrap();
+        // Unlike a client's request, the member's own transfer does not wait for its target.
+        let refused = cluster.move_leader(near, target).await.unwrap();
+        assert!(matches!(refused, Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))), "{refused:?}");
+        cluster.at(near, move |client| async move { client.move_leader(target).await }).await.unwrap().unwrap();
+        sleep(SECOND).await;
+        assert_eq!(cluster.leader(), Some(far));
     });
 }
 
