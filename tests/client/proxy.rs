@@ -120,10 +120,9 @@ async fn local_answers_equal_those_of_the_store() {
     for (key, value) in [("a/2", "x"), ("a/1", "z"), ("b", "y"), ("a/3", "y"), ("a/2", "w")] {
         revisions.push(put(&running.client, key, value).await);
     }
-    eventually("the mirror is up to date", TIMEOUT, async || {
-        read_stale(&running.client, "a/2").await.ok().filter(|found| found == "a/2=w").ok_or("no")
-    })
-    .await;
+    // The proxy forwards reads until its mirror has these writes.
+    until_local(&server, &running, "tenant/").await;
+    assert_eq!(read_stale(&running.client, "a/2").await.unwrap(), "a/2=w");
     let all = RangeRequest::prefix("a/").with_serializable(true);
     let mut requests = vec![RangeRequest::key("a/1").with_serializable(true), all.clone().with_count_only(true)];
     for (sort_target, sort_order, limit, revision) in

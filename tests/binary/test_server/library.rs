@@ -111,12 +111,14 @@ async fn connection_and_login_survive_resets() {
         let cluster = TestCluster::start_with(options).await.unwrap();
         let client = plain(&cluster, members - 1);
         let root = User::log_in(&client.channel(), "root", "secret").await.unwrap();
+        // The server closes a connection that sends nothing for 10 s, and the resets may take longer.
         let mut socket = tokio::net::TcpStream::connect(client.address()).await.unwrap();
+        socket.write_all(b"GET /version HTTP/1.0\r\n").await.unwrap();
         for _ in 0..5 {
             cluster.reset().await.unwrap();
             assert_eq!(root.put("key", "").await.unwrap().header.unwrap().revision, 2);
         }
-        socket.write_all(b"GET /version HTTP/1.0\r\n\r\n").await.unwrap();
+        socket.write_all(b"\r\n").await.unwrap();
         assert!(socket.read(&mut [0; 16]).await.unwrap() > 0);
     }
 }
