@@ -476,18 +476,11 @@ impl Client {
         Ok(self.watch_after(request, SeenHistory::default()))
     }
 
-    /// Watches the changes after a read of the same keys at `revision`, and detects a restore since that read. `newest` is the pair with
-    /// the highest modification revision in the result, including its value.
-    fn watch_after_read(&self, request: WatchCreateRequest, revision: i64, newest: Option<&KeyValue>) -> Watcher {
-        let newest = newest.map(|kv| match &self.namespace {
-            Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
-            None => kv.clone(),
-        });
-        let seen = match &newest {
-            Some(kv) if request.range_end.is_empty() => SeenHistory::of_key(revision, kv),
-            newest => SeenHistory::of_listing(revision, newest.as_ref()),
-        };
-        self.watch_after(request.with_start_revision(revision + 1), seen)
+    /// Watches the changes after a read at `revision`, which has found the request's single key, with its value, or none of its keys. A
+    /// remote watch detects a restore since that read.
+    fn watch_after_read(&self, request: WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> Watcher {
+        let namespaced = self.namespace.iter().fold(request.clone(), |request, namespace| namespace.watch(request));
+        self.watch_after(request.with_start_revision(revision + 1), SeenHistory::of_read(&namespaced, revision, found))
     }
 
     /// As [`watch`](Self::watch), for a caller that has seen some of the store's history.

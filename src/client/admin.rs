@@ -63,7 +63,8 @@ impl Client {
     }
 
     /// Transfers leadership to a voter. Only the leader accepts this request. A remote client finds the leader among its endpoints; the
-    /// in-process client of any other member fails with `NotLeader`.
+    /// in-process client of any other member fails with `NotLeader`. The leader waits up to an election timeout for the voter to be in
+    /// contact and up to date.
     pub async fn move_leader(&self, id: u64) -> Result<()> {
         self.check_writable().await?;
         self.backend.move_leader(MoveLeaderRequest { target_id: id }).await

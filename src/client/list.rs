@@ -4,6 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::events::{WatchEvent, WatchMessage, decode};
+use super::resume::SeenHistory;
 use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::Watcher;
 use super::{Client, Result, first_key, prefix_range, revision_of};
@@ -270,8 +271,12 @@ impl ListWatchState {
                 let key = first_key(&self.request.key);
                 let range_end = self.request.range_end.clone();
                 let listing = self.client.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await?;
-                let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision);
-                self.watcher = Some(self.client.watch_after_read(self.request.clone(), listing.revision, newest));
+                let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
+                    Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
+                    None => kv.clone(),
+                });
+                let seen = SeenHistory::of_listing(listing.revision, newest.as_ref());
+                self.watcher = Some(self.client.watch_after(self.request.clone().with_start_revision(listing.revision + 1), seen));
                 return Ok(ListUpdate::Snapshot(listing));
             };
             match watcher.next().await? {

@@ -118,7 +118,7 @@ impl LeadershipTransfer {
         }
     }
 
-    /// As [`move_leader`](Self::move_leader), but first waits up to an election timeout for the member to be ready. A leader that was just
+    /// As [`move_leader`](Self::move_leader), but first waits up to an election timeout for the target to be ready. A leader that was just
     /// elected may not have heard from it yet.
     pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
         let deadline = Instant::now() + self.ctx.options.election_timeout;

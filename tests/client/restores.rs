@@ -149,6 +149,7 @@ async fn observer_follows_a_restore_that_precedes_its_watch() {
         ("+e/1", "", "e/1=first"),
         ("+e/1", "+b/1 +b/2", "e/1=first"),
         ("-e/1", "", "e/1=first"),
+        ("-e/1", "+b/1 +b/2", "e/1=first"),
         ("+b/1 +b/2", "-e/1 +e/2 +b/1", "e/2=new"),
     ] {
         let server = TestServer::start().await.unwrap();

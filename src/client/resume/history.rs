@@ -15,8 +15,8 @@
 //!
 //! # Caveat
 //! The last two checks need history. A restore goes unnoticed if, before the watch reconnects, the store passes the old revision and the
-//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old. It also goes unnoticed if the
-//! store has passed the old revision, and differs only between a listing's newest put and the listing, because a listing hides deletions.
+//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old. A listing hides deletions, so
+//! differences between its newest put and its revision go unnoticed too, once the store has passed that revision.
 
 use bytes::Bytes;
 
@@ -61,6 +61,8 @@ pub(in crate::client) struct SeenHistory {
 #[derive(Clone, Debug)]
 struct Write {
     key: Bytes,
+    /// Set only for a range that was found empty, which counts as a deletion at the revision of the read.
+    range_end: Bytes,
     revision: i64,
     /// The checksum of the value; `None` for a deletion.
     checksum: Option<u32>,
@@ -70,7 +72,7 @@ impl Write {
     fn new(kv: &KeyValue, kind: EventKind) -> Write {
         let checksum = (kind == EventKind::Put).then(|| crc32c::crc32c(&kv.value));
         // A slice would keep the whole response in memory.
-        Write { key: Bytes::copy_from_slice(&kv.key), revision: kv.mod_revision, checksum }
+        Write { key: Bytes::copy_from_slice(&kv.key), range_end: Bytes::new(), revision: kv.mod_revision, checksum }
     }
 
     /// Whether this is the last write to the key as of `revision`; `None` if that revision was compacted.
@@ -78,7 +80,9 @@ impl Write {
     where
         F: Future<Output = Result<RangeResponse>>,
     {
-        let found = match read(RangeRequest { key: self.key.clone(), revision, ..RangeRequest::default() }).await {
+        let request =
+            RangeRequest { key: self.key.clone(), range_end: self.range_end.clone(), revision, limit: 1, ..RangeRequest::default() };
+        let found = match read(request).await {
             Err(err) if err.kind() == ErrorKind::Compacted => return Ok(None),
             response => response?.kvs.first().map(decode).transpose()?,
         };
@@ -94,9 +98,17 @@ impl SeenHistory {
         SeenHistory { revision, quiet_after, listed: revision, last_put, ..SeenHistory::default() }
     }
 
-    /// The history as of a read of one key. Unlike a listing, it hides no deletion after the key's last write.
-    pub fn of_key(revision: i64, kv: &KeyValue) -> SeenHistory {
-        SeenHistory { listed: 0, ..SeenHistory::of_listing(revision, Some(kv)) }
+    /// The history as of a read that has found the watch's single key, or none of its keys. The check repeats that read, so the watch
+    /// replays nothing before it. The watch's keys must include the client's namespace.
+    pub fn of_read(watch: &WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> SeenHistory {
+        let key = first_key(&watch.key);
+        let seen = SeenHistory { revision, quiet_after: revision, ..SeenHistory::default() };
+        match found {
+            Some(kv) => SeenHistory { last_put: Some(Write { key, ..Write::new(kv, EventKind::Put) }), ..seen },
+            None => {
+                SeenHistory { last_deletion: Some(Write { key, range_end: watch.range_end.clone(), revision, checksum: None }), ..seen }
+            }
+        }
     }
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.
@@ -144,7 +156,8 @@ impl SeenHistory {
             let write = write.clone()?;
             // The key must still have been unchanged at the last known revision, unless the watch may have missed a later write.
             let unchanged_at = (Some(write.revision) == newest && watch.filters.is_empty()).then_some(self.revision);
-            Some(ExpectedWrite { write, unchanged_at })
+            let read_at = if unchanged_at.is_some() { self.quiet_after.max(write.revision) } else { write.revision };
+            Some(ExpectedWrite { write, read_at, unchanged_at })
         };
         HistoryCheck { key: first_key(&watch.key), cluster: self.cluster, revision: self.revision, writes: writes.map(expect) }
     }
@@ -164,7 +177,9 @@ pub(in crate::client) struct HistoryCheck {
 #[derive(Clone, Debug)]
 struct ExpectedWrite {
     write: Write,
-    /// A later revision at which this was still the key's last write.
+    /// The revision to read: that of the write, or a later one that the watch does not replay.
+    read_at: i64,
+    /// The last known revision, if this was still the key's last write there. It is read if `read_at` was compacted.
     unchanged_at: Option<i64>,
 }
 
@@ -194,8 +209,8 @@ impl HistoryCheck {
         if header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
             return Ok(Some(header.revision));
         }
-        for ExpectedWrite { write, unchanged_at } in self.writes.iter().flatten() {
-            let mut matches = write.is_last_at(&read, write.revision).await?;
+        for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
+            let mut matches = write.is_last_at(&read, *read_at).await?;
             if let (None, Some(revision)) = (matches, unchanged_at) {
                 matches = write.is_last_at(&read, *revision).await?;
             }
@@ -236,6 +251,14 @@ mod tests {
     fn same_history_passes_even_if_it_is_compacted() {
         for compacted in [0, 7, 10] {
             assert_eq!(divergence(10, compacted, &[pair("a", 3, "x"), pair("b", 5, "y"), pair("b", 9, "z")]), None, "{compacted}");
+        }
+    }
+
+    #[test]
+    fn watch_after_a_read_replays_nothing() {
+        let watch = WatchCreateRequest::key("a");
+        for found in [None, Some(&pair("a", 3, "x"))] {
+            assert_eq!(SeenHistory::of_read(&watch, 8, found).replay_from(9), 9, "{found:?}");
         }
     }
 
