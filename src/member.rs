@@ -174,7 +174,7 @@ impl Member {
             leadership: ctx.leadership.clone(),
             maintenance: Arc::new(maintenance),
             leases: LeaseKeeper::new(ctx.clone(), leader.clone(), queue.clone(), proposer.clone()),
-            membership: ClusterMembership::new(ctx.clone(), leader, reads.clone(), proposer.clone()),
+            membership: ClusterMembership::new(ctx.clone(), leader, reads.clone(), proposer.clone(), fitness.clone()),
             transfer: Arc::new(LeadershipTransfer {
                 ctx: ctx.clone(),
                 fitness: fitness.clone(),
@@ -217,7 +217,7 @@ impl Member {
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
         let fitness = self.fitness.clone();
-        ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |index| fitness.record_commit(index)));
+        ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |id, response| fitness.record_ping(id, response)));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
         ctx.spawn(heartbeat::run(ctx.clone()));
         ctx.spawn(self.election.clone().run());

@@ -31,6 +31,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::context::{LEADER_BACKOFF, LEADER_RETRY, MemberContext};
+use super::fitness::Fitness;
 use super::leader_client::{LeaderClient, Sent, refusal};
 use super::leadership::{Contact, is_learner, matched};
 use super::{Proposer, ReadIndex};
@@ -59,6 +60,7 @@ pub(crate) struct ClusterMembership {
     leader: Arc<LeaderClient>,
     reads: Arc<ReadIndex>,
     proposer: Arc<Proposer>,
+    fitness: Arc<Fitness>,
     one_change: Mutex<()>,
     /// How long an added server may make no progress before it is removed again. Unlimited if unset.
     promotion_timeout: OnceLock<Duration>,
@@ -93,10 +95,11 @@ impl ClusterMembership {
         leader: Arc<LeaderClient>,
         reads: Arc<ReadIndex>,
         proposer: Arc<Proposer>,
+        fitness: Arc<Fitness>,
     ) -> Arc<ClusterMembership> {
         let one_change = Mutex::new(());
         let promotion_timeout = OnceLock::new();
-        Arc::new(ClusterMembership { ctx, leader, reads, proposer, one_change, promotion_timeout })
+        Arc::new(ClusterMembership { ctx, leader, reads, proposer, fitness, one_change, promotion_timeout })
     }
 
     /// Adds a member, as a voter or a learner. Returns its id.

@@ -12,7 +12,7 @@ use super::context::MemberContext;
 use super::leadership::peer_count;
 use crate::error::Error;
 use crate::peer::unary::members_at;
-use crate::proto::peer::MembersRequest;
+use crate::proto::peer::{MembersRequest, MembersResponse};
 use crate::proto::stream::Lane;
 use crate::raft::Membership;
 
@@ -76,9 +76,9 @@ pub(super) fn ping_gap_max(membership: &Membership, id: u64) -> Duration {
     PING_INTERVAL * 3 * (peer_count(membership, id) as u32).max(2)
 }
 
-/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. Their progress is passed to `on_commit`,
-/// because a member without streams that nobody can call has no other way to learn that it is behind.
-pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_commit: impl Fn(u64)) {
+/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. Each outcome is passed to `on_ping`,
+/// because a member without streams has no other way to learn that a peer's disk is full or, if nobody can call it, that it is behind.
+pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_ping: impl Fn(u64, Option<&MembersResponse>)) {
     let mut last = 0;
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
@@ -114,9 +114,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_commit: impl Fn(u64
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
         client.link.record_probe(began.elapsed());
-        if let Some(applied) = answer.as_ref().ok().and_then(|answer| answer.applied) {
-            on_commit(applied);
-        }
+        on_ping(id, answer.as_ref().ok());
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
             drift_warnings.report(id, drift_ms(asked, theirs, answered));

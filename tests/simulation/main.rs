@@ -64,6 +64,7 @@ const FAILED_BEFORE: &[(u64, &str)] = &[
     (6_003_724, "leaders kept handing over to a member that reached more voters, but could not be sent the log"),
     (6_003_785, "a follower that could not call its leader never finished a round of pre-votes between two heartbeats"),
     (8_002_233, "a joining member forgot its lag at each change of the leader, the only peer whose commits it counted"),
+    (825_844_720, "a leader without streams kept its role although its quorum depended on a follower with a full disk"),
     (2_000_016_774, "a snapshot was installed over a longer log that had its last entry"),
     (3_000_002_557, "the checker read at a member whose removal took effect late"),
 ];

@@ -1,6 +1,7 @@
 //! Builds the [`LeaderView`] from Raft's metrics and the followers' reports.
 //!
-//! A follower without streams reports nothing. A leader that is blocked, or has poor links, guesses that such a follower is better off.
+//! A follower without streams reports only a full disk. A leader that is blocked, or has poor links, guesses that any other such follower
+//! is better off.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -55,7 +56,7 @@ impl Fitness {
             && tenure >= GUESS_TIMEOUTS * timeout
             && (is_blocked || (is_dispensable && self.may_guess_for_links(now.current_term, tenure, has_good_links)));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
-            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(membership, may_guess));
+            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, membership, may_guess));
             Follower { id: voter, matched: self.known_log(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
@@ -114,9 +115,9 @@ impl Fitness {
     /// Estimates the condition of a follower that has no streams and therefore reports no condition. The follower is normally assumed to be
     /// no better than this leader. If `may_guess` is set, because this leader is blocked or has poor links, the follower is assumed to
     /// reach all voters that are not known to be unfit.
-    fn assumed_condition(&self, membership: &Membership, may_guess: bool) -> Condition {
+    fn assumed_condition(&self, id: u64, membership: &Membership, may_guess: bool) -> Condition {
         let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(Problem::may_lie_with_leader);
-        Condition { reaches: membership.voter_ids().filter(|voter| may_guess && may_be_fit(voter)).collect(), ..Condition::default() }
+        Condition { reaches: membership.voter_ids().filter(|voter| may_guess && may_be_fit(voter)).collect(), ..self.pinged_condition(id) }
     }
 
     /// Whether a follower was heard from recently, and has most of the log.
