@@ -126,7 +126,7 @@ struct Creation {
 #[derive(Default)]
 struct StreamState {
     number: u64,
-    /// The watches that wait for a check, by origin and cluster. A watch of unknown origin has a group of its own.
+    /// The watches that wait for a check, by origin and cluster. A watch that cannot share its check has a group of its own.
     unchecked: BTreeMap<(Origin, u64, WatchId), Vec<WatchId>>,
     /// The watches to create, each with its [`Creation::is_from_now`].
     unsent: VecDeque<(WatchId, bool)>,
@@ -398,7 +398,7 @@ impl StreamState {
         if seen.revision == 0 {
             return self.unsent.push_back((id, false));
         }
-        let group = (seen.origin, seen.cluster, if seen.origin == Origin::Unknown { id } else { 0 });
+        let group = (seen.origin, seen.cluster, if seen.can_share_check() { 0 } else { id });
         self.unchecked.entry(group).or_default().push(id);
     }
 

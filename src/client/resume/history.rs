@@ -54,6 +54,8 @@ pub(in crate::client) struct SeenHistory {
     /// The revision of the listing that the watch continues from. A listing does not show deletions, so unseen events up to this revision
     /// are expected.
     pub listed: i64,
+    /// Whether the watch continues from a [read](Self::of_read).
+    follows_read: bool,
     last_put: Option<Write>,
     last_deletion: Option<Write>,
 }
@@ -102,13 +104,18 @@ impl SeenHistory {
     /// replays nothing before it. The watch's keys must include the client's namespace.
     pub fn of_read(watch: &WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> SeenHistory {
         let key = first_key(&watch.key);
-        let seen = SeenHistory { revision, quiet_after: revision, ..SeenHistory::default() };
+        let seen = SeenHistory { revision, quiet_after: revision, follows_read: true, ..SeenHistory::default() };
         match found {
             Some(kv) => SeenHistory { last_put: Some(Write { key, ..Write::new(kv, EventKind::Put) }), ..seen },
             None => {
                 SeenHistory { last_deletion: Some(Write { key, range_end: watch.range_end.clone(), revision, checksum: None }), ..seen }
             }
         }
+    }
+
+    /// Whether the check may be merged with those of the same origin. A read is not replayed, so no other watch's check can replace it.
+    pub fn can_share_check(&self) -> bool {
+        self.origin != Origin::Unknown && !self.follows_read
     }
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.

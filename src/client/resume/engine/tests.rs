@@ -138,6 +138,21 @@ fn watches_resume_together_after_one_check() {
 }
 
 #[test]
+fn watch_after_a_read_keeps_its_own_check() {
+    let mut stream = Stream::new();
+    stream.open("a", 10);
+    stream.open("b", 10);
+    let request = WatchCreateRequest::key("c").with_start_revision(11);
+    let seen = SeenHistory::of_read(&request, 10, None);
+    stream.engine.add(Cursor::new(request, seen), false);
+    assert_eq!(stream.check(Ok(None)), [1]);
+    assert_eq!(stream.requests(), "c@11");
+    stream.confirm(10);
+    stream.restart();
+    assert_eq!(stream.check(Ok(None)), [2, 1]);
+}
+
+#[test]
 fn server_that_chooses_its_own_ids_gets_one_creation_at_a_time() {
     let mut stream = Stream::new();
     let watches = ["a", "b", "c"].map(|key| stream.add(key, 0));
