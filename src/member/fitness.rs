@@ -187,7 +187,7 @@ impl Fitness {
         let ping_gap = ping_gap_max(stored.membership(), self.ctx.id());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
             Some(_) if self.has_poor_link(*id, ping_gap) => false,
-            Some(link) => link.is_connected() && link.condition().is_none_or(|condition| completes_quorum(condition.problem())),
+            Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_else(|| self.pinged_condition(*id)).problem()),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);

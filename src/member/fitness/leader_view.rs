@@ -112,7 +112,7 @@ impl Fitness {
         }
     }
 
-    /// Estimates the condition of a follower that has no streams and therefore reports no condition. The follower is normally assumed to be
+    /// Estimates the condition of a follower that has no streams and reports only a full disk. The follower is normally assumed to be
     /// no better than this leader. If `may_guess` is set, because this leader is blocked or has poor links, the follower is assumed to
     /// reach all voters that are not known to be unfit.
     fn assumed_condition(&self, id: u64, membership: &Membership, may_guess: bool) -> Condition {
