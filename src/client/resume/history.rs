@@ -11,7 +11,8 @@
 //! | the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
 //! Watches that come from the same source have seen the same history, so they share the first two checks: one [`HistoryCheck`] of at most
-//! four reads.
+//! four reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its check repeats the read
+//! instead, and is not shared.
 //!
 //! # Caveat
 //! The last two checks need history. A restore goes unnoticed if, before the watch reconnects, the store passes the old revision and the
