@@ -13,6 +13,10 @@ mod b69908e {
 #[rustfmt::skip]
 #[path = "38afa7a/api.rs"]
 mod api_38afa7a;
+mod d30f3fc {
+    #[rustfmt::skip]
+    mod api;
+}
 mod host;
 mod member;
 mod samples;

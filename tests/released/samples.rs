@@ -358,3 +358,55 @@ async fn nodes_with_a_token_keep_their_mirror_and_renew_their_certificates() {
     client.shutdown().await.unwrap();
     server.shutdown().await.unwrap();
 }
+
+// ---- d30f3fc
+
+#[tokio::test]
+async fn member_with_value_files() {
+    let (dir, expected) = unpack_from("d30f3fc", "values", "values");
+    let start = || start(dir.path(), "values", "127.83.0.51", &[]);
+    let mut member = start();
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+
+    put(&user, "large/1").await.unwrap();
+    user.maintenance().defragment(pb::DefragmentRequest {}).await.unwrap();
+    let written = hash(&user).await;
+    member.kill();
+    assert_eq!(hash(&anonymous(&mut start()).await).await, written);
+}
+
+#[tokio::test]
+async fn backup_of_a_member_with_value_files() {
+    let (dir, expected) = unpack_from("d30f3fc", "backup", "values");
+    let mut member = restore(dir.path(), "backup", "127.83.0.52");
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_keep_their_roles_after_a_drain() {
+    use quorate::embed::Role::{Client, Server};
+    let (dir, expected) = unpack_from("d30f3fc", "drained", "drained");
+    let starts = [53, 54, 55, 56].map(|number| {
+        let name = format!("node-{number}");
+        let mut variables = node_variables(&dir.path().join(&name), &format!("127.83.0.{number}")).to_vec();
+        let join = "127.83.0.53:2380,127.83.0.54:2380,127.83.0.55:2380";
+        variables.extend([("JOIN", join.into()), ("KV_SERVERS", "3".into()), ("HOSTNAME", name)]);
+        Node::supervise(EmbedConfig::from_vars(variables.into_iter().map(|(name, value)| (name.to_owned(), value))).unwrap())
+    });
+    let nodes = futures_util::future::try_join_all(starts).await.unwrap();
+    harness::nodes::until_writable(&nodes).await;
+    assert_eq!(nodes.iter().map(Node::role).collect::<Vec<_>>(), [Server, Server, Client, Server]);
+
+    for address in ["127.83.0.53", "127.83.0.54", "127.83.0.56"] {
+        let user = User::nobody(&channel(address));
+        harness::eventually("the server has caught up", PATIENCE, async || user.get("volumes/1").await).await;
+        check_data(&user, &expected).await;
+        check_members(&user, &expected).await;
+    }
+    harness::nodes::put(nodes[2].client(), "new", "of today").await;
+    harness::nodes::stop_all(nodes).await;
+}

@@ -1,8 +1,8 @@
 //! Checks that the binary keeps the external interface of every released version: flags and variables (`settings.txt`), and HTTP paths,
 //! metrics and JSON keys (`outputs.txt`).
 //!
-//! The files in `b69908e/` and `38afa7a/` list the additions of those releases. With `RECORD=1`, and `QUORATE_BIN` set to the newest
-//! release's binary, these tests record its `outputs.txt`.
+//! The files in the directories of later releases list their additions. With `RECORD=1`, and `QUORATE_BIN` set to the newest release's
+//! binary, these tests record its `outputs.txt`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -18,7 +18,12 @@ use crate::common::raw::http_get;
 use crate::member::{Member, PATIENCE, current};
 use crate::samples::{node_variables, start, unpack, unpack_from};
 
-const SETTINGS: &str = concat!(include_str!("settings.txt"), include_str!("b69908e/settings.txt"), include_str!("38afa7a/settings.txt"));
+const SETTINGS: &str = concat!(
+    include_str!("settings.txt"),
+    include_str!("b69908e/settings.txt"),
+    include_str!("38afa7a/settings.txt"),
+    include_str!("d30f3fc/settings.txt")
+);
 
 /// How long a recording collects a cluster's metrics.
 const RECORDING: Duration = Duration::from_secs(10);
@@ -173,8 +178,8 @@ async fn paths_metrics_and_json() {
         member.ready().await;
     }
 
-    let earlier = concat!(include_str!("outputs.txt"), include_str!("b69908e/outputs.txt"));
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/38afa7a/outputs.txt");
+    let earlier = concat!(include_str!("outputs.txt"), include_str!("b69908e/outputs.txt"), include_str!("38afa7a/outputs.txt"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/d30f3fc/outputs.txt");
     let is_recording = std::env::var_os("RECORD").is_some();
     let recorded = earlier.to_owned() + &std::fs::read_to_string(&path).unwrap();
     let began = Instant::now();

@@ -23,6 +23,7 @@ const CATCHUP: usize = 20;
 const BIN_8161826: &str = "QUORATE_RELEASED_BIN";
 const BIN_B69908E: &str = "QUORATE_RELEASED_B69908E_BIN";
 const BIN_38AFA7A: &str = "QUORATE_RELEASED_38AFA7A_BIN";
+const BIN_D30F3FC: &str = "QUORATE_RELEASED_D30F3FC_BIN";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
@@ -60,6 +61,23 @@ async fn three_nodes_from_38afa7a() {
     three_nodes(BIN_38AFA7A, "127.83.9").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_D30F3FC_BIN"]
+async fn three_members_from_d30f3fc() {
+    three_members(BIN_D30F3FC, "127.83.10").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_D30F3FC_BIN"]
+async fn three_nodes_from_d30f3fc() {
+    three_nodes(BIN_D30F3FC, "127.83.11").await;
+}
+
+/// Whether a release can read the directories that this build has used. The earlier ones refuse a state with value files.
+fn can_go_back(variable: &str) -> bool {
+    variable == BIN_D30F3FC
+}
+
 async fn three_members(variable: &str, subnet: &str) {
     let released = released(variable);
     let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
@@ -80,7 +98,7 @@ async fn three_members(variable: &str, subnet: &str) {
         Member::spawn(program, &args, &[], &client, dir.path().join(format!("m{at}.log")))
     };
     let member_dir = |at: usize| dir.path().join(format!("m{at}/member"));
-    upgrade(&released, start, Some(&member_dir)).await;
+    upgrade(&released, start, Some(&member_dir), can_go_back(variable)).await;
 }
 
 async fn three_nodes(variable: &str, subnet: &str) {
@@ -102,7 +120,7 @@ async fn three_nodes(variable: &str, subnet: &str) {
         let url = format!("http://{}:2379", ip(at));
         Member::spawn(program, &["embed".into()], &variables, &url, dir.path().join(format!("node-{at}.log")))
     };
-    upgrade(&released, start, None).await;
+    upgrade(&released, start, None, can_go_back(variable)).await;
 }
 
 /// Returns the generation of a member's state, which increases with each snapshot it receives.
@@ -113,8 +131,8 @@ fn generations(member_dir: &Path) -> u64 {
 }
 
 /// Upgrades three members. Given `member_dir`, which locates their files, it also forces a snapshot transfer in each direction between the
-/// two versions.
-async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member_dir: Option<&dyn Fn(usize) -> PathBuf>) {
+/// two versions. With `goes_back`, the upgrade is undone and repeated once two members have it.
+async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member_dir: Option<&dyn Fn(usize) -> PathBuf>, goes_back: bool) {
     let mut members: Vec<Option<Member>> = (0..3).map(|at| Some(start(released, at))).collect();
     let mut clients = Vec::new();
     for member in &mut members {
@@ -140,6 +158,16 @@ async fn upgrade(released: &Path, start: impl Fn(&Path, usize) -> Member, member
                 make_leader(&mut clients, leader).await;
                 load.goes_on(50).await;
                 check_minimum_ttl(&mut clients).await;
+            }
+        }
+        if at == 1 && goes_back {
+            for program in [released, &current()] {
+                for (at, member) in members.iter_mut().enumerate().take(2) {
+                    member.take().unwrap().stop().await;
+                    member.insert(start(program, at)).ready().await;
+                    load.goes_on(50).await;
+                    check_equal(&mut clients).await;
+                }
             }
         }
         // Make an old member fall behind under a new leader.
