@@ -38,6 +38,7 @@ jobs:
           - sustained
           - chaos
           - conversion oldest-etcd
+          - newest-openraft
           - kubernetes test-packages
     uses: ./.github/workflows/stages.yml
     with:
