@@ -254,15 +254,23 @@ impl Election {
     }
 
     /// Stops leading in a term, without a successor: advances to the next term with a vote for no member.
-    pub(super) async fn step_down(&self, term: u64) {
+    ///
+    /// # Errors
+    /// `Failed` if Raft refuses that vote, and stays in the term.
+    pub(super) async fn step_down(&self, term: u64) -> Result<()> {
         let request = openraft::raft::VoteRequest {
             vote: Vote::new(term + 1, NO_MEMBER),
             last_log_id: Some(log_id(u64::MAX, 0)),
             leadership_transfer_from: Some(Vote::new_committed(term, self.ctx.id())),
         };
-        if self.ctx.raft.vote(request).await.is_err() {
-            pending().await
+        // The call fails only if Raft has stopped, which `Member` reports.
+        let Ok(response) = self.ctx.raft.vote(request).await else { return pending().await };
+
+        // The vote is also refused if a later term has begun meanwhile, which ends the leadership just as well.
+        if response.vote.leader_id.term <= term {
+            return Err(Error::Failed(format!("Raft refused to end term {term}")));
         }
+        Ok(())
     }
 
     /// Returns this member's vote and last log id. Waits if Raft is writing a vote to disk.
