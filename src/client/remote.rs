@@ -59,6 +59,7 @@ use auth::channel::{AuthChannel, Forwarded};
 use auth::{TOKEN_RETRIES_MAX, TokenVersion};
 use connections::{Connections, MemberConnection};
 use failure::{CallFailure, classify, classify_forwarded, is_beyond_limit};
+use single_flight::SingleFlight;
 use watch::WatchStreams;
 
 mod activity;
@@ -69,6 +70,7 @@ mod failure;
 mod options;
 mod pinned;
 pub(super) mod renew;
+mod single_flight;
 pub(super) mod watch;
 
 pub use options::{Endpoints, RemoteOptions, Secret};
@@ -89,7 +91,8 @@ pub(super) struct RemoteBackend {
 
 struct SharedRemote {
     options: RemoteOptions,
-    connections: Connections,
+    connections: Arc<Connections>,
+    connecting: SingleFlight<MemberConnection, Error>,
     /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
     last_known: Mutex<LastKnown>,
@@ -103,7 +106,8 @@ struct SharedRemote {
 impl SharedRemote {
     fn new(connections: Connections, options: RemoteOptions, is_pinned: bool) -> Arc<SharedRemote> {
         Arc::new(SharedRemote {
-            connections,
+            connections: Arc::new(connections),
+            connecting: SingleFlight::default(),
             options,
             header: Mutex::default(),
             last_known: Mutex::default(),
@@ -171,7 +175,16 @@ impl RemoteBackend {
 
     /// The current connection, or a new one.
     async fn connection(&self) -> Result<MemberConnection> {
-        let mut connection = self.shared.connections.get(&self.timers).await?;
+        let connect = || {
+            let connections = self.shared.connections.clone();
+            let timers = self.timers.clone();
+            async move { connections.get(&timers).await }
+        };
+        let mut connection = match self.shared.connections.current() {
+            Some(connection) => connection,
+            None => self.shared.connecting.run(self.timers.runtime(), connect).await.ok_or(Error::Stopped)??,
+        };
+
         if let Some(forwarded) = &self.forwarded {
             connection.channel.forward(forwarded.clone());
         }
@@ -297,7 +310,7 @@ impl RemoteBackend {
     /// # Errors
     /// The cluster's error if it rejects the user, or `Stopped`.
     async fn authenticate(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
-        match self.timers.timeout(Some(left), connection.channel.authenticate()).await {
+        match self.timers.timeout(Some(left), connection.channel.authenticate(self.timers.runtime())).await {
             Ok(Ok(version)) => Ok(Ok(version)),
             Ok(Err(status)) => match classify(&status) {
                 CallFailure::Final(err) | CallFailure::Unauthorized(err) => Err(err),
@@ -372,7 +385,7 @@ impl RemoteBackend {
                 Target::Endpoint(url) => connections.additional(&url, &self.timers)?,
             };
             let renewal = async {
-                let token_version = connection.channel.authenticate().await?;
+                let token_version = connection.channel.authenticate(self.timers.runtime()).await?;
                 let response = keep_alive(connection.clone(), id).await;
                 if let Err(CallFailure::Unauthorized(err)) = response.as_ref().map_err(classify) {
                     // The next attempt gets a new token.

@@ -1,20 +1,28 @@
 //! Tasks and timers of a client, whose calls may be polled on any executor and outlive the runtime.
+//!
+//! # Invariants
+//! - A caller may stop polling a future at any point, for any time. So work that holds something shared, such as a lock, a pinned revision
+//!   or a connection's flow-control window, runs in a [`Task`], and the caller's future only waits for its result.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, RwLock};
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument;
 
 use crate::error::{Error, Result};
+use crate::util::environment;
 use crate::util::sync::{read, write};
 
 /// A task that is aborted when this handle is dropped.
-pub(super) struct Task(Option<JoinHandle<()>>);
+pub(super) struct Task<T = ()>(Option<JoinHandle<T>>);
 
 impl Task {
     pub fn spawn(runtime: &Handle, task: impl Future<Output = ()> + Send + 'static) -> Task {
@@ -27,7 +35,28 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl<T: Send + 'static> Task<Result<T>> {
+    /// Runs a call within the current span, whether or not the handle is polled. The handle is a future of the call's result, or of
+    /// `Stopped` if the runtime shuts down first.
+    pub fn call(runtime: &Handle, call: BoxFuture<'static, Result<T>>) -> Self {
+        Task(Some(runtime.spawn(environment::owned(call.in_current_span()))))
+    }
+}
+
+impl<T> Future for Task<Result<T>> {
+    type Output = Result<T>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<T>> {
+        let Some(task) = &mut self.0 else { return Poll::Ready(Err(Error::Stopped)) };
+        task.poll_unpin(cx).map(|joined| match joined {
+            Ok(outcome) => outcome,
+            Err(err) if err.is_cancelled() => Err(Error::Stopped),
+            Err(err) => Err(Error::failed(err)),
+        })
+    }
+}
+
+impl<T> Drop for Task<T> {
     fn drop(&mut self) {
         if let Some(task) = &self.0 {
             task.abort();

@@ -9,13 +9,15 @@
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
-//! - Concurrent calls share a single token request. Each call remembers the [`TokenVersion`] that it was made with, so that a late
-//!   rejection does not discard a newer token.
+//! - Concurrent calls to one member share a single token request, so a member that hangs delays no login at another.
+//! - Each call remembers the [`TokenVersion`] that it was made with, so that a late rejection does not discard a newer token.
 //! - The password and the token never appear in logs or errors.
 
 use std::sync::{Arc, Mutex};
 
 use http::HeaderValue;
+use tokio::runtime::Handle;
+use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::options::Secret;
@@ -41,8 +43,6 @@ struct User {
     name: String,
     password: Secret,
     token: Mutex<CurrentToken>,
-    /// Locked while a token is requested.
-    authenticating: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -65,11 +65,7 @@ pub(crate) struct TokenVersion(u64);
 
 impl Credentials {
     pub fn new(name: &str, password: &Secret) -> Credentials {
-        let user = || {
-            let token = Mutex::default();
-            let authenticating = tokio::sync::Mutex::new(());
-            Arc::new(User { name: name.to_owned(), password: password.clone(), token, authenticating })
-        };
+        let user = || Arc::new(User { name: name.to_owned(), password: password.clone(), token: Mutex::default() });
         Credentials((!name.is_empty()).then(user))
     }
 
@@ -87,6 +83,34 @@ impl User {
     fn version(&self) -> Option<TokenVersion> {
         let current = lock(&self.token);
         current.token.is_some().then_some(TokenVersion(current.version))
+    }
+
+    /// Requests a token, unless another login has just provided one.
+    async fn log_in(self: Arc<Self>, channel: Channel) -> Result<TokenVersion, Status> {
+        if let Some(version) = self.version() {
+            return Ok(version);
+        }
+
+        let request = AuthenticateRequest { name: self.name.clone(), password: self.password.reveal().to_owned() };
+        let token = match AuthClient::new(channel).authenticate(with_leader(request)).await {
+            Ok(response) => {
+                let mut value = HeaderValue::try_from(response.into_inner().token)
+                    .map_err(|_| Status::internal("the server returned a token that is not a valid header"))?;
+                value.set_sensitive(true);
+                UserToken::Header(value)
+            }
+            Err(status) if ApplyError::of_text(status.message()) == Some(ApplyError::AuthNotEnabled) => UserToken::NotNeeded,
+            Err(status) if status.code() == Code::Unimplemented => {
+                let message = format!("cannot authenticate as {:?}, because this server has no users: {}", self.name, status.message());
+                return Err(Status::unimplemented(message));
+            }
+            Err(status) => return Err(status),
+        };
+
+        let mut current = lock(&self.token);
+        current.version += 1;
+        current.token = Some(token);
+        Ok(TokenVersion(current.version))
     }
 }
 
@@ -117,33 +141,12 @@ impl AuthChannel {
     ///
     /// # Errors
     /// The error of the `Authenticate` request.
-    pub async fn authenticate(&self) -> Result<TokenVersion, Status> {
+    pub async fn authenticate(&self, runtime: &Handle) -> Result<TokenVersion, Status> {
         let Some(user) = &self.credentials.0 else { return Ok(TokenVersion(0)) };
         if let Some(version) = user.version() {
             return Ok(version);
         }
-        let _authenticating = user.authenticating.lock().await;
-        if let Some(version) = user.version() {
-            return Ok(version);
-        }
-        let request = AuthenticateRequest { name: user.name.clone(), password: user.password.reveal().to_owned() };
-        let token = match AuthClient::new(self.channel.clone()).authenticate(with_leader(request)).await {
-            Ok(response) => {
-                let mut value = HeaderValue::try_from(response.into_inner().token)
-                    .map_err(|_| Status::internal("the server returned a token that is not a valid header"))?;
-                value.set_sensitive(true);
-                UserToken::Header(value)
-            }
-            Err(status) if ApplyError::of_text(status.message()) == Some(ApplyError::AuthNotEnabled) => UserToken::NotNeeded,
-            Err(status) if status.code() == Code::Unimplemented => {
-                let message = format!("cannot authenticate as {:?}, because this server has no users: {}", user.name, status.message());
-                return Err(Status::unimplemented(message));
-            }
-            Err(status) => return Err(status),
-        };
-        let mut current = lock(&user.token);
-        current.version += 1;
-        current.token = Some(token);
-        Ok(TokenVersion(current.version))
+        let login = self.login.run(runtime, || user.clone().log_in(self.channel.clone())).await;
+        login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
     }
 }

@@ -34,8 +34,6 @@ pub(super) struct Connections {
     /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
     state: Mutex<ConnectionState>,
-    /// Locked while a connection is made, so that concurrent calls share a single connection.
-    connecting: tokio::sync::Mutex<()>,
     connector: AuthConnector,
     connect_timeout: Duration,
 }
@@ -68,8 +66,7 @@ impl Connections {
             connector.check(url).map_err(|why| Error::Config(format!("the endpoint {url}: {why}")))?;
         }
         let state = Mutex::default();
-        let connecting = tokio::sync::Mutex::new(());
-        Ok(Connections { configured, state, connecting, connector, connect_timeout: options.connect_timeout })
+        Ok(Connections { configured, state, connector, connect_timeout: options.connect_timeout })
     }
 
     /// Separate connections to one endpoint, with the same certificates and login.
@@ -77,7 +74,6 @@ impl Connections {
         Connections {
             configured: tokio::sync::watch::channel(vec![url]).1,
             state: Mutex::default(),
-            connecting: tokio::sync::Mutex::new(()),
             connector: self.connector.clone().limited(tcp_timeout, connect_timeout),
             connect_timeout,
         }
@@ -161,7 +157,8 @@ impl Connections {
         lock(&self.state).additional.clear();
     }
 
-    /// Returns the current connection, or connects to the next endpoint that accepts a connection.
+    /// Returns the current connection, or connects to the next endpoint that accepts a connection. Call this on the client's runtime,
+    /// which then runs the connection.
     ///
     /// # Errors
     /// `Unavailable` if no endpoint accepts a connection. The message includes each endpoint's error.
@@ -169,10 +166,7 @@ impl Connections {
         if let Some(connection) = self.current() {
             return Ok(connection);
         }
-        let _connecting = self.connecting.lock().await;
-        if let Some(connection) = self.current() {
-            return Ok(connection);
-        }
+
         let mut urls = self.endpoints();
         if urls.is_empty() {
             return Err(Error::Unavailable("no endpoints are known".into()));
@@ -201,10 +195,8 @@ impl Connections {
     }
 
     async fn connect(&self, url: &Url, timers: &Timers) -> Result<AuthChannel, String> {
-        // Connect on the client's runtime, because the connection has a task that outlives this call.
-        let connecting = timers.runtime().spawn(self.connector.connect(url));
-        match timers.timeout(Some(self.connect_timeout), connecting).await {
-            Ok(connected) => connected.map_err(|err| err.to_string())?,
+        match timers.timeout(Some(self.connect_timeout), self.connector.connect(url)).await {
+            Ok(connected) => connected,
             Err(Error::Timeout) => Err("connection timed out".into()),
             Err(err) => Err(err.to_string()),
         }

@@ -1,5 +1,6 @@
 //! [Channels](crate::channel) to members. They send the user's token and the expected cluster ID with each call.
 
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -7,14 +8,16 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use http::{HeaderName, HeaderValue, Request, Response};
 use http_body_util::BodyExt;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::Channel;
 
-use super::Credentials;
+use super::{Credentials, TokenVersion};
 use crate::channel::ChannelConnector;
 use crate::client::remote::activity::Activity;
 use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
+use crate::client::remote::single_flight::SingleFlight;
 use crate::config::Url;
 use crate::error::Result;
 use crate::peer::unary::CLUSTER;
@@ -47,6 +50,8 @@ pub(in crate::client::remote) struct AuthConnector {
 pub(crate) struct AuthChannel {
     pub(super) channel: Channel,
     pub(super) credentials: Credentials,
+    /// The login in flight on this channel. It has no timeout: a call that times out discards the channel, which aborts the login.
+    pub(super) login: Arc<SingleFlight<TokenVersion, Status>>,
     cluster: Option<HeaderValue>,
     forwarded: Option<Forwarded>,
     activity: Option<Activity>,
@@ -116,7 +121,14 @@ impl AuthConnector {
     }
 
     fn authenticated(&self, channel: Channel) -> AuthChannel {
-        AuthChannel { channel, credentials: self.credentials.clone(), cluster: self.cluster.clone(), forwarded: None, activity: None }
+        AuthChannel {
+            channel,
+            credentials: self.credentials.clone(),
+            login: Arc::default(),
+            cluster: self.cluster.clone(),
+            forwarded: None,
+            activity: None,
+        }
     }
 }
 
