@@ -28,17 +28,24 @@ pub(super) enum ClientBackend {
     Routed(Arc<Router>),
 }
 
-/// Defines the calls that all backends support. Remote futures are many times larger, so they are boxed. The expression after a signature
-/// is the call's kind. An idempotent call in flight is repeated when a [`Router`] changes its route.
+/// Defines the calls that all backends support. The expression after a signature is the call's kind. An idempotent call in flight is
+/// repeated when a [`Router`] changes its route.
+///
+/// A remote call runs in a task. Otherwise a caller that stops polling would leave its response unread, and a server delays a connection's
+/// other calls while it holds many unread bytes.
 macro_rules! calls {
     ($($(#[$doc:meta])* $call:ident($($arg:ident: $type:ty),*) -> $output:ty, $kind:expr;)*) => {
         impl ClientBackend {
             $($(#[$doc])*
             pub async fn $call(&self, $($arg: $type),*) -> Result<$output> {
                 let span = crate::spans::of_client_call(concat!("quorate.", stringify!($call)));
+                let call_remote = |remote: &RemoteBackend, $($arg: $type),*| {
+                    let owned = remote.clone();
+                    Task::call(remote.timers.runtime(), Box::pin(async move { owned.$call($($arg),*).await }))
+                };
                 match self {
                     ClientBackend::InProcess(member) => member.$call($($arg),*).instrument(span).await,
-                    ClientBackend::Remote(remote) => Box::pin(remote.$call($($arg),*)).instrument(span).await,
+                    ClientBackend::Remote(remote) => span.in_scope(|| call_remote(remote, $($arg),*)).await,
                     ClientBackend::Routed(router) => loop {
                         let route = router.route();
                         let call = async {
@@ -48,7 +55,7 @@ macro_rules! calls {
                                     outcome => return outcome,
                                 }
                             }
-                            Box::pin(route.remote.$call($($arg.clone()),*)).await
+                            call_remote(&route.remote, $($arg.clone()),*).await
                         };
                         tokio::select! {
                             biased;

@@ -1,13 +1,18 @@
 //! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
+//!
+//! Most calls run in the caller's future, because they only wait for a reply. Those that hold one of the member's locks, or pin a revision,
+//! run in a [task](super::runtime).
 
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use super::events::{WatchMessage, confirm_creation, message_of};
+use super::runtime::Task;
 use super::{LeaseTime, Result};
 use crate::api::kv::collect;
 use crate::api::maintenance::Backup;
@@ -68,8 +73,31 @@ impl InProcess {
         }
     }
 
+    /// Runs a call on the member's runtime.
+    fn in_task<T: Send + 'static, F>(&self, call: impl FnOnce(InProcess) -> F) -> Task<Result<T>>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        Task::call(self.member.runtime(), call(self.clone()).boxed())
+    }
+
     /// The size is not limited, because nothing is transferred.
     pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
+        // A single key is read in one step, and the member's own services always poll their calls.
+        if request.range_end.is_empty() || matches!(self.identity, Identity::Client(_)) {
+            return self.read(request).await;
+        }
+
+        // A long read pins its revision. A short one often completes at once, and then needs no task.
+        let local = self.clone();
+        let mut read = async move { local.read(request).await }.boxed();
+        if let Some(outcome) = (&mut read).now_or_never() {
+            return outcome;
+        }
+        Task::call(self.member.runtime(), read).await
+    }
+
+    async fn read(&self, request: RangeRequest) -> Result<RangeResponse> {
         let read =
             |caller: Caller, request: RangeRequest| async move { collect(&self.member, self.member.range(&caller, &request).await?).await };
         self.as_caller(request, read).await
@@ -133,7 +161,7 @@ impl InProcess {
     }
 
     pub async fn hash_kv(&self, request: HashKvRequest) -> Result<HashKvResponse> {
-        self.api.hash_kv(&self.caller(), request).await
+        self.in_task(|local| async move { local.api.hash_kv(&local.caller(), request).await }).await
     }
 
     pub async fn defragment(&self) -> Result<()> {
@@ -145,11 +173,13 @@ impl InProcess {
     }
 
     pub async fn move_leader(&self, request: etcdserverpb::MoveLeaderRequest) -> Result<()> {
-        self.api.move_leader(&self.caller(), request).await
+        self.in_task(|local| async move { local.api.move_leader(&local.caller(), request).await }).await
     }
 
     pub async fn change_auth(&self, change: Change) -> Result<()> {
-        self.written(self.as_caller(change, |caller, change| self.member.users.change(caller, change))).await.map(drop)
+        let call =
+            |local: InProcess| async move { local.as_caller(change, |caller, change| local.member.users.change(caller, change)).await };
+        self.written(async { self.in_task(call).await }).await
     }
 
     pub async fn auth_status(&self, _: etcdserverpb::AuthStatusRequest) -> Result<etcdserverpb::AuthStatusResponse> {
@@ -194,7 +224,8 @@ macro_rules! member_changes {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         impl InProcess {
             $(pub async fn $call(&self, request: etcdserverpb::$request) -> Result<etcdserverpb::$response> {
-                self.written(self.api.$call(&self.caller(), request)).await
+                let call = |local: InProcess| async move { local.api.$call(&local.caller(), request).await };
+                self.written(async { self.in_task(call).await }).await
             })*
         }
     };

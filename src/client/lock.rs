@@ -13,7 +13,8 @@ use crate::proto::etcdserverpb::Compare;
 pub struct Lock(QueueEntry);
 
 impl Session {
-    /// Acquires a lock, waiting until it is free. Dropping the future leaves the queue in the background, on a best-effort basis.
+    /// Acquires a lock, waiting until it is free. Dropping the future leaves the queue in the background, on a best-effort basis. A future
+    /// that is kept but not polled keeps its place in the queue, and in its turn holds the lock.
     ///
     /// The lock is not reentrant: a second call on the session or one of its clones waits until the lock is released.
     ///
@@ -56,11 +57,16 @@ impl Session {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        match SessionQueue::new(self, name.as_ref()).try_enter().await? {
-            Some((entry, true)) => Ok(Some(Lock(entry))),
-            Some((entry, false)) => entry.leave().await.map(|()| None),
-            None => Ok(None),
-        }
+        let queue = SessionQueue::new(self, name.as_ref());
+        let attempt = async move {
+            match queue.try_enter().await? {
+                Some((entry, true)) => Ok(Some(Lock(entry))),
+                Some((entry, false)) => entry.leave().await.map(|()| None),
+                None => Ok(None),
+            }
+        };
+        // A failed attempt must leave the queue even if the caller stops polling.
+        self.in_task(attempt).await
     }
 }
 

@@ -252,13 +252,19 @@ impl QueueEntry {
     /// # Errors
     /// `SessionLost` if the key did not exist any more; else as [`Client::txn`].
     pub async fn leave(mut self) -> Result<()> {
+        let session = self.own.session.clone();
         if let Some(guard) = &self.guard {
             guard.releasing();
         }
-        let outcome = self.own.delete().await;
-        // Whatever the outcome, there is nothing left to delete in the background.
-        self.guard = None;
-        if outcome?.1 { Ok(()) } else { Err(Error::SessionLost) }
+
+        // The session's next entry waits for the guard, so it must be released even if the caller stops polling.
+        let leave = async move {
+            let outcome = self.own.delete().await;
+            // Whatever the outcome, there is nothing left to delete in the background.
+            drop(self.guard.take());
+            if outcome?.1 { Ok(()) } else { Err(Error::SessionLost) }
+        };
+        session.in_task(leave).await
     }
 }
 

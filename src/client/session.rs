@@ -187,6 +187,17 @@ impl Session {
         }
     }
 
+    /// Runs a call in a task, so that it finishes even if the caller stops polling.
+    ///
+    /// # Errors
+    /// The call's error; `SessionLost` if the client has stopped, and the session with it.
+    pub(super) async fn in_task<T: Send + 'static>(&self, call: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+        match Task::call(self.0.client.backend.runtime(), Box::pin(call)).await {
+            Err(Error::Stopped) if self.is_lost() => Err(Error::SessionLost),
+            outcome => outcome,
+        }
+    }
+
     /// Retries an idempotent request until it gets a definitive response or the session is lost. With a foreign lease the request is sent
     /// only once.
     ///

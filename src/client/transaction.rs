@@ -17,7 +17,7 @@
 //! and an unknown outcome is returned as an error. The same applies to a commit that only deletes keys while the store is full.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -59,8 +59,8 @@ pub struct Transaction(Arc<Attempt>);
 #[derive(Debug)]
 struct Attempt {
     client: Client,
-    /// The revision of all reads; 0 before the first. Locked during the first read.
-    revision: tokio::sync::Mutex<i64>,
+    /// The revision of all reads. It is set by the first read that completes.
+    revision: OnceLock<i64>,
     changes: Mutex<Changes>,
 }
 
@@ -114,7 +114,7 @@ impl Client {
             };
             if let Some(value) = value {
                 let changes = std::mem::take(&mut *lock(&attempt.changes));
-                let read_at = *attempt.revision.lock().await;
+                let read_at = attempt.revision.get().copied().unwrap_or(0);
                 if let Some(revision) = Box::pin(self.commit(&changes, read_at)).await? {
                     return Ok(Committed { value, revision });
                 }
@@ -278,16 +278,18 @@ fn before_any_write(err: Error) -> Error {
 
 impl Attempt {
     /// Runs a read at the attempt's revision. `read` takes that revision, or 0 for the first read, and returns the one that it has read at.
-    async fn read<T, F: Future<Output = Result<(T, i64)>>>(&self, read: impl FnOnce(i64) -> F) -> Result<T> {
-        let revision = self.revision.lock().await;
-        let reading = read(*revision);
-        let first_read = (*revision == 0).then_some(revision);
-        let outcome = reading.await.inspect_err(|err| lock(&self.changes).is_compacted |= err.kind() == ErrorKind::Compacted);
-        let (found, read_at) = outcome.map_err(before_any_write)?;
-        if let Some(mut revision) = first_read {
-            *revision = read_at;
+    async fn read<T, F: Future<Output = Result<(T, i64)>>>(&self, read: impl Fn(i64) -> F) -> Result<T> {
+        loop {
+            let revision = self.revision.get().copied();
+            let outcome = read(revision.unwrap_or(0)).await;
+            lock(&self.changes).is_compacted |= outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::Compacted);
+            let (found, read_at) = outcome.map_err(before_any_write)?;
+
+            // Concurrent first reads do not wait for each other. One that has seen another revision than the fastest is repeated.
+            if revision.is_some() || *self.revision.get_or_init(|| read_at) == read_at {
+                return Ok(found);
+            }
         }
-        Ok(found)
     }
 }
 
@@ -303,9 +305,9 @@ impl Transaction {
         if let Some(write) = lock(&attempt.changes).writes.get(&key).cloned() {
             return Ok(write.map(|put| buffered_pair(key, put)));
         }
-        let request = RangeRequest::key(&key);
+        let request = &RangeRequest::key(&key);
         let read = |revision| async move {
-            let response = attempt.client.range(request.with_revision(revision)).await?;
+            let response = attempt.client.range(request.clone().with_revision(revision)).await?;
             Ok((response.kvs.first().map(decode).transpose()?, revision_of(&response.header)))
         };
         let found = attempt.read(read).await?;
@@ -321,9 +323,9 @@ impl Transaction {
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
         let attempt = &*self.0;
         let prefix = copied(prefix);
-        let request = RangeRequest::prefix(&prefix);
+        let request = &RangeRequest::prefix(&prefix);
         let read = |revision| async move {
-            let listing = attempt.client.list_once(request.with_revision(revision)).await?;
+            let listing = attempt.client.list_once(request.clone().with_revision(revision)).await?;
             Ok((listing.kvs, listing.revision))
         };
         let mut found: BTreeMap<Bytes, KeyValue> = attempt.read(read).await?.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
