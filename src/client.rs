@@ -9,6 +9,11 @@
 //! the same [kinds](crate::ErrorKind) everywhere. A client is cheap to clone. An in-process client may outlive its server; its calls then
 //! fail with [`Error::Stopped`].
 //!
+//! # Cancellation
+//! A future or stream that is dropped, or kept without being polled, delays no other call. The exceptions are by design: a wait for a lock
+//! or an election keeps its place in the queue, and a [`Backup`] holds back compaction. Every `next` is cancel-safe, keeps its progress,
+//! and pauses after an error, so it can be a branch of `select!` in a loop.
+//!
 //! # Higher-level calls
 //! `docs/client.md` has a recipe for each.
 //! - [`Client::key`] and [`Client::prefix`]: the common calls, for borrowed keys. The request messages have builders.
@@ -51,7 +56,6 @@
 //! # }
 //! ```
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,11 +76,13 @@ use crate::util::backoff::Backoff;
 
 mod admin;
 mod backend;
+mod backup;
 mod changes;
 mod election;
 mod events;
 mod forward;
 mod gate;
+mod in_flight;
 mod in_process;
 mod key_locks;
 mod keys;
@@ -106,6 +112,7 @@ use resume::{Cursor, SeenHistory};
 
 pub use crate::config::TlsFiles;
 pub(crate) use backend::router::Router;
+pub use backup::Backup;
 pub use changes::{Change, Changes};
 pub use election::{Election, Leadership, Observer};
 pub use events::{EventKind, WatchEvent, WatchMessage};
@@ -640,71 +647,12 @@ impl Client {
         self.backend.hash_kv(HashKvRequest { revision }).await
     }
 
-    /// Starts a backup: a consistent copy of all keys with their history, leases, alarms and members, in this crate's own checksummed
-    /// format (or in etcd's format if the cluster is etcd). A backup blocks compaction, so read its chunks promptly or drop it.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get).
-    pub async fn backup(&self) -> Result<Backup> {
-        Ok(Backup(match self.backend.target() {
-            Target::InProcess(member) => BackupChunks::InProcess(Box::new(member.backup().await?)),
-            Target::Remote(remote) => BackupChunks::Remote(Box::new(Box::pin(remote.backup()).await?)),
-        }))
-    }
-
-    /// Writes a [backup](Self::backup), and returns its size in bytes. The writer is flushed, but not synced to disk. Writing blocks the
-    /// thread that polls the future; use a separate thread for a slow writer.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get), and `Io` if the writer fails; then the written data is not a backup.
-    pub async fn backup_to(&self, writer: &mut impl io::Write) -> Result<u64> {
-        let io_error = |err| Error::io("write", "the backup", err);
-        let mut backup = self.backup().await?;
-        let mut bytes = 0;
-        while let Some(chunk) = backup.next().await? {
-            writer.write_all(&chunk).map_err(io_error)?;
-            bytes += chunk.len() as u64;
-        }
-        writer.flush().map_err(io_error)?;
-        Ok(bytes)
-    }
-
     /// Rewrites the storage into new files while it is in use, and returns when the old ones are removed.
     ///
     /// # Errors
     /// `Io` if there is not enough disk space; the old files remain in use.
     pub async fn defragment(&self) -> Result<()> {
         self.backend.defragment().await
-    }
-}
-
-/// A backup in progress. Compaction waits until it is dropped.
-pub struct Backup(BackupChunks);
-
-enum BackupChunks {
-    InProcess(Box<crate::api::maintenance::Backup>),
-    Remote(Box<remote::RemoteBackup>),
-}
-
-impl std::fmt::Debug for Backup {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Backup").finish_non_exhaustive()
-    }
-}
-
-impl Backup {
-    /// Returns the next chunk of up to 64 KiB, or `None` at the end. The backup is the concatenation of all chunks.
-    ///
-    /// Not cancel-safe: if the future is dropped before it is ready, the next call fails.
-    ///
-    /// # Errors
-    /// `Corrupt` and `Io` if reading the storage fails; `Stopped` if the member stops; `Unavailable` if the connection breaks. After an
-    /// error, start a new backup.
-    pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        match &mut self.0 {
-            BackupChunks::InProcess(backup) => backup.next().await,
-            BackupChunks::Remote(backup) => backup.next().await,
-        }
     }
 }
 

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 
+use super::backend::ClientBackend;
 use super::events::EventKind;
 use super::list::ListUpdate;
 use super::streamed::{Source, Streamed};
@@ -71,9 +72,13 @@ pub enum Change<T> {
 pub struct Changes<T: 'static>(Streamed<ChangeSource<T>>);
 
 impl<T> Changes<T> {
-    pub(super) fn new(updates: BoxStream<'static, Result<ListUpdate>>, decode: impl Fn(&KeyValue) -> Result<T> + Send + 'static) -> Self {
+    pub(super) fn new(
+        backend: ClientBackend,
+        updates: BoxStream<'static, Result<ListUpdate>>,
+        decode: impl Fn(&KeyValue) -> Result<T> + Send + 'static,
+    ) -> Self {
         let reflector = Reflector { known: BTreeMap::new(), decode: Box::new(decode) };
-        Changes(Streamed::new(ChangeSource { updates, reflector, has_begun: false }))
+        Changes(Streamed::new(ChangeSource { backend, updates, reflector, has_begun: false }))
     }
 
     /// Waits for the next batch.
@@ -81,10 +86,10 @@ impl<T> Changes<T> {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// As a read of the mirror, or as [`ListWatch::next`](super::ListWatch::next). After an error the next call continues, and misses no
-    /// net change.
+    /// As a read of the mirror, or as [`ListWatch::next`](super::ListWatch::next). After an error the next call pauses for up to a
+    /// second and continues, and misses no net change.
     pub async fn next(&mut self) -> Result<Vec<Change<T>>> {
-        self.0.source().next_item().await?.ok_or(Error::Stopped)
+        self.0.next().await?.ok_or(Error::Stopped)
     }
 }
 
@@ -103,6 +108,7 @@ impl<T> std::fmt::Debug for Changes<T> {
 }
 
 struct ChangeSource<T> {
+    backend: ClientBackend,
     updates: BoxStream<'static, Result<ListUpdate>>,
     reflector: Reflector<T>,
     has_begun: bool,
@@ -110,6 +116,10 @@ struct ChangeSource<T> {
 
 impl<T: 'static> Source for ChangeSource<T> {
     type Item = Vec<Change<T>>;
+
+    fn backend(&self) -> &ClientBackend {
+        &self.backend
+    }
 
     async fn next_item(&mut self) -> Result<Option<Self::Item>> {
         while let Some(update) = self.updates.next().await {

@@ -4,12 +4,15 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::backend::ClientBackend;
 use super::events::{EventKind, WatchEvent, WatchMessage};
+use super::in_flight::InFlight;
 use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
 use super::session::Session;
 use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::Watcher;
 use super::{Client, Result};
+use crate::error::Error;
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, WatchCreateRequest};
 
@@ -127,7 +130,15 @@ impl Client {
         let client = self.clone();
         let name = election.into();
         let events = VecDeque::new();
-        Observer(Streamed::new(ObserverState { client, name, watcher: None, has_leader: false, events, last: None }))
+        Observer(Streamed::new(ObserverState {
+            client,
+            name,
+            read: InFlight::default(),
+            watcher: None,
+            has_leader: false,
+            events,
+            last: None,
+        }))
     }
 }
 
@@ -139,6 +150,8 @@ impl_stream!(Observer => KeyValue);
 struct ObserverState {
     client: Client,
     name: Bytes,
+    /// The read of the queue's first key, and of the store's revision.
+    read: InFlight<Result<(Option<KeyValue>, i64)>>,
     /// Watches the leader's key or, while there is no leader, the whole queue. `None` if the queue must be read first.
     watcher: Option<Watcher>,
     has_leader: bool,
@@ -155,12 +168,13 @@ impl Observer {
     /// Cancel-safe.
     ///
     /// # Errors
-    /// As [`Client::get`] and [`Watcher::next`]; the next call continues, and values that were replaced meanwhile may be skipped.
+    /// As [`Client::get`] and [`Watcher::next`]. The next call pauses for up to a second and continues; values that were replaced
+    /// meanwhile may be skipped.
     pub async fn next(&mut self) -> Result<KeyValue> {
-        Ok(self.next_at().await?.0)
+        self.0.next().await?.ok_or(Error::Stopped)
     }
 
-    /// As [`next`](Self::next), but also returns the revision of the store.
+    /// As [`next`](Self::next), but also returns the revision of the store, and does not pause after an error.
     pub(crate) async fn next_at(&mut self) -> Result<(KeyValue, i64)> {
         self.0.source().next_at().await
     }
@@ -168,6 +182,10 @@ impl Observer {
 
 impl Source for ObserverState {
     type Item = KeyValue;
+
+    fn backend(&self) -> &ClientBackend {
+        &self.client.backend
+    }
 
     async fn next_item(&mut self) -> Result<Option<KeyValue>> {
         Ok(Some(self.next_at().await?.0))
@@ -194,7 +212,12 @@ impl ObserverState {
                 }
             }
             let Some(watcher) = &mut self.watcher else {
-                let (leader, revision) = head_of(&self.client, &self.name).await?;
+                let read = || {
+                    let client = self.client.clone();
+                    let name = self.name.clone();
+                    async move { head_of(&client, &name).await }
+                };
+                let (leader, revision) = self.read.finish(read).await?;
                 let Some(leader) = leader else {
                     let queue = WatchCreateRequest::prefix(queue_prefix(&self.name));
                     self.watcher = Some(self.client.watch_after_read(queue, revision, None));

@@ -3,7 +3,9 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
+use super::backend::ClientBackend;
 use super::events::{WatchEvent, WatchMessage, decode};
+use super::in_flight::{ErrorPause, InFlight};
 use super::resume::SeenHistory;
 use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::Watcher;
@@ -11,7 +13,7 @@ use super::{Client, Result, first_key, prefix_range, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 
 /// Maximum keys and bytes per page, unless the request has a limit. A larger page is abandoned, and requested again with fewer keys; only
 /// a single pair may exceed the size.
@@ -40,7 +42,6 @@ pub struct Listing {
 }
 
 /// The pages of a range, all at the same revision. Created by [`Client::pages`].
-#[derive(Debug)]
 pub struct Pages {
     client: Client,
     /// The request for the next page; `None` at the end.
@@ -48,6 +49,14 @@ pub struct Pages {
     /// Whether the number of keys follows their size, because the caller has set no limit.
     is_sized: bool,
     revision: i64,
+    read: InFlight<Result<RangeResponse>>,
+    pause: ErrorPause,
+}
+
+impl std::fmt::Debug for Pages {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Pages").field("request", &self.request).field("revision", &self.revision).finish_non_exhaustive()
+    }
 }
 
 impl Pages {
@@ -58,21 +67,33 @@ impl Pages {
 
     /// The next page; `None` after the last one.
     ///
-    /// Cancel-safe: a page that was not returned is read again.
+    /// Cancel-safe: the next call continues the read that is in flight.
     ///
     /// # Errors
-    /// As [`Client::range`]; `Compacted` if the revision was compacted meanwhile. After an error the next call reads the same page.
+    /// As [`Client::range`]; `Compacted` if the revision was compacted meanwhile. After an error the next call pauses for up to a
+    /// second, and reads the same page.
     pub async fn next(&mut self) -> Result<Option<Vec<KeyValue>>> {
+        self.pause.wait(&self.client.backend).await;
+        self.read_page().await.inspect_err(|_| self.pause.record_error())
+    }
+
+    async fn read_page(&mut self) -> Result<Option<Vec<KeyValue>>> {
         let response = loop {
             let Some(request) = &mut self.request else { return Ok(None) };
             let is_limited = self.is_sized && request.limit > 1;
-            match self.client.range_within(request.clone(), if is_limited { PAGE_BYTES_MAX } else { usize::MAX }).await {
+            let read = || {
+                let client = self.client.clone();
+                let request = request.clone();
+                async move { client.range_within(request, if is_limited { PAGE_BYTES_MAX } else { usize::MAX }).await }
+            };
+            match self.read.finish(read).await {
                 Err(Error::Apply(ApplyError::ResponseTooLarge)) if is_limited => request.limit = (request.limit / 8).max(1),
                 // A proxy receives a whole page before it sends any of it, so a page of unexpectedly large values looks like silence.
                 Err(Error::Timeout) if is_limited && request.limit > FIRST_PAGE_KEYS => request.limit = FIRST_PAGE_KEYS,
                 response => break response?,
             }
         };
+
         if self.revision == 0 {
             self.revision = revision_of(&response.header);
         }
@@ -110,7 +131,8 @@ impl Client {
         let is_sized = request.limit <= 0;
         let limit = if is_sized { FIRST_PAGE_KEYS } else { request.limit };
         let revision = request.revision.max(0);
-        Ok(Pages { client: self.clone(), request: Some(RangeRequest { limit, ..request }), is_sized, revision })
+        let request = Some(RangeRequest { limit, ..request });
+        Ok(Pages { client: self.clone(), request, is_sized, revision, read: InFlight::default(), pause: ErrorPause::default() })
     }
 
     /// All keys with a prefix, and their values, at one revision. An empty prefix means all keys.
@@ -173,7 +195,14 @@ impl Client {
     /// As [`list_then_watch`](Self::list_then_watch), with all options of a watch: range, filters, `prev_kv`, progress notifications. The
     /// request's `start_revision` is ignored.
     pub fn list_then_watch_with(&self, request: WatchCreateRequest) -> ListWatch {
-        ListWatch(Streamed::new(ListWatchState { client: self.clone(), request, watcher: None }))
+        ListWatch(Streamed::new(ListWatchState::new(self, request)))
+    }
+
+    /// The updates of [`list_then_watch`](Self::list_then_watch), for a stream that has its own pause after errors.
+    #[cfg(feature = "serde")]
+    pub(super) fn updates(&self, prefix: Bytes) -> futures_util::stream::BoxStream<'static, Result<ListUpdate>> {
+        let state = ListWatchState::new(self, WatchCreateRequest::prefix(prefix).with_progress_notify(true));
+        Box::pin(futures_util::stream::unfold(state, |mut state| async move { Some((state.next().await, state)) }))
     }
 }
 
@@ -240,6 +269,7 @@ impl_stream!(ListWatch => ListUpdate);
 struct ListWatchState {
     client: Client,
     request: WatchCreateRequest,
+    listing: InFlight<Result<Listing>>,
     /// `None` if the keys have to be listed first.
     watcher: Option<Watcher>,
 }
@@ -247,17 +277,21 @@ struct ListWatchState {
 impl ListWatch {
     /// Waits for the next update.
     ///
-    /// Cancel-safe: nothing is lost if the future is dropped; at most the keys are listed again.
+    /// Cancel-safe: nothing is lost if the future is dropped, and the next call continues a listing that is in flight.
     ///
     /// # Errors
-    /// As [`Client::range`] and [`Watcher::next`]. After an error the next call continues with the watch, or lists the keys again.
+    /// As [`Client::range`] and [`Watcher::next`]. After an error the next call pauses for up to a second, and lists the keys again.
     pub async fn next(&mut self) -> Result<ListUpdate> {
-        self.0.source().next().await
+        self.0.next().await?.ok_or(Error::Stopped)
     }
 }
 
 impl Source for ListWatchState {
     type Item = ListUpdate;
+
+    fn backend(&self) -> &ClientBackend {
+        &self.client.backend
+    }
 
     async fn next_item(&mut self) -> Result<Option<ListUpdate>> {
         self.next().await.map(Some)
@@ -265,12 +299,21 @@ impl Source for ListWatchState {
 }
 
 impl ListWatchState {
+    fn new(client: &Client, request: WatchCreateRequest) -> ListWatchState {
+        ListWatchState { client: client.clone(), request, listing: InFlight::default(), watcher: None }
+    }
+
     async fn next(&mut self) -> Result<ListUpdate> {
         loop {
             let Some(watcher) = &mut self.watcher else {
-                let key = first_key(&self.request.key);
-                let range_end = self.request.range_end.clone();
-                let listing = self.client.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await?;
+                let list = || {
+                    let client = self.client.clone();
+                    let key = first_key(&self.request.key);
+                    let range_end = self.request.range_end.clone();
+                    async move { client.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await }
+                };
+                let listing = self.listing.finish(list).await?;
+
                 let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
                     Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
                     None => kv.clone(),

@@ -4,7 +4,6 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -109,7 +108,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         T: 'static,
     {
         let records = self.clone();
-        Changes::new(self.source.list_then_watch(self.prefix.clone()).boxed(), move |kv| records.decode(kv))
+        Changes::new(self.source.backend.clone(), self.source.updates(self.prefix.clone().into()), move |kv| records.decode(kv))
     }
 
     /// Writes a record, and returns the revision.
@@ -194,7 +193,7 @@ impl<T: DeserializeOwned> Records<T, Mirror> {
         T: 'static,
     {
         let records = self.clone();
-        Changes::new(self.source.updates(self.prefix.clone().into()), move |kv| records.decode(kv))
+        Changes::new(self.source.backend(), self.source.updates(self.prefix.clone().into()), move |kv| records.decode(kv))
     }
 
     /// Reads a record at the revision of a [view](Mirror::read).

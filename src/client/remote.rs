@@ -28,7 +28,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
 use http::HeaderValue;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -50,8 +51,8 @@ use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DefragmentRequest, DeleteRangeRequest,
     DeleteRangeResponse, HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, Member, MemberListRequest,
-    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-    TxnRequest, TxnResponse,
+    PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, SnapshotRequest, StatusRequest, StatusResponse, TxnRequest,
+    TxnResponse,
 };
 use crate::util::sync::lock;
 use activity::Activity;
@@ -452,12 +453,13 @@ impl RemoteBackend {
         self.call(kind, DefragmentRequest {}, |to, request| async move { maintenance(to).defragment(request).await }).await.map(drop)
     }
 
-    pub async fn backup(&self) -> Result<RemoteBackup> {
+    pub async fn backup(&self) -> Result<BoxStream<'static, Result<Bytes>>> {
         let backup = self.call(methods::SNAPSHOT.kind, SnapshotRequest {}, |to, mut request: Request<_>| async move {
             request.metadata_mut().insert(BACKUP, AsciiMetadataValue::from_static("true"));
             maintenance(to).snapshot(request).await
         });
-        backup.await.map(RemoteBackup)
+        let interrupted = |status: Status| Error::Unavailable(format!("the backup was interrupted: {}", status.message()));
+        Ok(backup.await?.map_ok(|chunk| chunk.blob).map_err(interrupted).fuse().boxed())
     }
 }
 
@@ -504,18 +506,6 @@ async fn keep_alive(connection: MemberConnection, id: i64) -> Result<(LeaseKeepA
     let mut responses = leases(connection).lease_keep_alive(request).await?.into_inner();
     let response = responses.message().await?.ok_or_else(|| Status::unavailable("the keepalive stream ended without a response"))?;
     Ok((response, responses))
-}
-
-/// A backup that is streamed from a remote member.
-pub(super) struct RemoteBackup(Streaming<SnapshotResponse>);
-
-impl RemoteBackup {
-    pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        match self.0.message().await {
-            Ok(chunk) => Ok(chunk.map(|chunk| chunk.blob)),
-            Err(status) => Err(Error::Unavailable(format!("the backup was interrupted: {}", status.message()))),
-        }
-    }
 }
 
 /// Updates the endpoints from the member list, until the last client is dropped.

@@ -1,25 +1,40 @@
-//! Implements `Stream` for types whose primary interface is a cancel-safe `async fn next`.
+//! Implements `Stream`, and the pause after an error, for types whose primary interface is a cancel-safe `async fn next`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use futures_util::future::BoxFuture;
-
+use super::backend::ClientBackend;
+use super::in_flight::{ErrorPause, InFlight};
 use crate::error::{Error, Result};
-use crate::util::sync::lock;
 
 pub(super) trait Source: Send + 'static {
     type Item: 'static;
 
-    /// Must be cancel-safe.
+    /// Must be cancel-safe, and keep its progress when it is cancelled.
     fn next_item(&mut self) -> impl Future<Output = Result<Option<Self::Item>>> + Send;
+
+    /// The backend whose timers measure the pause after an error.
+    fn backend(&self) -> &ClientBackend;
+}
+
+/// A source that pauses after each error.
+struct Paced<S> {
+    source: S,
+    pause: ErrorPause,
+}
+
+impl<S: Source> Paced<S> {
+    async fn next(&mut self) -> Result<Option<S::Item>> {
+        let backend = self.source.backend();
+        self.pause.wait(backend).await;
+        self.source.next_item().await.inspect_err(|_| self.pause.record_error())
+    }
 }
 
 /// Adapts a source to `Stream`, by keeping its pending call between polls.
 pub(super) struct Streamed<S: Source> {
-    source: Arc<tokio::sync::Mutex<S>>,
-    /// The mutex exists only to make the future `Sync`.
-    pending: Mutex<Option<BoxFuture<'static, Result<Option<S::Item>>>>>,
+    paced: Arc<tokio::sync::Mutex<Paced<S>>>,
+    pending: InFlight<Result<Option<S::Item>>>,
     waker: Option<Waker>,
     /// Set after `Stopped`, which a source would return forever.
     has_stopped: bool,
@@ -27,31 +42,42 @@ pub(super) struct Streamed<S: Source> {
 
 impl<S: Source> Streamed<S> {
     pub fn new(source: S) -> Self {
-        Streamed { source: Arc::new(tokio::sync::Mutex::new(source)), pending: Mutex::new(None), waker: None, has_stopped: false }
+        let paced = Arc::new(tokio::sync::Mutex::new(Paced { source, pause: ErrorPause::default() }));
+        Streamed { paced, pending: InFlight::default(), waker: None, has_stopped: false }
     }
 
-    /// Returns the source. Cancels any pending call, and wakes the task that polled it.
     pub fn source(&mut self) -> &mut S {
+        &mut self.exclusive().source
+    }
+
+    /// The next item. Cancel-safe.
+    pub async fn next(&mut self) -> Result<Option<S::Item>> {
+        self.exclusive().next().await
+    }
+
+    /// Cancels any pending call, and wakes the task that polled it.
+    fn exclusive(&mut self) -> &mut Paced<S> {
         if let Some(waker) = self.waker.take() {
-            *lock(&self.pending) = None;
+            self.pending = InFlight::default();
             waker.wake();
         }
-        let Some(source) = Arc::get_mut(&mut self.source) else { unreachable!("only a pending call shares the source") };
-        source.get_mut()
+        let Some(paced) = Arc::get_mut(&mut self.paced) else { unreachable!("only a pending call shares the source") };
+        paced.get_mut()
     }
 
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<S::Item>>> {
         if self.has_stopped {
             return Poll::Ready(None);
         }
+
         self.waker = Some(cx.waker().clone());
-        let mut pending = lock(&self.pending);
-        let call = pending.get_or_insert_with(|| {
-            let source = self.source.clone();
-            Box::pin(async move { source.lock().await.next_item().await })
-        });
-        let item = ready!(call.as_mut().poll(cx));
-        (*pending, self.waker, self.has_stopped) = (None, None, matches!(item, Err(Error::Stopped)));
+        let item = ready!(self.pending.poll(cx, || {
+            let paced = self.paced.clone();
+            Box::pin(async move { paced.lock().await.next().await })
+        }));
+
+        self.waker = None;
+        self.has_stopped = matches!(item, Err(Error::Stopped));
         Poll::Ready(item.transpose())
     }
 }

@@ -293,6 +293,10 @@ async fn replaced(route: &Option<Arc<Route>>) {
 impl Source for Watch {
     type Item = WatchMessage;
 
+    fn backend(&self) -> &ClientBackend {
+        &self.backend
+    }
+
     async fn next_item(&mut self) -> Result<Option<WatchMessage>> {
         let message = self.next().await?;
         Ok(match &self.namespace {
@@ -345,7 +349,7 @@ impl Watcher {
     /// [`Error::Apply`](crate::Error::Apply), if the server cancelled it; `ResponseTooLarge` if the events of one revision exceed the limit
     /// of a remote client (1 GiB); `Stopped`, from every call, if the in-process member, or the node that owns the client, has stopped.
     pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
-        self.0.source().next_item().await
+        self.0.next().await
     }
 
     /// Requests a [`WatchMessage::Progress`] once all earlier events are delivered. As in etcd, the notification may not arrive while the

@@ -14,6 +14,7 @@ use futures_util::stream::{self, BoxStream};
 use tokio::sync::watch;
 
 use super::{Mirror, MirrorView, Source};
+use crate::client::backend::ClientBackend;
 use crate::client::changes::Changes;
 use crate::client::events::{WatchMessage, confirm_creation, message_of};
 use crate::client::list::{ListUpdate, Listing};
@@ -24,8 +25,8 @@ use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::util::sync::read;
 
-/// The pause after an error, so that a caller's loop does not spin.
-const ERROR_PAUSE: Duration = Duration::from_secs(1);
+/// The pause before a member that has fallen behind is read again.
+const BEHIND_PAUSE: Duration = Duration::from_secs(1);
 
 /// The length of a sleep that only serves to notice that the client has stopped.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
@@ -33,14 +34,20 @@ const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 impl Mirror {
     /// The changes of the keys with a prefix. Each batch is readable in the mirror when it is returned. No server is needed.
     pub fn watch(&self, prefix: impl AsRef<[u8]>) -> Changes<KeyValue> {
-        Changes::new(self.updates(copied(prefix)), |kv| Ok(kv.clone()))
+        Changes::new(self.backend(), self.updates(copied(prefix)), |kv| Ok(kv.clone()))
+    }
+
+    pub(in crate::client) fn backend(&self) -> ClientBackend {
+        self.shared.client.backend.clone()
     }
 
     pub(in crate::client) fn updates(&self, prefix: Bytes) -> BoxStream<'static, Result<ListUpdate>> {
-        let updates = Updates { mirror: self.clone(), prefix, changes: self.changes(), followed: None, has_failed: false };
+        let updates = Updates { mirror: self.clone(), prefix, changes: self.changes(), followed: None };
         let next = |mut updates: Updates| async move {
             let update = updates.next().await;
-            updates.has_failed = update.is_err();
+            if update.is_err() {
+                updates.followed = None;
+            }
             Some((update, updates))
         };
         stream::unfold(updates, next).boxed()
@@ -53,19 +60,16 @@ struct Updates {
     /// Also signals a new source.
     changes: watch::Receiver<i64>,
     followed: Option<(Source, Session)>,
-    has_failed: bool,
 }
 
 impl Updates {
     async fn next(&mut self) -> Result<ListUpdate> {
-        if self.has_failed {
-            self.pause().await?;
-        }
         loop {
             let update = match if self.followed.is_some() { self.receive().await } else { self.list().await } {
                 // The member in this process will catch up, or the mirror will get another source.
                 Err(err) if err.is_behind() => {
-                    self.pause().await?;
+                    self.followed = None;
+                    self.mirror.shared.client.sleep(BEHIND_PAUSE).await?;
                     continue;
                 }
                 update => update?,
@@ -77,12 +81,6 @@ impl Updates {
                 return Ok(update);
             }
         }
-    }
-
-    /// Drops the source after an error, and waits before the next listing.
-    async fn pause(&mut self) -> Result<()> {
-        self.followed = None;
-        self.mirror.shared.client.sleep(ERROR_PAUSE).await
     }
 
     async fn list(&mut self) -> Result<Option<ListUpdate>> {

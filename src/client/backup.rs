@@ -1,0 +1,91 @@
+//! Backups that a client reads chunk by chunk, from a member in this process or from a remote one.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+
+use super::Client;
+use super::backend::{ClientBackend, Target};
+use super::streamed::{Source, Streamed};
+use crate::error::{Error, Result};
+
+impl Client {
+    /// Starts a backup: a consistent copy of all keys with their history, leases, alarms and members, in this crate's own checksummed
+    /// format (or in etcd's format if the cluster is etcd). A backup blocks compaction, so read its chunks promptly or drop it.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub async fn backup(&self) -> Result<Backup> {
+        let chunks = match self.backend.target() {
+            Target::InProcess(member) => {
+                let backup = member.backup().await?;
+                stream::try_unfold(backup, |mut backup| async move { Ok(backup.next().await?.map(|chunk| (chunk, backup))) }).boxed()
+            }
+            Target::Remote(remote) => Box::pin(remote.backup()).await?,
+        };
+        Ok(Backup(Streamed::new(BackupSource { backend: self.backend.clone(), chunks, failure: None })))
+    }
+
+    /// Writes a [backup](Self::backup), and returns its size in bytes. The writer is flushed, but not synced to disk. Writing blocks the
+    /// thread that polls the future; use a separate thread for a slow writer.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get), and `Io` if the writer fails; then the written data is not a backup.
+    pub async fn backup_to(&self, writer: &mut impl io::Write) -> Result<u64> {
+        let io_error = |err| Error::io("write", "the backup", err);
+        let mut backup = self.backup().await?;
+        let mut bytes = 0;
+        while let Some(chunk) = backup.next().await? {
+            writer.write_all(&chunk).map_err(io_error)?;
+            bytes += chunk.len() as u64;
+        }
+        writer.flush().map_err(io_error)?;
+        Ok(bytes)
+    }
+}
+
+/// A backup in progress. Compaction waits until it is read to its end, or dropped.
+pub struct Backup(Streamed<BackupSource>);
+
+impl std::fmt::Debug for Backup {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Backup").finish_non_exhaustive()
+    }
+}
+
+impl Backup {
+    /// Returns the next chunk of up to 64 KiB, or `None` at the end. The backup is the concatenation of all chunks.
+    ///
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// `Corrupt` and `Io` if reading the storage fails; `Stopped` if the member stops; `Unavailable` if the connection breaks. Every later
+    /// call repeats the error after a pause, so start a new backup.
+    pub async fn next(&mut self) -> Result<Option<Bytes>> {
+        self.0.next().await
+    }
+}
+
+struct BackupSource {
+    backend: ClientBackend,
+    chunks: BoxStream<'static, Result<Bytes>>,
+    /// The stream ends after an error, which must not look like the end of a complete backup.
+    failure: Option<Error>,
+}
+
+impl Source for BackupSource {
+    type Item = Bytes;
+
+    fn backend(&self) -> &ClientBackend {
+        &self.backend
+    }
+
+    async fn next_item(&mut self) -> Result<Option<Bytes>> {
+        if let Some(err) = &self.failure {
+            return Err(err.clone());
+        }
+        self.chunks.try_next().await.inspect_err(|err| self.failure = Some(err.clone()))
+    }
+}
