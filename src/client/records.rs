@@ -14,6 +14,8 @@ use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::Compare;
 use crate::util::log_limiter::LogLimiter;
 
+mod equality;
+
 /// A stored value with its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -129,14 +131,15 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     }
 
     /// As [`Client::update`]. If `change` returns an equal value, nothing is written, so fields that `T` does not know are kept. Otherwise
-    /// they are lost, unless `T` collects them with `#[serde(flatten)]`.
+    /// they are lost, unless `T` collects them with `#[serde(flatten)]`. Values are compared as JSON; the order of a `HashMap` or a
+    /// `HashSet` does not count.
     pub async fn update(&self, name: &str, mut change: impl FnMut(Option<T>) -> Option<T>) -> Result<Committed<Option<T>>> {
         let change = |old: Option<&KeyValue>| {
             let value = old.map(|kv| self.decode(kv)).transpose()?.map(|record| record.value);
             let before = value.as_ref().and_then(|value| serde_json::to_vec(value).ok());
             let new = change(value);
             let encoded = new.as_ref().map(|value| self.encode(name, value)).transpose()?;
-            let is_equal = before.is_some() && encoded.as_deref() == before.as_deref();
+            let is_equal = before.zip(encoded.as_ref()).is_some_and(|(before, after)| equality::is_equal::<T>(&before, after));
             Ok((if is_equal { old.map(|kv| kv.value.clone()) } else { encoded }, new))
         };
         self.source.update_with(self.key(name).into(), change).await
