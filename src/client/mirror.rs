@@ -61,7 +61,7 @@ const STALE_AFTER: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Mirror {
     shared: Arc<Shared>,
-    namespace: Option<Namespace>,
+    pub(super) namespace: Option<Namespace>,
     follower: Arc<Mutex<Option<Task>>>,
 }
 
@@ -80,7 +80,7 @@ pub struct MirrorRead<T> {
 
 /// A view of a [`Mirror`] at one revision, for several consistent reads. See [`Mirror::read`].
 pub struct MirrorView<'a> {
-    mirror: &'a Mirror,
+    pub(super) mirror: &'a Mirror,
     pin: Pin,
 }
 

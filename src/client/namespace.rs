@@ -43,6 +43,24 @@ impl Namespace {
         whole.freeze()
     }
 
+    /// Converts a key of the namespace `from` to the name of the same key in the namespace `to`.
+    ///
+    /// # Errors
+    /// `Config` if the key lies outside `to`.
+    #[cfg(feature = "serde")]
+    pub fn translate(key: &[u8], from: Option<&Namespace>, to: Option<&Namespace>) -> Result<Bytes> {
+        let whole = from.map_or_else(|| Bytes::copy_from_slice(key), |from| from.prefixed(key));
+        match to {
+            None => Ok(whole),
+            Some(to) if whole.starts_with(&to.0) => Ok(to.strip(&whole)),
+            Some(to) => Err(crate::Error::Config(format!(
+                "\"{}\" is outside the namespace \"{}\" of the transaction or view; begin that with a client that sees the key",
+                whole.escape_ascii(),
+                to.0.escape_ascii()
+            ))),
+        }
+    }
+
     /// Prefixes a key. An empty key is rejected here, because the store would accept it once it has the prefix.
     fn key(&self, key: &[u8]) -> Result<Bytes> {
         if key.is_empty() { Err(ApplyError::EmptyKey.into()) } else { Ok(self.prefixed(key)) }

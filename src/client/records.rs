@@ -4,11 +4,15 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::backend::ClientBackend;
 use super::events::EventKind;
-use super::{Changes, Client, Committed, Mirror, MirrorRead, MirrorView, Transaction, WatchEvent, revision_of};
+use super::namespace::Namespace;
+use super::{Changes, Client, Committed, ListUpdate, Mirror, MirrorRead, MirrorView, Transaction, WatchEvent, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::Compare;
@@ -35,8 +39,12 @@ pub struct Record<T> {
 /// A pair is invalid if its key is not UTF-8 or its value is not a `T`. Reading or updating it fails with [`Error::InvalidRecord`]; `put`
 /// and `delete` repair it. A list skips it and logs a warning, and `watch` reports it as [`Change::Invalid`](super::Change::Invalid). A
 /// value that could not be read back, such as a NaN, is refused with the same error. Other errors are those of the underlying call.
+///
+/// The records stay in the namespace of their own client, even in a transaction or a view of another client. If that one cannot see them,
+/// the call fails with [`Error::Config`]. Lists and watches omit the keys that [transactions](Client::transact) write for their own use.
 pub struct Records<T, S = Client> {
     source: S,
+    namespace: Option<Namespace>,
     prefix: String,
     skipped: Arc<LogLimiter>,
     value: PhantomData<fn() -> T>,
@@ -45,14 +53,26 @@ pub struct Records<T, S = Client> {
 impl Client {
     /// The records under a prefix, such as `volumes/`.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T> {
-        Records { source: self.clone(), prefix: prefix.into(), skipped: Arc::default(), value: PhantomData }
+        Records {
+            source: self.clone(),
+            namespace: self.namespace.clone(),
+            prefix: prefix.into(),
+            skipped: Arc::default(),
+            value: PhantomData,
+        }
     }
 }
 
 impl Mirror {
     /// The mirrored records under a prefix.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T, Mirror> {
-        Records { source: self.clone(), prefix: prefix.into(), skipped: Arc::default(), value: PhantomData }
+        Records {
+            source: self.clone(),
+            namespace: self.namespace.clone(),
+            prefix: prefix.into(),
+            skipped: Arc::default(),
+            value: PhantomData,
+        }
     }
 }
 
@@ -89,7 +109,34 @@ impl<T: DeserializeOwned, S> Records<T, S> {
                 tracing::warn!(error = %err, unreported, "skipped a record");
             }
         };
-        kvs.iter().filter_map(|kv| self.decode(kv).inspect_err(warn).ok()).collect()
+        let records = kvs.iter().filter(|kv| !Transaction::is_own_key(&kv.key));
+        records.filter_map(|kv| self.decode(kv).inspect_err(warn).ok()).collect()
+    }
+
+    fn decode_changes(self, backend: ClientBackend, updates: BoxStream<'static, Result<ListUpdate>>) -> Changes<Record<T>>
+    where
+        T: 'static,
+        S: Send + 'static,
+    {
+        let updates = updates.map_ok(|mut update| {
+            match &mut update {
+                ListUpdate::Snapshot(listing) => listing.kvs.retain(|kv| !Transaction::is_own_key(&kv.key)),
+                ListUpdate::Events(events) => events.retain(|event| !Transaction::is_own_key(&event.kv.key)),
+                ListUpdate::Progress { .. } => {}
+            }
+            update
+        });
+        Changes::new(backend, updates.boxed(), move |kv| self.decode(kv))
+    }
+
+    /// The key of a record in the namespace of a transaction or a view.
+    fn key_in(&self, namespace: Option<&Namespace>, name: &str) -> Result<Bytes> {
+        Namespace::translate(self.key(name).as_bytes(), self.namespace.as_ref(), namespace)
+    }
+
+    /// Converts pairs that were read in the namespace of a transaction or a view back to the records' own.
+    fn pairs_from(&self, namespace: Option<&Namespace>, kvs: impl IntoIterator<Item = KeyValue>) -> Result<Vec<KeyValue>> {
+        kvs.into_iter().map(|kv| Ok(KeyValue { key: Namespace::translate(&kv.key, namespace, self.namespace.as_ref())?, ..kv })).collect()
     }
 }
 
@@ -109,8 +156,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     where
         T: 'static,
     {
-        let records = self.clone();
-        Changes::new(self.source.backend.clone(), self.source.updates(self.prefix.clone().into()), move |kv| records.decode(kv))
+        self.clone().decode_changes(self.source.backend.clone(), self.source.updates(self.prefix.clone().into()))
     }
 
     /// Writes a record, and returns the revision.
@@ -147,25 +193,33 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
 
     /// Reads a record in a transaction.
     pub async fn get_in(&self, transaction: &Transaction, name: &str) -> Result<Option<Record<T>>> {
-        self.decode_found(transaction.get(self.key(name)).await?)
+        let namespace = transaction.namespace();
+        let found = transaction.get(self.key_in(namespace, name)?).await?;
+        self.decode_found(self.pairs_from(namespace, found)?.pop())
     }
 
     /// Lists the valid records in a transaction; see [`Transaction::list`].
     pub async fn list_in_transaction(&self, transaction: &Transaction) -> Result<Vec<Record<T>>> {
-        Ok(self.decode_valid(&transaction.list(&self.prefix).await?))
+        let namespace = transaction.namespace();
+        let found = transaction.list(self.key_in(namespace, "")?).await?;
+        Ok(self.decode_valid(&self.pairs_from(namespace, found)?))
     }
 
     /// Writes a record when the transaction commits.
     pub fn put_in(&self, transaction: &Transaction, name: &str, value: &T) -> Result<()> {
-        self.encode(name, value).map(|value| transaction.put(self.key(name), value))
+        transaction.put(self.key_in(transaction.namespace(), name)?, self.encode(name, value)?);
+        Ok(())
     }
 
-    /// Deletes a record when the transaction commits.
+    /// Deletes a record when the transaction commits. If it is outside the transaction's namespace, the commit fails.
     pub fn delete_in(&self, transaction: &Transaction, name: &str) {
-        transaction.delete(self.key(name));
+        match self.key_in(transaction.namespace(), name) {
+            Ok(key) => transaction.delete(key),
+            Err(err) => transaction.refuse(err),
+        }
     }
 
-    /// A condition that a record has not changed since it was read.
+    /// A condition that a record has not changed since it was read, for a transaction in the records' own namespace.
     pub fn unchanged(&self, record: &Record<T>) -> Compare {
         Compare::mod_revision_is(self.key(&record.name), record.mod_revision)
     }
@@ -195,18 +249,21 @@ impl<T: DeserializeOwned> Records<T, Mirror> {
     where
         T: 'static,
     {
-        let records = self.clone();
-        Changes::new(self.source.backend(), self.source.updates(self.prefix.clone().into()), move |kv| records.decode(kv))
+        self.clone().decode_changes(self.source.backend(), self.source.updates(self.prefix.clone().into()))
     }
 
     /// Reads a record at the revision of a [view](Mirror::read).
     pub fn get_in(&self, view: &MirrorView<'_>, name: &str) -> Result<Option<Record<T>>> {
-        self.decode_found(view.get(self.key(name))?)
+        let namespace = view.mirror.namespace.as_ref();
+        let found = view.get(self.key_in(namespace, name)?)?;
+        self.decode_found(self.pairs_from(namespace, found)?.pop())
     }
 
     /// Lists the records at the revision of a [view](Mirror::read).
     pub fn list_in(&self, view: &MirrorView<'_>) -> Result<Vec<Record<T>>> {
-        Ok(self.decode_valid(&view.list(&self.prefix)?))
+        let namespace = view.mirror.namespace.as_ref();
+        let found = view.list(self.key_in(namespace, "")?)?;
+        Ok(self.decode_valid(&self.pairs_from(namespace, found)?))
     }
 }
 
@@ -216,7 +273,13 @@ fn invalid(key: &[u8], reason: impl ToString) -> Error {
 
 impl<T, S: Clone> Clone for Records<T, S> {
     fn clone(&self) -> Self {
-        Records { source: self.source.clone(), prefix: self.prefix.clone(), skipped: self.skipped.clone(), value: PhantomData }
+        Records {
+            source: self.source.clone(),
+            namespace: self.namespace.clone(),
+            prefix: self.prefix.clone(),
+            skipped: self.skipped.clone(),
+            value: PhantomData,
+        }
     }
 }
 

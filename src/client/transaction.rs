@@ -75,6 +75,8 @@ struct Changes {
     conditions: Vec<Compare>,
     /// Whether the revision of the reads was compacted.
     is_compacted: bool,
+    /// The error of a write that could not report it. It fails the commit.
+    refusal: Option<Error>,
 }
 
 impl Client {
@@ -161,6 +163,9 @@ impl Client {
 
     /// Returns the revision of the commit; `None` if it was certainly not applied, and has to be attempted again.
     async fn commit(&self, changes: &Changes, read_at: i64) -> Result<Option<i64>> {
+        if let Some(err) = &changes.refusal {
+            return Err(err.clone());
+        }
         if changes.writes.is_empty() && changes.conditions.is_empty() {
             return Ok(Some(read_at));
         }
@@ -357,13 +362,31 @@ impl Transaction {
     }
 
     /// Adds a condition for the commit, such as [`Lock::held_condition`](super::Lock::held_condition). If it is false, the transaction
-    /// fails with [`Error::ConditionFailed`], and is not retried.
+    /// fails with [`Error::ConditionFailed`], and is not retried. Its key is taken to be in the transaction's namespace.
     pub fn require(&self, condition: Compare) {
         lock(&self.0.changes).conditions.push(condition);
     }
 
     fn write(&self, key: Bytes, write: Option<(Bytes, i64)>) {
         lock(&self.0.changes).writes.insert(key, write);
+    }
+}
+
+/// Support for typed records.
+#[cfg(feature = "serde")]
+impl Transaction {
+    pub(super) fn namespace(&self) -> Option<&super::Namespace> {
+        self.0.client.namespace.as_ref()
+    }
+
+    /// Makes the commit fail with this error.
+    pub(super) fn refuse(&self, err: Error) {
+        lock(&self.0.changes).refusal.get_or_insert(err);
+    }
+
+    /// Whether this is the marker or the fence of some namespace.
+    pub(super) fn is_own_key(key: &[u8]) -> bool {
+        key.ends_with(MARKER.as_bytes()) || key.ends_with(FENCE.as_bytes())
     }
 }
 

@@ -16,6 +16,7 @@ mod faults;
 mod library;
 mod mirror;
 mod proxy;
+mod records;
 mod restarts;
 mod restores;
 mod security;
