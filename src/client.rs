@@ -236,13 +236,16 @@ impl Client {
     /// is then used until it fails.
     ///
     /// Call this on a tokio runtime, which will run the client's connections and timers. The client's calls work on any executor as long as
-    /// that runtime exists.
+    /// that runtime exists, and then fail with [`Error::Stopped`].
     ///
     /// # Errors
     /// `Config` without a runtime, for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files. Unreachable
     /// endpoints are reported only by later calls.
     pub fn remote(endpoints: impl Into<Endpoints>, options: RemoteOptions) -> Result<Client> {
-        Self::remote_with_shutdown(endpoints, options, RuntimeShutdown::default())
+        let (shutdown, sentinel) = RuntimeShutdown::with_sentinel();
+        let client = Self::remote_with_shutdown(endpoints, options, shutdown)?;
+        client.backend.spawn(sentinel).detach();
+        Ok(client)
     }
 
     /// As [`remote`](Self::remote), for a runtime that announces its shutdown. After the announcement, calls fail with [`Error::Stopped`],

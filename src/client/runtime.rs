@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::Instrument;
 
 use crate::error::{Error, Result};
@@ -70,9 +70,28 @@ pub(crate) struct RuntimeShutdown {
     announced: CancellationToken,
     /// Locked for reading while a timer is polled.
     polling: Arc<RwLock<()>>,
+    /// Ends the [sentinel](Self::with_sentinel), if there is one, when the last clone is dropped.
+    _in_use: Option<Arc<DropGuard>>,
 }
 
 impl RuntimeShutdown {
+    /// For a runtime whose owner makes no announcement. The returned future must run on that runtime, and completes when no client is left.
+    /// A runtime drops its tasks before it stops its timers, so the future makes the announcement when it is dropped.
+    pub fn with_sentinel() -> (RuntimeShutdown, impl Future<Output = ()> + Send) {
+        struct AnnounceOnDrop(RuntimeShutdown);
+
+        impl Drop for AnnounceOnDrop {
+            fn drop(&mut self) {
+                self.0.announce();
+            }
+        }
+
+        let unused = CancellationToken::new();
+        let announcer = AnnounceOnDrop(RuntimeShutdown::default());
+        let shutdown = RuntimeShutdown { _in_use: Some(Arc::new(unused.clone().drop_guard())), ..announcer.0.clone() };
+        (shutdown, unused.cancelled_owned().map(move |()| drop(announcer)))
+    }
+
     /// When this returns, no timer of the clients is being polled, and none will be: the runtime may shut down.
     pub fn announce(&self) {
         self.announced.cancel();

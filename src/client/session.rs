@@ -26,6 +26,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -71,13 +72,24 @@ impl std::fmt::Debug for Session {
 
 /// The earliest time at which the lease can expire, minus the margin.
 struct LeaseValidity {
+    runtime: Handle,
     began: Instant,
     /// Milliseconds since `began`.
     until_ms: AtomicU64,
     lost: CancellationToken,
 }
 
+/// The time on the clock of the runtime that renews the lease. The caller's runtime may have another one, which a test has paused.
+fn now_on(runtime: &Handle) -> Instant {
+    let _entered = runtime.enter();
+    Instant::now()
+}
+
 impl LeaseValidity {
+    fn new(runtime: &Handle, began: Instant, until_ms: u64) -> Arc<LeaseValidity> {
+        Arc::new(LeaseValidity { runtime: runtime.clone(), began, until_ms: AtomicU64::new(until_ms), lost: CancellationToken::new() })
+    }
+
     fn extend(&self, until: Instant) {
         let ms = until.saturating_duration_since(self.began).as_millis();
         self.until_ms.store(u64::try_from(ms).unwrap_or(u64::MAX), Ordering::Release);
@@ -85,7 +97,7 @@ impl LeaseValidity {
 
     /// This also checks the clock, because the task that cancels `lost` may be late.
     fn is_lost(&self) -> bool {
-        self.lost.is_cancelled() || self.began.elapsed().as_millis() >= u128::from(self.until_ms.load(Ordering::Acquire))
+        self.lost.is_cancelled() || (now_on(&self.runtime) - self.began).as_millis() >= u128::from(self.until_ms.load(Ordering::Acquire))
     }
 }
 
@@ -95,7 +107,7 @@ impl Client {
     /// # Errors
     /// As [`put`](Self::put). If the outcome is unknown, a lease may have been granted; it then expires unused.
     pub async fn session(&self, ttl: i64) -> Result<Session> {
-        let sent = Instant::now();
+        let sent = now_on(self.backend.runtime());
         let granted = self.lease_grant(0, ttl).await?;
         Ok(Session::new(self.clone(), granted.id, granted.ttl, sent))
     }
@@ -105,7 +117,7 @@ impl Client {
     /// # Errors
     /// `LeaseNotFound` if the lease does not exist.
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
-        let sent = Instant::now();
+        let sent = now_on(self.backend.runtime());
         let ttl = self.lease_keep_alive(lease).await?;
         Ok(Session::new(self.clone(), lease, ttl, sent))
     }
@@ -113,7 +125,7 @@ impl Client {
 
 impl Session {
     fn new(client: Client, lease: i64, ttl: i64, sent: Instant) -> Session {
-        let validity = Arc::new(LeaseValidity { began: sent, until_ms: AtomicU64::new(0), lost: CancellationToken::new() });
+        let validity = LeaseValidity::new(client.backend.runtime(), sent, 0);
         let ttl = seconds(ttl);
         validity.extend(sent + ttl - margin(ttl).min(ttl));
         let backend = client.backend.clone();
@@ -128,8 +140,8 @@ impl Session {
     /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
     /// the same lease; sessions that enter queues share `key_locks`.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> Session {
-        let validity = LeaseValidity { began: Instant::now(), until_ms: AtomicU64::new(u64::MAX), lost: CancellationToken::new() };
-        Session(Arc::new(SharedSession { client, lease, validity: Arc::new(validity), key_locks, renewer: None }))
+        let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX);
+        Session(Arc::new(SharedSession { client, lease, validity, key_locks, renewer: None }))
     }
 
     /// The ID of the lease, for [`PutRequest::lease`](crate::proto::etcdserverpb::PutRequest).
@@ -312,7 +324,7 @@ mod tests {
                 // At the last possible moment, or never.
                 let outage = if in_time { (reliable - RETRY - 3 * ROUND_TRIP) * step / steps } else { 10 * ttl };
                 let recovery = began + outage;
-                let validity = Arc::new(LeaseValidity { began, until_ms: AtomicU64::new(0), lost: CancellationToken::new() });
+                let validity = LeaseValidity::new(timers.runtime(), began, 0);
                 let ask = |member: Member| async move {
                     tokio::time::sleep(ROUND_TRIP).await;
                     match member {

@@ -343,7 +343,8 @@ impl Node {
     /// # Errors
     /// As [`shutdown`](Self::shutdown); [`CutOff`](Error::CutOff) names the steps that were cut off.
     pub async fn shutdown_within(self, limit: Duration) -> Result<()> {
-        self.shutdown_by(Instant::now().checked_add(limit)).await
+        // The node's thread uses the system's clock, even if the host has paused tokio's.
+        self.shutdown_by(std::time::Instant::now().checked_add(limit).map(Instant::from_std)).await
     }
 
     async fn shutdown_by(self, deadline: Option<Instant>) -> Result<()> {

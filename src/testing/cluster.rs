@@ -7,18 +7,18 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use futures_util::future::join_all;
 use tokio::sync::Mutex;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::certificates::{Certificates, TestTls};
-use super::controls::{Controls, block_on, until};
+use super::controls::{Controls, block_on};
 use super::partition::Partition;
 use super::port::Port;
 use crate::auth::Caller;
-use crate::client::{Client, RemoteOptions, Secret};
+use crate::client::{Client, RemoteOptions, RuntimeShutdown, Secret};
 use crate::config::{BCRYPT_COSTS, Config, TlsFiles, TransportSecurity, Url};
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
@@ -152,7 +152,7 @@ impl TestCluster {
         if let Some(password) = &root_password {
             (remote.username, remote.password) = (ROOT.into(), password.clone());
         }
-        let client = Client::remote(endpoints.clone(), remote)?;
+        let client = client_on_own_thread(endpoints.clone(), remote)?;
         let mut cluster =
             TestCluster { controls, partition: Arc::default(), slots: Mutex::new(slots), endpoints, client, initial: None, certificates };
         cluster.reset().await?;
@@ -169,7 +169,7 @@ impl TestCluster {
     }
 
     /// A client that calls the members over their sockets, so that faults apply to it. It uses the generated certificates and `root`'s
-    /// password, if TLS and authentication are enabled.
+    /// password, if TLS and authentication are enabled. It runs on a thread of its own, so tests with different runtimes can share it.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -257,7 +257,7 @@ impl TestCluster {
         let mut slots = self.slots.lock().await;
         let kept = usize::from(slots.len() > 1);
         join_all(slots.iter_mut().filter(|slot| slot.is_running()).skip(kept).map(Slot::stop)).await;
-        until("the loss of the leader", || self.running().iter().all(|member| !member.leadership.has_leader())).await
+        self.until("the loss of the leader", || self.running().iter().all(|member| !member.leadership.has_leader())).await
     }
 
     /// Starts all stopped members, and returns once they are serving.
@@ -286,7 +286,7 @@ impl TestCluster {
         self.set_isolated(isolated.clone());
         self.partition.set(ports);
         let has_leader = |member: &Arc<Member>| isolated.contains(&member.identity.name) && member.leadership.has_leader();
-        until("the loss of the leader", || !self.all_running().iter().any(has_leader)).await?;
+        self.until("the loss of the leader", || !self.all_running().iter().any(has_leader)).await?;
         self.settle().await
     }
 
@@ -337,7 +337,7 @@ impl TestCluster {
 
     /// Stops all members, calls `between`, and launches them.
     async fn restart(&self, slots: &mut [Slot], between: impl FnOnce(&mut [Slot])) -> Result<()> {
-        let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, member.machine.expiry_time());
+        let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, self.on_members_clock(|| member.machine.expiry_time()));
         let tokens: Vec<_> =
             self.all_running().into_iter().flat_map(|member| tokens_of(member).into_iter().take(KEPT_TOKENS_MAX)).collect();
         join_all(slots.iter_mut().map(Slot::stop)).await;
@@ -345,7 +345,8 @@ impl TestCluster {
         between(slots);
         self.launch(slots).await?;
         for machine in self.all_running().iter().map(|member| &member.machine).filter(|machine| machine.is_auth_enabled()) {
-            tokens.iter().for_each(|(hash, index)| machine.tokens.insert(*hash, ROOT.into(), *index, machine.expiry_time()));
+            let now = self.on_members_clock(|| machine.expiry_time());
+            tokens.iter().for_each(|(hash, index)| machine.tokens.insert(*hash, ROOT.into(), *index, now));
         }
         Ok(())
     }
@@ -407,9 +408,27 @@ impl Slot {
         self.client_port.close().await;
         if let Some(server) = self.server.take() {
             // An error means that the member had already stopped on its own, for example after being removed from the cluster.
-            drop(server.shutdown_by(Some(Instant::now())).await);
+            drop(server.shutdown_by(Some(Instant::now().into())).await);
         }
     }
+}
+
+/// Creates a client that depends neither on the lifetime of the caller's runtime, nor on its clock. Its thread ends with its last clone.
+fn client_on_own_thread(endpoints: Vec<Url>, options: RemoteOptions) -> Result<Client> {
+    let failed = |err| Error::io("start the thread of", "the test cluster's client", err);
+    let (shutdown, sentinel) = RuntimeShutdown::with_sentinel();
+    let (sender, started) = std::sync::mpsc::channel();
+    // The runtime is built on its own thread, because dropping it in the caller's async context would panic.
+    let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime.block_on(async {
+            let _ = sender.send(Client::remote_with_shutdown(endpoints, options, shutdown));
+            sentinel.await;
+        }),
+        Err(err) => drop(sender.send(Err(failed(err)))),
+    };
+
+    std::thread::Builder::new().name("quorate-test-client".into()).spawn(run).map_err(failed)?;
+    started.recv().map_err(Error::failed)?
 }
 
 fn name(member: usize) -> String {

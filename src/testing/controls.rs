@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, join_all};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -21,7 +20,8 @@ use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, Lea
 use crate::server::ClientPort;
 use crate::util::sync::lock;
 
-/// How long a control waits for its effect. The timeout is generous because test machines are often heavily loaded.
+/// How long a control waits for its effect. The timeout is generous because test machines are often heavily loaded. It is measured
+/// on the system's clock, because a test may have paused tokio's.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
 
@@ -51,7 +51,7 @@ struct State {
     ports: Vec<Weak<ClientPort>>,
     isolated: BTreeSet<String>,
     streams: Streams,
-    last_grant: Option<std::time::Instant>,
+    last_grant: Option<Instant>,
     /// The total time by which the clock has been advanced, in nanoseconds.
     skipped: u64,
     faults: Faults,
@@ -87,7 +87,7 @@ impl Interceptor for MemberControls {
         }
         let mut state = lock(&self.controls.state);
         if path == methods::LEASE_GRANT.path {
-            state.last_grant = Some(std::time::Instant::now());
+            state.last_grant = Some(Instant::now());
         }
         state.faults.take(self.number, path, request).map(|found| Interference { restart: state.restart.clone(), ..found })
     }
@@ -153,7 +153,7 @@ impl Controls {
     pub async fn advance_renewing(&self, by: Duration) -> Result<()> {
         let leader = self.leader().await?;
         let last_grant = lock(&self.state).last_grant;
-        until("the first renewals", || {
+        self.until("the first renewals", || {
             let leases = lock(&leader.machine.lessor).leases();
             let state = lock(&self.state);
             last_grant.is_none_or(|at| at.elapsed() > FIRST_RENEWAL) || leases.iter().all(|lease| state.streams.was_renewed(*lease))
@@ -178,7 +178,7 @@ impl Controls {
             state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
         }
         let is_done = |member: &Arc<Member>| lock(&member.machine.lessor).is_up_to_date(member.machine.expiry_time());
-        until("the expiry of leases", || self.running().iter().any(is_done) || !self.has_quorum()).await?;
+        self.until("the expiry of leases", || self.running().iter().any(is_done) || !self.has_quorum()).await?;
         self.report_ended_leases().await
     }
 
@@ -333,7 +333,7 @@ impl Controls {
             leader = running.iter().find(leads).filter(|_| has_quorum).cloned();
             leader.is_some() || !has_quorum
         };
-        until("a leader", is_settled).await?;
+        self.until("a leader", is_settled).await?;
         leader.ok_or(ApplyError::NoLeader.into())
     }
 
@@ -344,7 +344,7 @@ impl Controls {
         }
         let leader = self.leader().await?;
         let is_published = |id| !leader.leadership.has_peers() || lock(&leader.machine.members).attributes(id).is_some();
-        until("the members' names", || self.running().iter().all(|member| is_published(member.identity.member_id))).await?;
+        self.until("the members' names", || self.running().iter().all(|member| is_published(member.identity.member_id))).await?;
         self.catch_up().await
     }
 
@@ -352,25 +352,31 @@ impl Controls {
     pub(super) async fn catch_up(&self) -> Result<()> {
         let applied = || self.running().iter().map(|member| member.machine.applied_log_id()).collect::<Vec<_>>();
         let newest = applied().into_iter().max().flatten();
-        until("the members to catch up", || applied().iter().all(|own| *own >= newest)).await
+        self.until("the members to catch up", || applied().iter().all(|own| *own >= newest)).await
     }
-}
 
-pub(super) async fn until(goal: &str, mut is_reached: impl FnMut() -> bool) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    let began = std::time::Instant::now();
-    while !is_reached() {
-        if began.elapsed() < SPIN {
-            std::thread::yield_now();
-            tokio::task::yield_now().await;
-            continue;
-        }
-        if Instant::now() > deadline {
-            return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}")));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    /// Inspects the members by their own clock. tokio reads that of the current runtime, which the test may have paused.
+    pub(super) fn on_members_clock<T>(&self, inspect: impl FnOnce() -> T) -> T {
+        let member = self.all_running().pop();
+        let _entered = member.as_ref().map(|member| member.runtime().enter());
+        inspect()
     }
-    Ok(())
+
+    pub(super) async fn until(&self, goal: &str, mut is_reached: impl FnMut() -> bool) -> Result<()> {
+        let began = Instant::now();
+        while !self.on_members_clock(&mut is_reached) {
+            if began.elapsed() < SPIN {
+                std::thread::yield_now();
+                tokio::task::yield_now().await;
+                continue;
+            }
+            if began.elapsed() > TIMEOUT {
+                return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}")));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
 }
 
 /// Runs a shutdown future to completion from `drop`. This needs a separate thread, because the calling thread may be driving a runtime.

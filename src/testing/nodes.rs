@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use tempfile::TempDir;
 
-use super::controls::{Controls, block_on, until};
+use super::controls::{Controls, block_on};
 use super::port::Port;
 use crate::embed::{Access, EmbedConfig, Node, Role};
 use crate::error::{Error, Result};
@@ -147,7 +147,7 @@ impl TestNodes {
 
     async fn until_access(&self, access: Access) -> Result<()> {
         let nodes = || self.slots.iter().filter_map(|slot| slot.node.as_ref());
-        until(&format!("all nodes to be {access}"), || nodes().all(|node| node.availability().borrow().access == access)).await
+        self.until(&format!("all nodes to be {access}"), || nodes().all(|node| node.availability().borrow().access == access)).await
     }
 
     fn slot(&mut self, number: usize) -> Result<&mut Slot> {

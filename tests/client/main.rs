@@ -19,6 +19,7 @@ mod proxy;
 mod records;
 mod restarts;
 mod restores;
+mod runtimes;
 mod security;
 mod tenures;
 mod transactions;
