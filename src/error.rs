@@ -58,7 +58,7 @@ pub enum Error {
         what: String,
     },
 
-    /// Another process, or another server in this process, holds the data directory.
+    /// Another process, or another server in this process, holds the data directory. A start first waits five seconds for it.
     #[error("{} is in use by another server", path.display())]
     Locked {
         /// The directory.

@@ -26,6 +26,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::wire;
 use super::config::{Backend, EmbedConfig};
@@ -93,6 +94,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
         has_moved: false,
         health_port: None,
         endpoint: None,
+        last_dir: None,
         is_drained: Arc::default(),
         limit: ShutdownLimit::default(),
     };
@@ -113,10 +115,11 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
     };
     outputs.close();
     supervisor.close_endpoint().await;
-    outputs.close_mirror().await;
     if let Some(port) = supervisor.health_port {
         port.stop(supervisor.limit.left(DRAIN)).await;
     }
+    outputs.close_mirror().await;
+    drop(supervisor.last_dir);
     result.and(supervisor.limit.result())
 }
 
@@ -141,6 +144,8 @@ struct Supervisor<'a> {
     health_port: Option<Serving>,
     /// The local endpoint, and the key that it presents.
     endpoint: Option<(ProxyPorts, Option<KeyUse>)>,
+    /// Keeps the directory of a stopping node locked until its ports are closed too, because the next start waits only for the lock.
+    last_dir: Option<Arc<NodeDir>>,
     is_drained: Arc<AtomicBool>,
     limit: ShutdownLimit,
 }
@@ -152,9 +157,9 @@ impl Supervisor<'_> {
         self.outputs.report.set(|facts| facts.backend_switch = warning);
         if self.config.backend == Backend::Etcd {
             let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-            self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
             self.outputs.connect(&self.config, &self.security, None)?;
             self.outputs.open_mirror(&self.config).await?;
+            self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
             self.open_endpoint().await?;
             self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
             self.control.stop.cancelled().await;
@@ -231,6 +236,7 @@ impl Supervisor<'_> {
         if self.control.stop.is_cancelled() {
             self.limit.deadline = *lock(&self.control.deadline);
             self.outputs.close();
+            self.last_dir = Some(parts.dir.clone());
         } else {
             self.outputs.withdraw_server();
         }

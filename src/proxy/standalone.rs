@@ -48,10 +48,8 @@ impl GrpcProxy {
         let client = store.namespaced(config.namespace.clone());
         let mut acceptors = Tls::open(&config.server)?;
         acceptors.open_generated(&config.server)?;
-        let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
-        let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
-        let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
-        let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
+
+        // The mirror comes before the ports, because it waits for a proxy that is still stopping.
         let mut mirror = None;
         let mut saver = None;
         if !config.mirror.is_empty() {
@@ -61,6 +59,12 @@ impl GrpcProxy {
             saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
             mirror.start();
         }
+
+        let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
+        let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
+        let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
+        let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
+
         let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
         let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
         let has_namespace = !config.namespace.is_empty();

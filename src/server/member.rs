@@ -30,6 +30,7 @@ use crate::raft::machine::{Clock, StateMachine};
 use crate::raft::members::can_be_stored;
 use crate::raft::network::Network;
 use crate::storage::dir::{DataDir, Identity, lost_entries};
+use crate::storage::files::when_unlocked;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::replace::{check_not_interrupted, finish_interrupted};
 use crate::storage::wal::{Wal, WalOptions};
@@ -108,7 +109,7 @@ impl OpenMember {
         if matches!(origin, Origin::Configured) && EtcdDirectory::exists(&path) {
             from_etcd::convert(config, &mut tls, given_up).await?;
         }
-        let mut dir = DataDir::open(&path, config.wal_dir.as_deref())?;
+        let mut dir = when_unlocked(|| DataDir::open(&path, config.wal_dir.as_deref())).await?;
         remove_stray_database(&path);
         if uses_files {
             tls.open_generated(config)?;

@@ -4,10 +4,16 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
 use crate::error::{Error, Result};
+
+/// How long a start waits for a locked directory, and how often it tries. A server that was dropped first hands over its leadership and
+/// drains its connections.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A lock on a directory, held until it is dropped.
 #[derive(Debug)]
@@ -29,6 +35,21 @@ impl Drop for DirLock {
 pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock> {
     make_dir(dir)?;
     lock_file_in(dir, dir)
+}
+
+/// Repeats `open` while it finds its directory locked, because the previous owner may still be stopping.
+///
+/// # Errors
+/// Those of `open`; `Locked` only after [`LOCK_TIMEOUT`].
+pub(crate) async fn when_unlocked<T>(mut open: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match open() {
+            Err(Error::Locked { .. }) if tokio::time::Instant::now() < deadline => {}
+            outcome => return outcome,
+        }
+        tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+    }
 }
 
 /// Like [`lock_dir`], but locks the directory itself instead of a file in it, so that the content can be renamed or removed while the lock

@@ -83,7 +83,7 @@ async fn dropped_proxy_releases_its_directory() {
     drop(proxy);
     let args = ["start", "--listen-addr=127.0.0.1:0", "--mirror=all", "--endpoints", &server.endpoints()[0].to_string(), "--data-dir"];
     let config = parse(&[&args[..], &[dir.path().to_str().unwrap()]].concat()).unwrap();
-    eventually("another proxy starts", TIMEOUT, async || GrpcProxy::start(config.clone()).await).await.shutdown().await;
+    GrpcProxy::start(config).await.unwrap().shutdown().await;
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Checks that a server leaks no resources in its host process.
+//! Checks that a server leaks no resources in its host process, and can be started again at once.
 
 use std::fs;
 use std::time::Duration;
@@ -32,4 +32,30 @@ async fn restart_and_count_resources() {
     }
     let are_released = async || if resources() == before { Ok(()) } else { Err(format!("{:?}", resources())) };
     harness::eventually(&format!("threads, files and tasks as before: {before:?}"), Duration::from_secs(30), are_released).await;
+}
+
+#[tokio::test]
+async fn server_starts_right_after_a_drop() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config =
+        crate::single_member_config(dir.path()).with_listen_client_urls(harness::free_addresses(1).into_iter().map(crate::url));
+    // A slow disk must not make the stop outlast the wait.
+    config.unsafe_no_fsync = true;
+    for revision in 2..6 {
+        let server = Server::start(config.clone()).await.unwrap();
+        assert_eq!(crate::put(&server.client(), "a", "").await, revision);
+    }
+}
+
+#[tokio::test]
+async fn node_starts_right_after_a_drop() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = harness::nodes::configs(dir.path(), 1).remove(0).with_mirror(["a"]);
+    config.health_port = Some(harness::ports::free_port());
+    config.server.unsafe_no_fsync = true;
+    for revision in 2..6 {
+        let node = quorate::embed::Node::supervise(config.clone()).await.unwrap();
+        harness::nodes::until_writable([&node]).await;
+        assert_eq!(crate::put(node.client(), "a", "").await, revision);
+    }
 }

@@ -17,7 +17,7 @@ use super::file::{self, MirrorFile, Stamp};
 use super::follower::blocking;
 use super::{LocalCopy, Mirror, Shared, Source};
 use crate::error::{Error, Result};
-use crate::storage::files::{DirLock, lock_dir};
+use crate::storage::files::{DirLock, lock_dir, when_unlocked};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read};
 
@@ -67,8 +67,9 @@ impl MirrorSaver {
         for prefix in shared.prefixes.iter().filter(|prefix| prefix.ends_with(b"*") || [&b"true"[..], b"false"].contains(&&prefix[..])) {
             tracing::warn!(?prefix, "a mirror's prefix is taken literally; `all` stands for all keys");
         }
+        let dir_lock = when_unlocked(|| lock_dir(&dir)).await?;
         let saver = blocking(move || {
-            let saver = Saver { shared, _lock: lock_dir(&dir)?, dir, store: Mutex::new(store), saved: Mutex::default() };
+            let saver = Saver { shared, _lock: dir_lock, dir, store: Mutex::new(store), saved: Mutex::default() };
             if let Err(err) = saver.load() {
                 tracing::warn!(error = %err, "discarded the mirror on disk; it is fetched again");
                 file::remove(&saver.dir).unwrap_or_else(|err| tracing::warn!(error = %err, "failed to remove the discarded mirror"));

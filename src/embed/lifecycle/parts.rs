@@ -43,6 +43,7 @@ use crate::member::wall_clock_ms;
 use crate::metrics::Metrics;
 use crate::proto::node::Origin as ClusterOrigin;
 use crate::server::{NodeHooks, Origin, Server};
+use crate::storage::files::when_unlocked;
 use crate::tls::{self, Acceptor};
 
 /// How often a starting node checks whether it has its certificate.
@@ -60,7 +61,7 @@ pub(super) struct NodeParts {
     /// Whether the directory was last used by a release that predates cluster records.
     lacks_record: bool,
     saver: SaverThread,
-    dir: Arc<NodeDir>,
+    pub dir: Arc<NodeDir>,
 }
 
 impl NodeParts {
@@ -72,8 +73,8 @@ impl NodeParts {
         is_drained: Arc<AtomicBool>,
         late: &CancellationToken,
     ) -> Result<NodeParts> {
-        let (dir, state) =
-            NodeDir::open(&config.data_dir, &DirOptions { with_key: config.uses_own_ca(), wal_dir: config.wal_dir.clone() })?;
+        let options = DirOptions { with_key: config.uses_own_ca(), wal_dir: config.wal_dir.clone() };
+        let (dir, state) = when_unlocked(|| NodeDir::open(&config.data_dir, &options)).await?;
         check_transport(config, &state, dir.has_key())?;
         keep_finished_move(config, security, state.known());
         advertise::detect(config, &state, dir.node(), late).await?;
