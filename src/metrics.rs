@@ -70,12 +70,16 @@ type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 /// Reads the [`WriteGauges`] on a scrape.
 type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 
-/// The metrics of one server.
+/// Returns the metrics that a scrape reports instead of its own, if there are any.
+type Successor = Arc<dyn Fn() -> Option<Arc<Metrics>> + Send + Sync>;
+
+/// The metrics of one server, or of one node.
 pub struct Metrics {
     /// Counters and histograms that are updated as events occur.
     #[doc(hidden)]
     pub counters: Arc<Counters>,
     catalogue: Arc<Catalogue>,
+    successor: Option<Successor>,
 }
 
 /// All metrics, in a form that can be added to any registry.
@@ -114,7 +118,12 @@ impl Metrics {
             source: Mutex::default(),
             writes: Mutex::default(),
         };
-        Arc::new(Metrics { counters, catalogue: Arc::new(catalogue) })
+        Arc::new(Metrics { counters, catalogue: Arc::new(catalogue), successor: None })
+    }
+
+    /// Returns a handle whose scrapes report the metrics that `current` returns at that time, or else these.
+    pub(crate) fn following(&self, current: impl Fn() -> Option<Arc<Metrics>> + Send + Sync + 'static) -> Arc<Metrics> {
+        Arc::new(Metrics { counters: self.counters.clone(), catalogue: self.catalogue.clone(), successor: Some(Arc::new(current)) })
     }
 
     /// Returns the counters of a gRPC method, which its handler should keep. Calls with the same names return the same counters.
@@ -160,7 +169,7 @@ impl Metrics {
 
     /// Adds these metrics to a host's own registry.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register_collector(Box::new(Shared(self.catalogue.clone())));
+        registry.register_collector(Box::new(Shared { catalogue: self.catalogue.clone(), successor: self.successor.clone() }));
     }
 
     /// All metrics, in the text format 0.0.4.
@@ -176,7 +185,10 @@ impl Metrics {
     }
 }
 
-struct Shared(Arc<Catalogue>);
+struct Shared {
+    catalogue: Arc<Catalogue>,
+    successor: Option<Successor>,
+}
 
 impl fmt::Debug for Shared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -186,7 +198,10 @@ impl fmt::Debug for Shared {
 
 impl Collector for Shared {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
-        let Catalogue { versions, counters, health_checks, client_requests, methods, source, writes } = &*self.0;
+        let current = self.successor.as_ref().and_then(|current| current());
+        let catalogue = current.as_ref().map_or(&self.catalogue, |current| &current.catalogue);
+        let Catalogue { versions, counters, health_checks, client_requests, methods, source, writes } = &**catalogue;
+
         let mut page = Page(encoder);
         page.info("quorate_build_info", "The running version of quorate", "version", env!("CARGO_PKG_VERSION"))?;
         server::encode_backups(&mut page, &counters.backups)?;
