@@ -46,12 +46,12 @@ pub(crate) mod transport;
 
 /// Flow control window for one response or watch, sized so that a large response does not wait for a round trip every 64 KiB. Beyond it the
 /// server waits, so each unread stream holds at most this much memory.
-const STREAM_WINDOW: u32 = 1 << 20;
+pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
 
 /// Flow control window for a whole connection. It equals a thousand stream windows, so that an unread watcher does not slow down other
 /// streams. With more than a thousand unread watchers, all streams would wait. hyper's adaptive windows do not help, because they give the
 /// stream and connection windows the same size.
-const CONNECTION_WINDOW: u32 = 1 << 30;
+pub(crate) const CONNECTION_WINDOW: u32 = 1 << 30;
 
 /// Creates channels to any number of members, all with the same settings. Clones share the certificates.
 ///

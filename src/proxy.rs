@@ -11,9 +11,10 @@
 //! | `renewals` | lease renewals, which are pipelined |
 //! | `watch` | watch streams, whose watches may be local or forwarded |
 //! | `standalone` | [`GrpcProxy`]: endpoints, listeners, registration |
+//! | `in_process` | a channel without a socket, for the host of a node |
 //!
 //! # Invariants
-//! - The proxy never uses its own credentials on behalf of a caller.
+//! - The proxy never uses its own credentials on behalf of a caller in another process.
 //! - Web pages are refused unless their origin is named, because the store may admit the proxy by its certificate or its address.
 //! - No write is executed twice: if the outcome of a write is unknown, the call fails, as it would on a member.
 //! - A read sees every change that the proxy has acknowledged, whichever call made it, unless the store has become unreachable since.
@@ -36,6 +37,7 @@ use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::status::StatusSource;
 
+pub(crate) mod in_process;
 mod renewals;
 mod services;
 mod standalone;
@@ -51,7 +53,8 @@ pub(crate) struct Proxy {
     mirror: Option<Mirror>,
     /// If set, MemberList returns these proxies instead of the cluster's members.
     proxies: Option<Proxies>,
-    has_namespace: bool,
+    /// Whether all callers are in this process. Calls without a token then use the credentials of `client`.
+    is_for_host: bool,
     orders_reads: bool,
     /// The revision of the last change through this proxy. A mirror or a server that is behind it does not answer reads.
     written: AtomicI64,
@@ -63,10 +66,10 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Creates a proxy that forwards through `client`. The defaults assume that `client` has no namespace.
+    /// Creates a proxy that forwards through `client`.
     pub fn new(client: Client, mirror: Option<Mirror>) -> Proxy {
         let (written, shown, stop) = Default::default();
-        Proxy { client, mirror, proxies: None, has_namespace: false, orders_reads: false, written, shown, node_pages: None, stop }
+        Proxy { client, mirror, proxies: None, is_for_host: false, orders_reads: false, written, shown, node_pages: None, stop }
     }
 
     /// Adds a node's own paths and its status page.
@@ -75,6 +78,9 @@ impl Proxy {
     }
 
     fn client_for(&self, credentials: &Credentials) -> Client {
+        if self.is_for_host && credentials.token.is_none() {
+            return self.client.clone();
+        }
         self.client.on_behalf_of(credentials.token.clone())
     }
 

@@ -476,7 +476,6 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
 }
 
 /// Returns a function that serves gRPC over an in-process pipe until the other end is dropped. Dropping its future closes the connection.
-#[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
 pub(crate) fn pipe_server(router: Arc<Router>) -> PipeServer {
     Box::new(move |pipe, limits| {
         let app = App { grpc: Some(router.clone()), http: None, ..App::default() };

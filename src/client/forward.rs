@@ -1,7 +1,8 @@
 //! The client of a [proxy](crate::proxy). It makes calls on behalf of the proxy's callers, and serves them from a mirror where allowed.
 //!
 //! # Invariants
-//! - A forwarded call carries only its caller's token. Neither the proxy's own login nor the name in its certificate applies.
+//! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in its
+//!   certificate applies.
 
 use std::sync::Arc;
 
@@ -44,7 +45,7 @@ impl Client {
         if method.kind.needs_leader {
             self.check_writable().await?;
         }
-        self.remote_backend()?.unary(method, request).await
+        self.remote_backend()?.relaying().unary(method, request).await
     }
 
     /// Forwards a call with one request and a stream of responses.
@@ -54,12 +55,16 @@ impl Client {
         request: RawMessage,
         metadata: &MetadataMap,
     ) -> Result<BoxStream<'static, Result<RawMessage>>> {
-        self.remote_backend()?.stream(method, request, metadata).await
+        self.remote_backend()?.relaying().stream(method, request, metadata).await
     }
 
     /// Forwards one message of a LeaseKeepAlive stream.
     pub(crate) async fn forward_renewal(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
         self.remote_backend()?.keep_alive(request.id).await
+    }
+
+    pub(crate) fn has_namespace(&self) -> bool {
+        self.namespace.is_some()
     }
 
     /// Whether the store is known to be unreachable.

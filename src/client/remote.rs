@@ -88,6 +88,8 @@ pub(super) struct RemoteBackend {
     pub timers: Timers,
     /// Set if the calls are made for a proxy's caller.
     forwarded: Option<Forwarded>,
+    /// Whether the server's errors are passed on to another etcd client.
+    is_relaying: bool,
 }
 
 struct SharedRemote {
@@ -139,7 +141,7 @@ impl RemoteBackend {
         let runtime =
             Handle::try_current().map_err(|err| Error::Config(format!("a remote client has to be created on a tokio runtime: {err}")))?;
         let shared = SharedRemote::new(Connections::new(endpoints.0?, &options)?, options, false);
-        let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown), forwarded: None };
+        let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown), forwarded: None, is_relaying: false };
         if remote.shared.options.follow_members {
             let update = update_endpoints(Arc::downgrade(&remote.shared), remote.timers.clone());
             *lock(&remote.shared.endpoint_updater) = Some(Task::spawn(remote.timers.runtime(), update));
@@ -171,7 +173,12 @@ impl RemoteBackend {
     /// A backend with the same connections, whose calls carry only this token.
     pub fn on_behalf_of(&self, token: Option<HeaderValue>) -> RemoteBackend {
         let forwarded = Forwarded { token, hides_certificate: self.shared.options.may_have_named_certificate() };
-        RemoteBackend { forwarded: Some(forwarded), ..self.clone() }
+        RemoteBackend { forwarded: Some(forwarded), ..self.clone().relaying() }
+    }
+
+    /// This backend, for calls whose errors go to another etcd client: see [`classify_forwarded`].
+    pub fn relaying(self) -> RemoteBackend {
+        RemoteBackend { is_relaying: true, ..self }
     }
 
     /// The current connection, or a new one.
@@ -204,7 +211,7 @@ impl RemoteBackend {
     }
 
     fn classifier(&self) -> fn(&Status) -> CallFailure {
-        if self.forwarded.is_some() { classify_forwarded } else { classify }
+        if self.is_relaying { classify_forwarded } else { classify }
     }
 
     /// Makes a call, and retries it according to the rules in the module docs.
@@ -513,7 +520,7 @@ async fn update_endpoints(shared: Weak<SharedRemote>, timers: Timers) {
     loop {
         let pause = {
             let Some(shared) = shared.upgrade() else { return };
-            let remote = RemoteBackend { shared, timers: timers.clone(), forwarded: None };
+            let remote = RemoteBackend { shared, timers: timers.clone(), forwarded: None, is_relaying: false };
             match remote.member_list().await {
                 Ok(members) => {
                     // Learners serve few requests, and a member that was not started yet has no client URLs.

@@ -16,9 +16,11 @@ use super::membership::{HostChange, MembershipChange};
 use super::probe::Peer;
 use crate::backup::{self, BackupInfo};
 use crate::client::{Client, Mirror};
+use crate::config::Config;
 use crate::embed::cluster::refusal::not_embedded;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
+use crate::proxy;
 use crate::util::sync::lock;
 
 /// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits
@@ -30,6 +32,8 @@ pub struct Node {
     running: RunningNode,
     control: Arc<Control>,
     drain_timeout: Duration,
+    /// The limits of a [channel](Self::channel).
+    server_config: Box<Config>,
     thread: Mutex<Option<JoinHandle<()>>>,
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
 }
@@ -85,6 +89,7 @@ impl Node {
         let (finished, done) = oneshot::channel();
         let shared = control.clone();
         let drain_timeout = config.promotion_limit();
+        let server_config = Box::new(config.member());
         let thread = std::thread::Builder::new().name(format!("quorate-embed-{}", config.hostname)).spawn(move || {
             let mut started = Some(started);
             let threads = BLOCKING_THREADS + backups::THREADS;
@@ -114,7 +119,7 @@ impl Node {
             }
         };
         let _ = guard.disarm();
-        Ok(Node { running, control, drain_timeout, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
+        Ok(Node { running, control, drain_timeout, server_config, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
     /// The role of this node. It changes only if the node is [supervised](Self::supervise).
@@ -136,6 +141,16 @@ impl Node {
     /// external etcd.
     pub fn client(&self) -> &Client {
         &self.running.client
+    }
+
+    /// Opens a gRPC channel that serves the etcd API through this node's [`client`](Self::client), for the crate `etcd-client` or for
+    /// tonic's generated clients. `docs/client.md` has a recipe.
+    ///
+    /// The channel has no socket, so no other process can reach it, and it needs no certificates. It has the client's namespace and
+    /// credentials, and its watches continue through changes of role and failures of servers. Its calls fail once the node has stopped.
+    pub fn channel(&self) -> tonic::transport::Channel {
+        let _entered = self.running.runtime.enter();
+        proxy::in_process::channel(self.client().clone(), &self.server_config)
     }
 
     /// The local copy of the prefixes in `KV_MIRROR`, if that is set. It can be read while the store is unreachable, even right after a

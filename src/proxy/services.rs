@@ -228,7 +228,7 @@ impl Proxy {
     async fn range_stream(&self, client: Client, request: RangeRequest) -> Result<Responses<RawMessage>> {
         let is_mirrored = request.serializable && self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request));
         let may_lag = request.serializable && self.written.load(Ordering::Relaxed) > 0;
-        if !(is_mirrored || may_lag || self.has_namespace || self.orders_reads || client.is_store_lost()) {
+        if !(is_mirrored || may_lag || client.has_namespace() || self.orders_reads || client.is_store_lost()) {
             let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
             return client.forward_stream(method, RawMessage::of(&request), &MetadataMap::new()).await;
         }
@@ -237,7 +237,7 @@ impl Proxy {
     }
 
     async fn time_to_live(&self, client: Client, request: LeaseTimeToLiveRequest) -> Result<RawMessage> {
-        if !self.has_namespace || !request.keys {
+        if !client.has_namespace() || !request.keys {
             return client.forward(methods::LEASE_TIME_TO_LIVE, RawMessage::of(&request)).await;
         }
         let lease = client.lease_time_to_live(request.id).await?;

@@ -67,9 +67,8 @@ impl GrpcProxy {
 
         let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
         let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
-        let has_namespace = !config.namespace.is_empty();
         let orders_reads = config.serializable_ordering;
-        let proxy = Proxy { proxies, has_namespace, orders_reads, ..Proxy::new(client, mirror) };
+        let proxy = Proxy { proxies, orders_reads, ..Proxy::new(client, mirror) };
         let ports = proxy.serve(&config.server, listeners, monitoring)?;
         tracing::info!(address = ?addrs, "started gRPC proxy");
         Ok(GrpcProxy { ports, addrs, saver, registration })

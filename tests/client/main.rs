@@ -8,6 +8,7 @@ mod admin;
 mod audit;
 mod builders;
 mod changes;
+mod channels;
 mod conformance;
 mod endpoint;
 mod entrances;

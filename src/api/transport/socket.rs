@@ -48,7 +48,6 @@ pub(super) enum SocketStream {
     Unix(UnixStream),
     Tls(ServerStream),
     /// One end of a pipe within the process.
-    #[cfg_attr(not(feature = "gateway"), allow(dead_code, reason = "for the gateway"))]
     Pipe(DuplexStream),
 }
 

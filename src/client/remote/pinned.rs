@@ -19,7 +19,7 @@ impl RemoteBackend {
     pub(in crate::client) async fn pinned(&self, url: Url) -> Result<RemoteBackend> {
         let SharedRemote { connections, options, .. } = &*self.shared;
         let shared = SharedRemote::new(connections.to_one(url, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), true);
-        let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None };
+        let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None, is_relaying: false };
         let connection = pinned.connection().await?;
         pinned.authenticate(&connection, options.request_timeout).await??;
         Ok(pinned)
