@@ -3,8 +3,7 @@
 //! # Invariants
 //! - Create requests are answered in order, because clients rely on the order to match responses to requests. They are forwarded
 //!   concurrently; any other request waits for the creations before it.
-//! - A progress response for the stream is sent after all events up to its revision, and before any later event. Clients resume from that
-//!   revision.
+//! - A [progress] response for the stream is sent after all events up to its revision, and before any later event.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -16,6 +15,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, AbortHandle, BoxStream, FuturesOrdered, SelectAll};
 use prost::Message;
+use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Proxy;
@@ -31,6 +31,10 @@ use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 use crate::util::sync::lock;
+
+mod progress;
+
+use progress::{Answer, StreamProgress};
 
 /// Maximum watches per stream, as many as a member allows. Further ones are refused.
 const WATCHES_MAX: usize = 1_000_000;
@@ -54,9 +58,22 @@ impl Watch for WatchService {
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
         let client = self.0.client_for(&request.extensions().get::<Credentials>().cloned().unwrap_or_default());
         let requires_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
-        let takes_single_progress = request.metadata().contains_key(REPORT_REWINDS);
-        let requests = Some(request.into_inner());
-        let stream = WatchStream { requires_leader, takes_single_progress, requests, ..WatchStream::new(self.0.clone(), client) };
+        let progress = StreamProgress::new(request.metadata().contains_key(REPORT_REWINDS));
+        let stream = WatchStream {
+            proxy: self.0.clone(),
+            client,
+            requires_leader,
+            requests: Some(request.into_inner()),
+            creations: FuturesOrdered::new(),
+            held: None,
+            messages: SelectAll::new(),
+            states: BTreeMap::new(),
+            next_id: 0,
+            responses: VecDeque::new(),
+            progress,
+            retry_at: None,
+            notify_at: Instant::now() + PROGRESS_INTERVAL,
+        };
         Ok(Response::new(stream::try_unfold(stream, |mut stream| async { stream.next().await.map(|next| Some((next, stream))) }).boxed()))
     }
 }
@@ -67,17 +84,6 @@ struct WatchState {
     watcher: Arc<Mutex<Watcher>>,
     abort: AbortHandle,
     is_local: bool,
-    /// All events up to this revision were sent.
-    position: i64,
-    progress: Progress,
-}
-
-/// A watch's part in answering a progress request of the stream.
-#[derive(Clone, Copy, PartialEq)]
-enum Progress {
-    NotRequested,
-    Owed,
-    Reported,
 }
 
 /// The result of creating a watch: the watcher, the revision for the response, and whether the watch is local.
@@ -87,8 +93,6 @@ struct WatchStream {
     proxy: Arc<Proxy>,
     client: Client,
     requires_leader: bool,
-    /// Whether the caller is this crate's client, which accepts a progress response for each watch in place of one for the stream.
-    takes_single_progress: bool,
     /// `None` once the caller has closed its side.
     requests: Option<Streaming<WatchRequest>>,
     creations: FuturesOrdered<BoxFuture<'static, (WatchCreateRequest, Created)>>,
@@ -97,36 +101,17 @@ struct WatchStream {
     /// The messages of all watches, each with its watch's id.
     messages: SelectAll<BoxStream<'static, (i64, Result<WatchMessage>)>>,
     states: BTreeMap<i64, WatchState>,
-    /// The number of watches that owe their progress.
-    owing: usize,
     next_id: i64,
     /// Responses waiting to be sent. They all result from a single client request or watcher message.
     responses: VecDeque<WatchResponse>,
-    /// The highest revision of any event that was sent.
-    delivered: i64,
-    progress_at: tokio::time::Instant,
+    progress: StreamProgress,
+    /// When the watches that owe their progress are asked again.
+    retry_at: Option<Instant>,
+    /// When the local watches send their next periodic notification.
+    notify_at: Instant,
 }
 
 impl WatchStream {
-    fn new(proxy: Arc<Proxy>, client: Client) -> WatchStream {
-        WatchStream {
-            proxy,
-            client,
-            requires_leader: false,
-            takes_single_progress: false,
-            requests: None,
-            creations: FuturesOrdered::new(),
-            held: None,
-            messages: SelectAll::new(),
-            states: BTreeMap::new(),
-            owing: 0,
-            next_id: 0,
-            responses: VecDeque::new(),
-            delivered: 0,
-            progress_at: tokio::time::Instant::now() + PROGRESS_INTERVAL,
-        }
-    }
-
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             if self.requires_leader && self.client.is_store_lost() {
@@ -151,9 +136,10 @@ impl WatchStream {
                 },
                 Some((request, created)) = self.creations.next() => self.finish_creation(request, created)?,
                 Some((id, message)) = self.messages.next() => self.take_message(id, message)?,
-                () = tokio::time::sleep_until(self.progress_at) => {
-                    self.progress_at = tokio::time::Instant::now() + PROGRESS_INTERVAL;
-                    self.request_progress(|state| state.is_local && state.request.progress_notify);
+                () = sleep_until(self.retry_at.unwrap_or(self.notify_at)), if self.retry_at.is_some() => self.request_owed_progress(),
+                () = sleep_until(self.notify_at) => {
+                    self.notify_at = Instant::now() + PROGRESS_INTERVAL;
+                    self.request_progress(|_, state| state.is_local && state.request.progress_notify);
                 }
                 () = tokio::time::sleep(LEADER_CHECK_INTERVAL), if self.requires_leader => {}
             }
@@ -166,7 +152,7 @@ impl WatchStream {
 
     /// The header revision for responses that are not tied to a specific revision.
     fn revision(&self) -> i64 {
-        self.delivered.max(self.client.revision())
+        self.progress.sent().max(self.client.revision())
     }
 
     fn take_request(&mut self, request: RequestUnion) {
@@ -181,18 +167,21 @@ impl WatchStream {
             }
             RequestUnion::CancelRequest(_) => {}
             RequestUnion::ProgressRequest(_) => {
-                // A repeated request must not start over, or a caller that repeats quickly would never get a response.
-                if self.owing == 0 {
-                    self.states.values_mut().for_each(|state| state.progress = Progress::Owed);
-                    self.owing = self.states.len();
-                }
-                self.request_progress(|state| state.progress == Progress::Owed);
+                self.progress.request();
+                self.request_owed_progress();
             }
         }
     }
 
-    fn request_progress(&self, is_wanted: impl Fn(&WatchState) -> bool) {
-        self.states.values().filter(|state| is_wanted(state)).for_each(|state| lock(&state.watcher).request_progress());
+    fn request_owed_progress(&mut self) {
+        self.request_progress(|id, _| self.progress.is_owed(id));
+        self.retry_at = self.progress.next_retry().map(|delay| Instant::now() + delay);
+    }
+
+    fn request_progress(&self, is_wanted: impl Fn(i64, &WatchState) -> bool) {
+        for (_, state) in self.states.iter().filter(|(id, state)| is_wanted(**id, state)) {
+            lock(&state.watcher).request_progress();
+        }
     }
 
     fn refuse(&mut self, cancel_reason: String) {
@@ -221,12 +210,13 @@ impl WatchStream {
             id = (self.next_id..).find(|id| !self.states.contains_key(id)).unwrap_or_default();
             self.next_id = id + 1;
         }
-        let position = if request.start_revision == 0 { revision } else { request.start_revision - 1 };
+
+        self.progress.add(id, if request.start_revision == 0 { revision + 1 } else { request.start_revision.max(1) });
         let watcher = Arc::new(Mutex::new(watcher));
         let polled = watcher.clone();
         let (messages, abort) = stream::abortable(stream::poll_fn(move |cx| lock(&polled).poll_next_unpin(cx)));
         self.messages.push(messages.map(move |message| (id, message)).boxed());
-        self.states.insert(id, WatchState { request, watcher, abort, is_local, position, progress: Progress::NotRequested });
+        self.states.insert(id, WatchState { request, watcher, abort, is_local });
         self.responses.push_back(WatchResponse { created: true, ..self.response(id, revision) });
         Ok(())
     }
@@ -235,32 +225,30 @@ impl WatchStream {
     fn end(&mut self, last: WatchResponse) {
         let Some(state) = self.states.remove(&last.watch_id) else { return };
         state.abort.abort();
+        let answer = self.progress.remove(last.watch_id);
         self.responses.push_back(last);
-        if state.progress == Progress::Owed {
-            self.settle_progress();
-        }
+        self.send_progress(answer);
     }
 
     fn take_message(&mut self, id: i64, message: Result<WatchMessage>) -> Result<(), Status> {
         let canceled = WatchResponse { canceled: true, ..self.response(id, self.revision()) };
-        let Some(state) = self.states.get_mut(&id) else { return Ok(()) };
-        state.position = state.position.max(message.as_ref().map_or(0, WatchMessage::revision));
-        let position = state.position;
-        let is_fragmented = state.request.fragment;
+        let Some(state) = self.states.get(&id) else { return Ok(()) };
+        let WatchCreateRequest { fragment, progress_notify, .. } = state.request;
+        let revision = message.as_ref().map_or(0, WatchMessage::revision);
+
         match message {
             Ok(WatchMessage::Events(events)) => {
-                self.delivered = self.delivered.max(position);
-                self.send_events(self.response(id, position), events, is_fragmented);
+                self.progress.record_events(id, revision);
+                self.send_events(self.response(id, revision), events, fragment);
             }
-            Ok(WatchMessage::Progress { .. }) if state.progress == Progress::Owed => {
-                state.progress = Progress::Reported;
-                self.settle_progress();
+            Ok(WatchMessage::Progress { .. }) => {
+                let answer = self.progress.record_progress(id, revision, progress_notify);
+                self.send_progress(answer);
             }
-            Ok(WatchMessage::Progress { revision }) if state.request.progress_notify && revision == position => {
-                self.responses.push_back(self.response(id, position));
+            Ok(WatchMessage::Compacted { .. }) => {
+                self.progress.record_compaction(id, revision);
+                self.end(WatchResponse { compact_revision: revision, ..canceled });
             }
-            Ok(WatchMessage::Progress { .. }) => {}
-            Ok(WatchMessage::Compacted { revision }) => self.end(WatchResponse { compact_revision: revision, ..canceled }),
             // The token was rejected when the watch was recreated after a failover. Close the stream, so that the caller opens a new stream
             // with a new token.
             Err(err @ Error::Apply(ApplyError::InvalidAuthToken | ApplyError::AuthOldRevision | ApplyError::UserEmpty)) => {
@@ -271,22 +259,15 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Counts a watch that no longer owes its progress, and answers the progress request after the last.
-    fn settle_progress(&mut self) {
-        self.owing -= 1;
-        if self.owing > 0 {
-            return;
-        }
-        match self.states.values().map(|state| state.position).min() {
-            Some(revision) if revision >= self.delivered => self.responses.push_back(self.response(NO_WATCH, revision)),
-            // The watches of a busy stream are rarely in sync.
-            _ if self.takes_single_progress => {
-                let reported = self.states.iter().filter(|(_, state)| state.progress == Progress::Reported);
-                let responses: Vec<_> = reported.map(|(id, state)| self.response(*id, state.position)).collect();
-                self.responses.extend(responses);
+    fn send_progress(&mut self, answer: Option<Answer>) {
+        match answer {
+            Some(Answer::Stream(revision)) => self.responses.push_back(self.response(NO_WATCH, revision)),
+            Some(Answer::Separate(positions)) => {
+                for (id, revision) in positions {
+                    self.responses.push_back(self.response(id, revision));
+                }
             }
-            // As in etcd, the request goes unanswered if the stream's watches are not in sync.
-            _ => {}
+            None => {}
         }
     }
 
@@ -329,51 +310,5 @@ fn cancel_reason(err: Error) -> Result<String, Status> {
         Error::Apply(ApplyError::Compacted) => Ok(ApplyError::Compacted.to_string()),
         Error::Apply(err) => Ok(err.as_status_text()),
         err => Ok(err.to_string()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::client::RemoteOptions;
-    use crate::config::Url;
-
-    /// A stream whose watches 1 to 3 are at revision 7, and have been asked for their progress.
-    fn stream_in_progress() -> WatchStream {
-        let client = Client::remote(Vec::<Url>::new(), RemoteOptions::default()).unwrap();
-        let mut stream = WatchStream::new(Arc::new(Proxy::new(client.clone(), None)), client.clone());
-        for watch_id in 1..=3 {
-            let request = WatchCreateRequest { watch_id, ..WatchCreateRequest::key("a") };
-            stream.finish_creation(request.clone(), Ok((client.watch(request).unwrap(), 7, false))).unwrap();
-        }
-        stream.responses.clear();
-        stream.take_request(RequestUnion::ProgressRequest(Default::default()));
-        stream
-    }
-
-    fn ids(stream: &WatchStream) -> Vec<i64> {
-        stream.responses.iter().map(|response| response.watch_id).collect()
-    }
-
-    #[tokio::test]
-    async fn progress_is_answered_when_last_owing_watch_ends() {
-        let mut stream = stream_in_progress();
-        stream.take_message(3, Ok(WatchMessage::Progress { revision: 7 })).unwrap();
-        stream.take_request(RequestUnion::ProgressRequest(Default::default()));
-        for watch_id in 1..=3 {
-            stream.end(WatchResponse { watch_id, canceled: true, ..WatchResponse::default() });
-        }
-        assert_eq!(ids(&stream), [1, 2, NO_WATCH, 3]);
-    }
-
-    #[tokio::test]
-    async fn watches_out_of_sync_report_separately_only_to_own_clients() {
-        for (takes_single_progress, expected) in [(false, vec![]), (true, vec![1, 2, 3])] {
-            let mut stream = WatchStream { takes_single_progress, delivered: 9, ..stream_in_progress() };
-            for id in 1..=3 {
-                stream.take_message(id, Ok(WatchMessage::Progress { revision: 6 + id })).unwrap();
-            }
-            assert_eq!(ids(&stream), expected);
-        }
     }
 }

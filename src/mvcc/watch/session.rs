@@ -186,6 +186,8 @@ impl Session {
         self.refresh();
         match self.add(request) {
             Ok((watch_id, revision)) => {
+                // A pending progress response now follows this confirmation, so it must not lie before the new watch's start.
+                self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
                 self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
                 self.queue.waker.wake();
             }
