@@ -126,7 +126,7 @@ struct LocalCopy {
     access: PublicAccess,
     /// Cancelled when the replica stops receiving changes.
     retired: CancellationToken,
-    /// Cancelled before `retired` if the watch of the store could not continue.
+    /// Cancelled before `retired` if the store was restored, so that the replica's history is no longer the store's.
     invalidated: CancellationToken,
 }
 

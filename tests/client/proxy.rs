@@ -231,6 +231,26 @@ async fn restore_reaches_the_proxys_watchers() {
     while !matches!(within(updates.next()).await.unwrap(), ListUpdate::Snapshot(listing) if listing.kvs.is_empty()) {}
 }
 
+/// The watch has seen no event, so only the mirror can tell that the history differs.
+#[tokio::test]
+async fn restore_ends_an_idle_watch_of_the_mirror() {
+    let server = TestServer::start().await.unwrap();
+    for _ in 0..5 {
+        put(server.client(), "b", "").await;
+    }
+    let longer_history = server.checkpoint().await.unwrap();
+    server.reset().await.unwrap();
+    put(server.client(), "a/lost", "").await;
+    let running = start(&server, &["--mirror=a/"]).await;
+    until_local(&server, &running, "").await;
+    let mut stream = WatchStream::open(&running).await;
+    stream.send(RequestUnion::CreateRequest(WatchCreateRequest::prefix("a/")));
+    assert!(stream.next().await.created);
+
+    server.restore(&longer_history).await.unwrap();
+    assert_eq!(stream.next().await.compact_revision, 6);
+}
+
 #[tokio::test]
 async fn watches_on_one_stream_are_independent_through_a_proxy() {
     let server = TestServer::start().await.unwrap();

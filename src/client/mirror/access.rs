@@ -143,7 +143,9 @@ impl LocalCopy {
         let is_refused = async {
             if shared.checks_access && self.access.is_due(changed) {
                 shared.check_requested.notify_one();
-                while self.access.is_due(changed) && !self.retired.is_cancelled() && updated.changed().await.is_ok() {}
+                // Only the current copy is checked.
+                let is_current = || shared.copy().is_some_and(|current| std::ptr::eq(&*current, self));
+                while self.access.is_due(changed) && is_current() && updated.changed().await.is_ok() {}
             }
             // The copy may still have history that the store has compacted, so ask the store about a past revision.
             (1..self.replica.store().revision()).contains(&past) && read_anonymously(shared, past).await.is_err_and(|err| is_lasting(&err))

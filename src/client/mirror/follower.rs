@@ -29,7 +29,7 @@ use super::access::keep_checked;
 use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
 use crate::client::resume::SeenHistory;
 use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::member::Member;
 use crate::mvcc::replica::{Replica, ReplicaLoader, size_of_pair};
 use crate::proto::KeyValue;
@@ -163,9 +163,27 @@ async fn confirm(shared: &Shared, source: &Source, pause: Duration) -> Result<Op
     shared.client.sleep(pause).await?;
     let began = SystemTime::now();
     let before = source.store_revision().max(shared.revision_of(&read(&shared.source)));
-    let key = shared.prefixes.first().map(first_key).unwrap_or_default();
-    let revision = revision_of(&shared.client.range(RangeRequest::key(key).with_count_only(true)).await?.header);
+    let revision = probe(shared, 0).await?;
     Ok((revision >= before).then_some((began, revision)))
+}
+
+/// Whether the store has compacted this revision. Waits until the store answers.
+async fn is_compacted(shared: &Shared, revision: i64) -> Result<bool> {
+    let mut backoff = RETRY_BACKOFF;
+    loop {
+        match probe(shared, revision).await {
+            Err(err) if err.is_transient() => shared.set_error(Some(err)),
+            outcome => return Ok(outcome.is_err_and(|err| err.kind() == ErrorKind::Compacted)),
+        }
+        shared.client.sleep(backoff.next_jittered()).await?;
+    }
+}
+
+/// Makes a linearizable read at a revision (0: the newest), and returns the store's revision.
+async fn probe(shared: &Shared, revision: i64) -> Result<i64> {
+    let key = shared.prefixes.first().map(first_key).unwrap_or_default();
+    let response = shared.client.range(RangeRequest::key(key).with_count_only(true).with_revision(revision)).await?;
+    Ok(revision_of(&response.header))
 }
 
 struct PrefixWatch {
@@ -197,7 +215,7 @@ impl Follower<'_> {
         let mut confirming = pin!(confirm(shared, &source, Duration::ZERO));
         let mut retry_backoff = PROGRESS_BACKOFF;
         let mut retry_at = None;
-        loop {
+        let is_restored = loop {
             self.apply()?;
             if !self.request_progress() {
                 (retry_backoff, retry_at) = (PROGRESS_BACKOFF, None);
@@ -206,7 +224,8 @@ impl Follower<'_> {
             }
             tokio::select! {
                 (index, message) = next_message(&mut self.watches) => if !self.receive(index, message.transpose()?) {
-                    break;
+                    // A watch ends in the same way after a compaction and after a restore.
+                    break !is_compacted(shared, self.watches[index].position + 1).await?;
                 },
                 () = shared.refresh.notified() => self.watches.iter_mut().for_each(|watch| watch.watcher.request_progress()),
                 slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
@@ -221,7 +240,7 @@ impl Follower<'_> {
                             if matches!(source, Source::Member(_)) {
                                 shared.install(source.clone(), true);
                             }
-                            break;
+                            break true;
                         }
                         // Keep the older confirmation: it is reached first, so even a lagging mirror gets confirmed.
                         Ok(confirmation) => self.confirmation = self.confirmation.or(confirmation),
@@ -231,9 +250,13 @@ impl Follower<'_> {
                     confirming.set(confirm(shared, &source, CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot()));
                 }
             }
-        }
-        if let Source::Copy(copy) = &source {
-            copy.invalidated.cancel();
+        };
+
+        // After a mere compaction the copy's history is still valid, and the store may well have the revisions that its watches need next.
+        match &source {
+            Source::Copy(copy) if is_restored => copy.invalidated.cancel(),
+            Source::Copy(copy) => copy.retired.cancel(),
+            Source::Member(_) | Source::Loading | Source::TooLarge => {}
         }
         tracing::info!("the store was compacted or restored: fetching the mirror's keys again");
         Ok(())

@@ -1,7 +1,7 @@
 //! A proxy's watch that is served from its mirror.
 //!
 //! The watch is forwarded to the store if the mirror's history no longer has the next revision, if the mirror switches to a new copy, or if
-//! the caller [may not see](super::access) an event.
+//! the caller [may not see](super::access) an event. The mirror itself ends a watch as compacted only after a restore.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::client::resume::{Cursor, SeenHistory};
 use crate::client::watch::CachedWatch;
 use crate::client::{Client, WatchMessage, Watcher, first_key};
 use crate::error::Result;
-use crate::mvcc::watch::Session;
+use crate::mvcc::watch::{Session, WatchAnswer};
 use crate::proto::etcdserverpb::WatchCreateRequest;
 
 struct CopyWatch {
@@ -24,6 +24,8 @@ struct CopyWatch {
     session: Session,
     /// A message that is held back until access has been checked.
     held: Option<WatchMessage>,
+    /// Whether the copy was retired, and has been asked for its final progress.
+    is_draining: bool,
 }
 
 impl Mirror {
@@ -33,7 +35,7 @@ impl Mirror {
         let copy = self.shared.copy().filter(|_| self.covers(&first_key(&request.key), &request.range_end))?;
         // A listing contains no deletions, so a watch cannot start at the listing's own revision.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
-        if !has_history || copy.invalidated.is_cancelled() {
+        if !has_history || copy.invalidated.is_cancelled() || copy.retired.is_cancelled() {
             return None;
         }
         // Reads see this revision too, so a caller that watches and then lists misses nothing.
@@ -43,20 +45,32 @@ impl Mirror {
         let mut session = copy.replica.watch();
         session.create(&cursor.request);
         confirm_creation(&mut session).ok()?;
-        let watch = Box::new(CopyWatch { mirror: self.clone(), client: client.clone(), copy, session, held: None });
+        let watch = Box::new(CopyWatch { mirror: self.clone(), client: client.clone(), copy, session, held: None, is_draining: false });
         Some((Watcher::cached(client.backend.clone(), client.namespace.clone(), cursor, watch, public), public))
     }
 }
 
 impl CopyWatch {
+    /// The next response of the copy; `None` once it is retired.
+    async fn next_answer(&mut self) -> Result<Option<WatchAnswer>> {
+        loop {
+            tokio::select! {
+                biased;
+                answer = poll_fn(|cx| self.session.poll_next(cx)) => return answer.map(Some),
+                () = self.copy.retired.cancelled() => {}
+            }
+            if std::mem::replace(&mut self.is_draining, true) || self.copy.invalidated.is_cancelled() {
+                return Ok(None);
+            }
+            // The watch must continue after the copy's last revision. Its own last event may have been compacted long ago.
+            self.session.progress();
+        }
+    }
+
     /// The next message; `None` if the copy cannot provide it.
     async fn next_public(&mut self) -> Result<Option<WatchMessage>> {
         if self.held.is_none() {
-            let answer = tokio::select! {
-                biased;
-                answer = poll_fn(|cx| self.session.poll_next(cx)) => Some(answer?),
-                () = self.copy.retired.cancelled() => None,
-            };
+            let answer = self.next_answer().await?;
             self.held = answer.filter(|answer| !answer.canceled).map(|answer| message_of(answer, self.session.store())).transpose()?;
         }
         let Some(events @ WatchMessage::Events(_)) = &self.held else { return Ok(self.held.take()) };
