@@ -22,6 +22,7 @@ mod restarts;
 mod restores;
 mod runtimes;
 mod security;
+mod streams;
 mod tenures;
 mod transactions;
 mod watches;

@@ -32,7 +32,7 @@ struct Running {
 }
 
 /// Parses the arguments after `grpc-proxy`.
-fn parse(args: &[&str]) -> quorate::Result<quorate::proxy::ProxyConfig> {
+pub fn parse(args: &[&str]) -> quorate::Result<quorate::proxy::ProxyConfig> {
     let invocation = parse_invocation(["grpc-proxy"].iter().chain(args).map(Into::into), [], |_| unreachable!())?;
     let Invocation::Proxy(command) = invocation else { panic!("{args:?} starts no proxy") };
     Ok(command.config)

@@ -498,13 +498,15 @@ fn watched(rng: &mut StdRng, scope: Scope) -> (Log, Vec<Told>) {
 #[test]
 #[ignore = "slow"]
 fn corrupted_watch_histories_are_rejected() {
-    const CORRUPTIONS: [&str; 10] = [
+    const CORRUPTIONS: [&str; 12] = [
         "lost response",
         "duplicate response",
         "reordered responses",
         "lost event",
         "split revision",
         "early bookmark",
+        "late bookmark",
+        "invented compaction",
         "wrong value",
         "wrong version",
         "wrong create revision",
@@ -534,6 +536,8 @@ fn corrupted_watch_histories_are_rejected() {
                     corrupted[at] = Told::Events(header, events[..cut].to_vec());
                     corrupted.insert(at + 1, Told::Events(header, events[cut..].to_vec()));
                 }
+                "late bookmark" => corrupted.insert(at + 1, Told::Progress(events[0].revision - 1)),
+                "invented compaction" => corrupted[at] = Told::Compacted(log.end + 1),
                 "early bookmark" => corrupted.insert(at, Told::Progress(events[0].revision)),
                 _ => {
                     match name {
@@ -554,4 +558,13 @@ fn corrupted_watch_histories_are_rejected() {
         }
     }
     assert!(tried.len() == CORRUPTIONS.len() && tried.values().all(|times| *times > 300), "{tried:?}");
+}
+
+#[test]
+fn compaction_must_have_removed_a_revision_that_the_watch_needs() {
+    let (log, _) = watched(&mut StdRng::seed_from_u64(1), Scope::All);
+    for (claimed, is_true) in [(6, false), (7, true), (8, false)] {
+        let violations = watch::check_with_compactions(&[Told::Opened(6), Told::Compacted(claimed)], &log, 6, Scope::All, &[6, 7].into());
+        assert_eq!(violations.is_empty(), is_true, "{claimed}: {violations:?}");
+    }
 }

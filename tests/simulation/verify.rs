@@ -257,6 +257,7 @@ async fn gather_from(record: &Record, expected: &[usize], violations: &mut Vec<S
 fn upto(told: Vec<Told>, end: i64) -> Vec<Told> {
     let within = told.into_iter().filter_map(|one| match one {
         Told::Progress(revision) => Some(Told::Progress(revision.min(end))),
+        Told::Compacted(_) => Some(one),
         Told::Opened(next) => Some(Told::Opened(next.min(end + 1))),
         Told::Events(header, mut events) => {
             events.retain(|event| event.revision <= end);

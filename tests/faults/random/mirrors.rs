@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use harness::checkers::history::{Item, Key};
 use harness::checkers::log::{self, Log};
+use harness::checkers::requests::item_of;
 use quorate::Client;
 use quorate::client::{Mirror, RemoteOptions};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::random::TIMEOUT;
-use crate::random::wire::item_of;
 
 /// The mirrors alternate between these prefix sets. A mirror of several prefixes has to merge several watches.
 const PREFIXES: [&[&str]; 2] = [&[""], &["a", "c", "lease/"]];

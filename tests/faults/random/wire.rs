@@ -5,13 +5,11 @@ use std::time::Duration;
 use harness::Clients;
 use harness::checkers::history::{Answer, Change, Item, Request};
 use harness::checkers::log::Hash;
-use harness::checkers::requests::{answer_of, answer_of_read, delete, put, read, revision, txn, watch};
-use harness::checkers::watch::{Event, Scope, Told};
+use harness::checkers::requests::{answer_of, answer_of_read, decode, delete, put, read, revision, step_of, txn, watch};
+use harness::checkers::watch::{Scope, Told};
 use harness::watch::Watch;
-use quorate::proto::EncodedKv;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::*;
-use quorate::proto::mvccpb::event::EventType;
 use tonic::Status;
 
 /// Time limit of a connection attempt.
@@ -103,21 +101,9 @@ impl Watching {
             if answer.canceled {
                 return Err(Status::aborted(format!("cancelled: {} (compacted at {})", answer.cancel_reason, answer.compact_revision)));
             }
-            if answer.created {
-                continue;
+            if !answer.created {
+                return Ok(Some(step_of(&answer)));
             }
-            let header = revision(answer.header);
-            if answer.events.is_empty() {
-                return Ok(Some(Told::Progress(header)));
-            }
-            let events = answer.events.iter().map(|event| {
-                let (key, item) = decode(event.kv.as_ref().expect("an event has a key"));
-                let value = (event.r#type != EventType::Delete as i32).then_some(item.value);
-                let before = event.prev_kv.as_ref().map(|kv| decode(kv).1);
-                let Item { modified: revision, created, version, .. } = item;
-                Event { revision, change: Change { key, value }, created, version, before }
-            });
-            return Ok(Some(Told::Events(header, events.collect())));
         }
     }
 
@@ -129,15 +115,4 @@ impl Watching {
 
 fn found(answer: &RangeResponse) -> Option<Item> {
     answer.kvs.first().map(|kv| decode(kv).1)
-}
-
-fn decode(kv: &EncodedKv) -> (String, Item) {
-    item_of(&kv.decode().expect("a member sends well-formed pairs"))
-}
-
-/// Converts a key-value pair. The empty value of a deletion becomes 0.
-pub fn item_of(kv: &quorate::proto::KeyValue) -> (String, Item) {
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("only texts are written");
-    let value = text(&kv.value).parse().unwrap_or(0);
-    (text(&kv.key), Item { value, modified: kv.mod_revision, created: kv.create_revision, version: kv.version })
 }

@@ -8,11 +8,12 @@ use quorate::proto::etcdserverpb::request_op::Request as Union;
 use quorate::proto::etcdserverpb::response_op::Response as Reply;
 use quorate::proto::etcdserverpb::watch_create_request::FilterType;
 use quorate::proto::etcdserverpb::*;
+use quorate::proto::mvccpb::event::EventType;
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
 use crate::checkers::history::{Answer, Change, Item, Key, Request};
-use crate::checkers::watch::Scope;
+use crate::checkers::watch::{Event, Scope, Told};
 
 /// Keys that requests use individually, and a pair that is also written and read together.
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "left", "right"];
@@ -141,4 +142,34 @@ pub fn answer_of(answer: TxnResponse, found: impl Fn(&RangeResponse) -> Option<I
         }
     }
     Answer { revision: revision(answer.header), applied: answer.succeeded, deleted, found: seen, ..Answer::default() }
+}
+
+/// Converts a watch response with events, progress or a compaction.
+pub fn step_of(answer: &WatchResponse) -> Told {
+    if answer.compact_revision > 0 {
+        return Told::Compacted(answer.compact_revision);
+    }
+    if answer.events.is_empty() {
+        return Told::Progress(revision(answer.header));
+    }
+
+    let events = answer.events.iter().map(|event| {
+        let (key, item) = decode(event.kv.as_ref().expect("an event has a key"));
+        let value = (event.r#type != EventType::Delete as i32).then_some(item.value);
+        let before = event.prev_kv.as_ref().map(|kv| decode(kv).1);
+        let Item { modified: revision, created, version, .. } = item;
+        Event { revision, change: Change { key, value }, created, version, before }
+    });
+    Told::Events(revision(answer.header), events.collect())
+}
+
+pub fn decode(kv: &EncodedKv) -> (String, Item) {
+    item_of(&kv.decode().expect("a member sends well-formed pairs"))
+}
+
+/// Converts a key-value pair. The empty value of a deletion becomes 0.
+pub fn item_of(kv: &quorate::proto::KeyValue) -> (String, Item) {
+    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("only texts are written");
+    let value = text(&kv.value).parse().unwrap_or(0);
+    (text(&kv.key), Item { value, modified: kv.mod_revision, created: kv.create_revision, version: kv.version })
 }

@@ -4,7 +4,11 @@
 //! - *Atomic*: all changes of a revision arrive in one response.
 //! - *Reliable* and *resumable*: no event is missing, even where a stream broke and the next one resumed.
 //! - *Bookmarkable*: a progress notification means that every event up to its revision has been delivered.
+//! - *Monotonic*: progress never lies before the watcher's position, from which a client would resume and repeat events.
+//! - *Truthful*: a watch ends as compacted only at a revision that the store was compacted at, and only if it needs an earlier one.
 //! - *Complete*: an event has the key's create revision, its version and its previous value.
+
+use std::collections::BTreeSet;
 
 use super::history::{Change, Item};
 use super::log::{Log, apply, written};
@@ -52,12 +56,14 @@ pub enum Told {
     Events(i64, Vec<Event>),
     /// A progress notification.
     Progress(i64),
+    /// The watch has ended, with the claim that the store was compacted at this revision.
+    Compacted(i64),
 }
 
 /// The next revision to request: the watcher has received everything before it.
 pub fn next_revision(history: &[Told], first: i64) -> i64 {
     history.iter().fold(first, |next, step| match step {
-        Told::Opened(_) => next,
+        Told::Opened(_) | Told::Compacted(_) => next,
         Told::Events(_, events) => events.iter().map(|event| event.revision + 1).fold(next, i64::max),
         Told::Progress(revision) => next.max(revision + 1),
     })
@@ -65,7 +71,31 @@ pub fn next_revision(history: &[Told], first: i64) -> i64 {
 
 /// Returns the errors in a watcher's history. The watcher must have received every matching event from `first` to the end of the log.
 pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<String> {
+    check_with_compactions(history, log, first, scope, &BTreeSet::new())
+}
+
+/// Returns each progress notification that lies before an earlier step of the history, or after the end of the log.
+fn check_progress(history: &[Told], log: &Log) -> Vec<String> {
     let mut violations = Vec::new();
+    let mut next = 0;
+    for (place, step) in history.iter().enumerate() {
+        match *step {
+            Told::Opened(from) => next = from,
+            Told::Progress(revision) if revision + 1 < next => {
+                violations.push(format!("{place}: progress fell to {revision}, although the watcher's next revision was {next}"));
+            }
+            Told::Progress(revision) if revision > log.end => {
+                violations.push(format!("{place}: progress at {revision}, although the log ends at {}", log.end));
+            }
+            _ => next = next_revision(std::slice::from_ref(step), next),
+        }
+    }
+    violations
+}
+
+/// As [`check`], for a store that was compacted at these revisions while it was watched.
+pub fn check_with_compactions(history: &[Told], log: &Log, first: i64, scope: Scope, compactions: &BTreeSet<i64>) -> Vec<String> {
+    let mut violations = check_progress(history, log);
     let mut next = first;
     let wanted = |changes: &Vec<Change>| changes.iter().filter(|change| scope.concerns(change)).cloned().collect::<Vec<_>>();
     let skipped = |from: i64, to: i64| {
@@ -80,6 +110,13 @@ pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<Strin
                 violations.push(format!("{place}: the watcher resumed at {from} instead of {next}: fix the test"))
             }
             Told::Opened(_) => {}
+            Told::Compacted(revision) => {
+                if *revision <= next || !compactions.contains(revision) {
+                    violations
+                        .push(format!("{place}: a watch at {next} ended as compacted at {revision}; the compactions: {compactions:?}"));
+                }
+                return violations;
+            }
             Told::Progress(revision) => {
                 if let Some((missing, changes)) = skipped(next, revision + 1) {
                     violations.push(format!("{place}: a bookmark at {revision} before revision {missing}, {changes:?}, was delivered"));
@@ -113,7 +150,10 @@ pub fn check(history: &[Told], log: &Log, first: i64, scope: Scope) -> Vec<Strin
                         let before = items.get(&event.change.key);
                         let after = event.change.value.map(|value| written(before, value, revision));
                         let (created, version) = after.map_or((0, 0), |after| (after.created, after.version));
-                        if (event.created, event.version) != (created, version) || event.before.as_ref() != before {
+                        // A compaction at an event's revision, or one that overtakes its delivery, removes its previous value.
+                        let is_before_compacted = event.before.is_none() && compactions.last().is_some_and(|last| revision <= *last);
+                        let has_before = event.before.as_ref() == before || is_before_compacted;
+                        if (event.created, event.version) != (created, version) || !has_before {
                             violations.push(format!(
                                 "{place}: expected created {created}, version {version}, previous value {before:?}; got {event:?}"
                             ));
