@@ -16,6 +16,7 @@ mod etcd;
 mod faults;
 mod library;
 mod mirror;
+mod parking;
 mod proxy;
 mod records;
 mod restarts;
