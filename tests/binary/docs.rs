@@ -85,6 +85,7 @@ pages! {
     without_commands {
         architecture: "docs/architecture.md",
         client: "docs/client.md",
+        etcd_client: "docs/etcd-client.md",
         compatibility: "docs/compatibility.md",
         contributing: "docs/CONTRIBUTING.md",
         decisions: "docs/decisions.md",
