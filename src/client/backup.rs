@@ -58,7 +58,7 @@ impl std::fmt::Debug for Backup {
 impl Backup {
     /// Returns the next chunk of up to 64 KiB, or `None` at the end. The backup is the concatenation of all chunks.
     ///
-    /// Cancel-safe.
+    /// Cancel-safe. A remote member ends a backup that is not read for a minute.
     ///
     /// # Errors
     /// `Corrupt` and `Io` if reading the storage fails; `Stopped` if the member stops; `Unavailable` if the connection breaks. Every later

@@ -1,8 +1,8 @@
 //! The client of a [proxy](crate::proxy). It makes calls on behalf of the proxy's callers, and serves them from a mirror where allowed.
 //!
 //! # Invariants
-//! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in its
-//!   certificate applies.
+//! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in
+//!   its certificate applies.
 
 use std::sync::Arc;
 

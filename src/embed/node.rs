@@ -146,8 +146,9 @@ impl Node {
     /// Opens a gRPC channel that serves the etcd API through this node's [`client`](Self::client), for the crate `etcd-client` or for
     /// tonic's generated clients. `docs/etcd-client.md` has a recipe.
     ///
-    /// The channel has no socket, so no other process can reach it, and it needs no certificates. It has the client's namespace and
-    /// credentials, and its watches continue through changes of role and failures of servers. Its calls fail once the node has stopped.
+    /// The channel has no socket, so no other process can reach it, and it needs no certificates. It has the client's credentials, and
+    /// its namespace for keys, though not for the Lock and Election services. Its watches continue through changes of role and failures of
+    /// servers. Its calls fail once the node has stopped.
     pub fn channel(&self) -> tonic::transport::Channel {
         let _entered = self.running.runtime.enter();
         proxy::in_process::channel(self.client().clone(), &self.server_config)

@@ -297,7 +297,9 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest) -> 
     }
     let is_from_now = request.start_revision == 0;
     let mut watcher = client.watch(request)?;
-    let start = tokio::time::timeout(CREATE_TIMEOUT, watcher.started()).await.map_err(|_| Error::Timeout)??;
+    // The host has no other endpoint to try, and its client library may not reopen the stream.
+    let limit = if proxy.is_for_host { Duration::MAX } else { CREATE_TIMEOUT };
+    let start = tokio::time::timeout(limit, watcher.started()).await.map_err(|_| Error::Timeout)??;
     Ok((watcher, if is_from_now { start - 1 } else { client.revision() }, false))
 }
 

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - At most one attempt runs at a time. It runs in a task of its own, so it continues if the call that started it is cancelled.
-//! - A call gets a failure only from an attempt that began after the call did. An earlier attempt may have met a server that was still down.
+//! - A call gets a failure only from an attempt that began after the call did. An earlier one may have met a server that was still down.
 
 use std::sync::Mutex;
 
