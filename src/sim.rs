@@ -80,7 +80,7 @@ mod nodes;
 
 pub use disks::DiskFault;
 pub use net::{HostNetwork, Net, NetworkConditions, POOL};
-pub use nodes::Image;
+pub use nodes::{Image, Volume};
 
 /// The maximum number of starts per member. A process number is `member * STARTS_MAX + starts`.
 const STARTS_MAX: u64 = 1 << 20;
@@ -152,8 +152,8 @@ struct SimState {
     trace: Trace,
     /// Unexpected failures, such as a member that stopped or failed to start, or two leaders in one term.
     failures: Vec<String>,
-    /// The leader of each term.
-    leaders: BTreeMap<u64, u64>,
+    /// The leader of each term, keyed by cluster id and term.
+    leaders: BTreeMap<(u64, u64), u64>,
     /// How long a member that is being promoted may make no progress; `None` disables supervision.
     promote_timeout: Option<Duration>,
 }

@@ -36,6 +36,7 @@ use super::{health, membership};
 use crate::api::Serving;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::error::{Error, Result};
+use crate::member::wall_clock_ms;
 use crate::proxy::ProxyPorts;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
@@ -261,7 +262,7 @@ impl Supervisor<'_> {
         parts.open_port(&config).await?;
         let moved = tokio::select! {
             biased;
-            joined = parts.join(&self.late) => joined.map(|()| None)?,
+            joined = parts.join(&self.late, wall_clock_ms) => joined.map(|()| None)?,
             ip = advertise::until_changed(self.detected_address(), self.has_moved, &node) => Some(ip),
         };
         if let Some(ip) = moved {

@@ -87,6 +87,8 @@ struct NetworkState {
     hosts: BTreeMap<usize, HostNetwork>,
     /// The hosts that each host finds under [`POOL`].
     records: BTreeMap<usize, Vec<usize>>,
+    /// The host of each further name.
+    names: BTreeMap<String, usize>,
     /// The time until which each link is busy sending.
     busy: BTreeMap<(usize, usize), Instant>,
     calls: BTreeMap<String, u64>,
@@ -114,9 +116,20 @@ impl Path {
 
 impl Net {
     pub(super) fn new(rng: StdRng) -> Net {
-        let (links, cut, hosts, records, busy, calls, connections, dropped) = Default::default();
-        let inner =
-            NetworkState { rng, conditions: NetworkConditions::default(), links, cut, hosts, records, busy, calls, connections, dropped };
+        let (links, cut, hosts, records, names, busy, calls, connections, dropped) = Default::default();
+        let inner = NetworkState {
+            rng,
+            conditions: NetworkConditions::default(),
+            links,
+            cut,
+            hosts,
+            records,
+            names,
+            busy,
+            calls,
+            connections,
+            dropped,
+        };
         Net { inner: Mutex::new(inner), changed: Notify::new() }
     }
 
@@ -170,10 +183,19 @@ impl Net {
         lock(&self.inner).records.insert(host, records);
     }
 
+    /// Points a name at a host.
+    pub fn set_name(&self, name: &str, host: usize) {
+        lock(&self.inner).names.insert(name.to_owned(), host);
+    }
+
     /// The addresses of a name or an IP address, as a host sees them.
     fn resolve(&self, host: usize, name: &str) -> Vec<IpAddr> {
-        let records = lock(&self.inner).records.get(&host).filter(|_| name == POOL).cloned().unwrap_or_default();
-        records.into_iter().map(Cluster::ip).chain(name.parse().ok()).collect()
+        let inner = lock(&self.inner);
+        let hosts = match name {
+            POOL => inner.records.get(&host).cloned().unwrap_or_default(),
+            _ => Vec::from_iter(inner.names.get(name).copied()),
+        };
+        hosts.into_iter().map(Cluster::ip).chain(name.parse().ok()).collect()
     }
 
     /// How many times each method was called.
@@ -312,7 +334,8 @@ fn observe_call(cluster: &Cluster, from: usize, method: Method, message: &[u8]) 
         return;
     }
     let Ok(AppendRequest { vote: Some(vote), .. }) = AppendRequest::decode(message) else { return };
-    let other = *cluster.state().leaders.entry(vote.term).or_insert(vote.node);
+    let cluster_id = cluster.state().slots.get(from).and_then(|slot| slot.identity.as_ref()).map_or(0, |identity| identity.cluster_id);
+    let other = *cluster.state().leaders.entry((cluster_id, vote.term)).or_insert(vote.node);
     if other != vote.node || cluster.id(from).is_some_and(|id| id != vote.node) {
         cluster.record_failure(format!("term {} has two leaders, {other:x} and {:x}, sent by member {from}", vote.term, vote.node));
     }

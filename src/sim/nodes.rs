@@ -31,6 +31,20 @@ pub struct Image {
     state: Content,
 }
 
+/// Disks that a [mount](Cluster::mount) has hidden. A member that has them open still writes to them.
+pub struct Volume {
+    files: BTreeMap<PathBuf, Vec<u8>>,
+    log: Arc<SimDisk>,
+    state: Mem,
+}
+
+impl Volume {
+    /// The current content of the disks.
+    pub fn image(&self) -> Image {
+        Image { files: self.files.clone(), log: Some(self.log.copy()), state: self.state.reopened().dump() }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct NodeSlot {
     /// Counts the slot's directories. A killed process keeps its locks, so each start needs a new directory.
@@ -60,7 +74,7 @@ impl Cluster {
     /// Starts a supervised node on a host, with that host's address and disks. Must be called within a [`LocalSet`](tokio::task::LocalSet).
     pub fn start_node(self: &Arc<Self>, host: usize, config: EmbedConfig) {
         let config = EmbedConfig {
-            advertise_ip: Some(Self::ip(host)),
+            advertise_ip: config.advertise_name.is_none().then(|| Self::ip(host)),
             listen_ip: Some(Ipv4Addr::LOCALHOST.into()),
             peer_port: PEER_PORT,
             data_dir: self.node_dir(host),
@@ -111,6 +125,29 @@ impl Cluster {
     pub fn install(&self, host: usize, image: &Image) {
         if let Some(slot) = self.state().slots.get_mut(host) {
             slot.node.directories += 1;
+        }
+        self.write_image(host, image);
+    }
+
+    /// Puts other disks at the path of a running node's directory. Returns the disks that were there.
+    pub fn mount(&self, host: usize, image: &Image) -> Option<Volume> {
+        // Unlike a real one, a simulated member holds no lock by which it could notice the change during its start.
+        if self.ready_member(host).is_none() {
+            self.end(host, End::Killed);
+        }
+        let files = self.image(host).files;
+        let hidden = self.state().slots.get(host).map(|slot| Volume { files, log: slot.disk.clone(), state: slot.mem.reopened() });
+
+        self.note(&format!("node {host} gets other disks"));
+        let dir = self.node_dir(host);
+        let swapped = std::fs::rename(&dir, self.dir.join(format!("hidden-{}", self.trace().1))).and_then(|()| std::fs::create_dir(&dir));
+        swapped.unwrap_or_else(|err| self.record_failure(format!("failed to mount an image: {err}")));
+        self.write_image(host, image);
+        hidden
+    }
+
+    fn write_image(&self, host: usize, image: &Image) {
+        if let Some(slot) = self.state().slots.get_mut(host) {
             slot.disk = image.log.as_ref().map_or_else(|| SimDisk::new(environment::random()), |log| log.copy());
             slot.mem = Mem::with(image.state.clone());
         }
@@ -175,6 +212,10 @@ impl Machine for SimulatedMachine {
 
     fn stop_server(&self) {
         self.cluster.end(self.host, End::Killed);
+    }
+
+    fn clock_ms(&self) -> i64 {
+        self.cluster.now().as_millis() as i64
     }
 
     fn note(&self, event: &str) {

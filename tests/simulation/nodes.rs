@@ -1,16 +1,19 @@
 //! Embedded nodes without an operator, whose machines are cloned, rolled back, reinstalled, moved and replaced. `JOIN` is one DNS name,
-//! and each machine sees changes of its records with a delay of its own.
+//! and each machine sees changes of its records with a delay of its own. Some clusters begin with one server, some follow an abandoned
+//! cluster, and in some the nodes advertise names.
 //!
-//! Like a rolling operation, a run waits until all nodes report redundancy before it injects the next fault. It checks three invariants:
+//! Like a rolling operation, a run waits until all nodes report redundancy before it injects the next fault. It checks four invariants:
 //!
 //! | invariant | |
 //! |---|---|
 //! | history | there is one cluster, and it has every acknowledged write, at the revision that was acknowledged |
 //! | convergence | after each fault the desired servers vote, spread over the zones, and no node has a warning |
 //! | redundancy | at the first moment that all nodes report redundancy, the loss of any node stops no write |
+//! | liveness | writes resume while a majority of the servers' machines runs, and after a server of an abandoned cluster is gone |
 //!
 //! `cargo sim node_seeds` runs it, with the variables in `main.rs`.
 
+mod beginnings;
 mod faults;
 mod fleet;
 
@@ -45,6 +48,13 @@ const REQUIRED_EVENTS: &[&str] = &[
     "Remove",
     "Restart",
     "Partition",
+    "OneWay",
+    "LateDisks",
+    "Unmount",
+    "Leftover",
+    "growths from one server",
+    "copies with the same address",
+    "leaders lost during a succession",
     "losses of a server",
 ];
 
@@ -68,11 +78,10 @@ async fn play(cluster: Arc<Cluster>, seed: u64, record_events: bool) -> Report {
 }
 
 async fn survive(fleet: &mut Fleet) -> Result<(), Violation> {
-    faults::bootstrap(fleet).await;
+    beginnings::begin(fleet).await?;
     fleet.until_redundant().await?;
     for _ in 0..FAULTS_PER_RUN {
-        fleet.take_images();
-        faults::inject(fleet).await;
+        faults::inject(fleet).await?;
         fleet.until_redundant().await?;
         fleet.check_loss_of_a_node().await?;
     }

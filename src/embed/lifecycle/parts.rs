@@ -39,7 +39,6 @@ use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
 use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_move};
 use crate::error::{Error, Result};
-use crate::member::wall_clock_ms;
 use crate::metrics::Metrics;
 use crate::proto::node::Origin as ClusterOrigin;
 use crate::server::{NodeHooks, Origin, Server};
@@ -109,8 +108,8 @@ impl NodeParts {
     }
 
     /// Waits until the node belongs to a cluster or `late` is cancelled. If the node is a copy, a departure is
-    /// recorded instead.
-    pub async fn join(&self, late: &CancellationToken) -> Result<()> {
+    /// recorded instead. `clock_ms` dates a new cluster.
+    pub async fn join(&self, late: &CancellationToken, clock_ms: impl Fn() -> Option<i64>) -> Result<()> {
         let node = &self.node;
         let Some((role, known)) = bound(&node.driver, late).await? else {
             node.depart(Departure::Copied);
@@ -121,7 +120,7 @@ impl NodeParts {
             node.set_member_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
-        let created_ms = wall_clock_ms().filter(|_| is_founder && !self.lacks_record).map_or(CREATED_BEFORE_RECORDS, i64::unsigned_abs);
+        let created_ms = clock_ms().filter(|_| is_founder && !self.lacks_record).map_or(CREATED_BEFORE_RECORDS, i64::unsigned_abs);
         let updated = node.record.update(|record| match role {
             Role::Client => *record = record.public(),
             Role::Server => {

@@ -18,10 +18,12 @@ use super::parts::NodeParts;
 use super::shutdown::ShutdownLimit;
 use super::{RETRY_BACKOFF, store_departure};
 use crate::config::Config;
+use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{MembershipChange, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::config::EmbedConfig;
 use crate::embed::exchange;
+use crate::embed::membership::commands;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::ReplacementStatus;
 use crate::embed::security::Security;
@@ -37,6 +39,9 @@ pub(crate) trait Machine {
 
     /// Stops the server, if one is running or starting.
     fn stop_server(&self);
+
+    /// The wall clock, in milliseconds.
+    fn clock_ms(&self) -> i64;
 
     /// Adds an event to the trace.
     fn note(&self, event: &str);
@@ -83,6 +88,23 @@ impl SimulatedNode {
         self.0.admin.submit(MembershipChange::Remove { server: format!("{member:x}") }).await
     }
 
+    /// Promotes these clients, as an operator would.
+    ///
+    /// # Errors
+    /// As [`remove`](Self::remove).
+    pub async fn grow(&self, clients: &[SimulatedNode]) -> Result<()> {
+        let nodes = clients.iter().map(|client| host_port(&client.0.me().peer_url).to_owned()).collect();
+        self.0.admin.submit(MembershipChange::Grow { nodes }).await
+    }
+
+    /// Dismisses the older clusters, as an operator would.
+    ///
+    /// # Errors
+    /// A majority of the servers has not confirmed it.
+    pub async fn resume(&self) -> Result<()> {
+        commands::resume(&self.0).await
+    }
+
     /// Handles another node's message.
     pub(crate) async fn serve(self, request: Bytes) -> Result<Bytes, Status> {
         let envelope = Message::decode(request).map_err(|err| Status::internal(err.to_string()))?;
@@ -99,7 +121,7 @@ pub(crate) async fn run(mut config: EmbedConfig, machine: &impl Machine) -> Resu
         let mut parts = NodeParts::open(&mut config, &mut security, true, Arc::default(), &late).await?;
         let node = parts.node.clone();
         machine.listen(Some(SimulatedNode(node.clone())));
-        parts.join(&late).await?;
+        parts.join(&late, || Some(machine.clock_ms())).await?;
         machine.note(&format!("{} is a {}", node.me().node, node.role()));
         let prober = NodeProber::default();
         let foreign_clusters = watch::Sender::default();

@@ -38,7 +38,7 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
             Some(Kind::ListCredentials(_)) => return Ok(credentials::list(node)),
             Some(Kind::Revoke(revocation)) => return redeem().map(|()| credentials::revoke(node, revocation))?.await,
             Some(Kind::RotateCa(_)) => redeem().map(|()| rotate_ca(node))?.await?,
-            Some(Kind::Resume(_)) => redeem().map(|()| change_record(node, Record::dismiss_older_clusters))?.await?,
+            Some(Kind::Resume(_)) => redeem().map(|()| resume(node))?.await?,
             None => return Err(ineligible(reason::NOT_READY, "this node's release does not know the command")),
         }
         Ok(Outcome::default())
@@ -111,6 +111,11 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
         }
     }
     Err(failure)
+}
+
+/// Dismisses the older clusters that this cluster has met.
+pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
+    change_record(node, Record::dismiss_older_clusters).await
 }
 
 async fn rotate_ca(node: &NodeContext) -> Result<()> {

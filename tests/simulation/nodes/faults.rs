@@ -1,9 +1,11 @@
 //! The events in the life of a fleet's machines.
 
-use quorate::sim::Image;
+use std::time::Duration;
+
+use quorate::sim::{End, HostNetwork, Image, NetworkConditions};
 use rand::prelude::*;
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, RECOVERY_TIMEOUT, Violation};
 
 #[derive(Clone, Copy, Debug)]
 enum Event {
@@ -17,14 +19,37 @@ enum Event {
     Move,
     Restart,
     Partition,
+    /// A machine can call the others, but cannot be called.
+    OneWay,
+    /// One machine, or all, start before their disks are mounted.
+    LateDisks,
+    /// A running machine loses its disks for a while.
+    Unmount,
+    /// A server is reinstalled, and the leader is lost while the successor catches up.
+    Succession,
+    /// A server of an abandoned cluster runs for a while.
+    Leftover,
     /// A machine is destroyed, and an empty one appears elsewhere.
     Replace,
     /// As `Replace`, and an operator removes the dead member.
     Remove,
 }
 
-const EVENTS: [Event; 8] =
-    [Event::Clone, Event::Clone, Event::CloneServers, Event::RollBack, Event::Reinstall, Event::Move, Event::Restart, Event::Partition];
+const EVENTS: [Event; 13] = [
+    Event::Clone,
+    Event::Clone,
+    Event::CloneServers,
+    Event::RollBack,
+    Event::RollBack,
+    Event::Reinstall,
+    Event::Move,
+    Event::Restart,
+    Event::Partition,
+    Event::OneWay,
+    Event::LateDisks,
+    Event::Unmount,
+    Event::Succession,
+];
 
 /// These need `KV_REPLACE_AFTER`.
 const LOSSES: [Event; 3] = [Event::Replace, Event::Remove, Event::Remove];
@@ -32,28 +57,11 @@ const LOSSES: [Event; 3] = [Event::Replace, Event::Remove, Event::Remove];
 /// Larger fleets are not cloned as a whole, to keep runs short.
 const MACHINES_MAX: usize = 7;
 
-/// Starts the first machines. In some runs they are enough for two clusters, and start on two sides of a partition.
-pub async fn bootstrap(fleet: &mut Fleet) {
-    let servers = fleet.server_count();
-    if servers == 3 && fleet.rng.random_ratio(1, 6) {
-        fleet.count("partitioned bootstraps");
-        let machines: Vec<usize> = (0..2 * servers).map(|_| fleet.add(&Image::default())).collect();
-        cut(fleet, &machines[..servers]);
-        machines.into_iter().for_each(|machine| fleet.start(machine));
-        fleet.pause(10_000..20_000).await;
-        return fleet.cluster.net().heal();
-    }
-    for _ in 0..servers + fleet.rng.random_range(0..=2) {
-        let machine = fleet.add(&Image::default());
-        fleet.start(machine);
-        fleet.pause(0..3000).await;
-    }
-}
-
 /// Injects a random event, and returns once the nodes have had time to notice it.
-pub async fn inject(fleet: &mut Fleet) {
+pub async fn inject(fleet: &mut Fleet) -> Result<(), Violation> {
     let losses = if fleet.replaces_servers() { &LOSSES[..] } else { &[] };
     let event = match *EVENTS.iter().chain(losses).choose(&mut fleet.rng).unwrap() {
+        _ if fleet.leftover.is_some() && fleet.rng.random() => Event::Leftover,
         Event::CloneServers if fleet.machines.len() > MACHINES_MAX => Event::RollBack,
         event => event,
     };
@@ -65,10 +73,12 @@ pub async fn inject(fleet: &mut Fleet) {
         Event::Clone => clone_and_separate(fleet, machine).await,
         Event::CloneServers => {
             let copies: Vec<usize> = fleet.servers().into_iter().map(|server| clone(fleet, server)).collect();
-            for copy in copies {
-                fleet.start(copy);
+            for copy in &copies {
+                fleet.start(*copy);
                 fleet.pause(0..500).await;
             }
+            fleet.pause(8000..10_000).await;
+            copies.into_iter().for_each(|copy| fleet.give_own_address(copy));
         }
         Event::RollBack => {
             let image = fleet.machines[machine].images.choose(&mut fleet.rng).cloned().unwrap_or_default();
@@ -80,6 +90,7 @@ pub async fn inject(fleet: &mut Fleet) {
             fleet.remove_record(host);
             fleet.pause(0..8000).await;
             fleet.machines[machine].host = fleet.add_host(&fleet.cluster.image(host));
+            fleet.publish_address(machine);
             fleet.start(machine);
         }
         Event::Restart => {
@@ -91,6 +102,16 @@ pub async fn inject(fleet: &mut Fleet) {
             }
         }
         Event::Partition => split(fleet, machine, None).await,
+        Event::OneWay => block_inbound(fleet, machine).await?,
+        Event::LateDisks => mount_late(fleet, machine).await,
+        Event::Unmount => {
+            let volume = fleet.cluster.mount(host, &Image::default()).unwrap();
+            fleet.pause(4000..20_000).await;
+            fleet.cluster.mount(host, &volume.image());
+            fleet.pause(4000..5000).await;
+        }
+        Event::Succession => lose_leader_during_succession(fleet).await?,
+        Event::Leftover => boot_leftover(fleet).await?,
         Event::Replace | Event::Remove => {
             let member = fleet.cluster.id(host).filter(|_| matches!(event, Event::Remove) && fleet.servers().contains(&machine));
             fleet.destroy(machine);
@@ -105,14 +126,98 @@ pub async fn inject(fleet: &mut Fleet) {
             fleet.start(successor);
         }
     }
+    Ok(())
 }
 
-/// Adds a copy of a running machine, without starting it. Half of all copies keep the name.
+async fn block_inbound(fleet: &mut Fleet, machine: usize) -> Result<(), Violation> {
+    let host = fleet.machines[machine].host;
+    fleet.cluster.net().set_host(host, HostNetwork { is_inbound_blocked: true, ..HostNetwork::default() });
+    if fleet.rng.random() {
+        fleet.stop(machine);
+        fleet.start(machine);
+    }
+    fleet.pause(3000..20_000).await;
+    fleet.until_live("while one node cannot be called").await?;
+    fleet.cluster.net().set_host(host, HostNetwork::default());
+    Ok(())
+}
+
+async fn mount_late(fleet: &mut Fleet, machine: usize) {
+    // If all disks were later than `KV_BOOTSTRAP_DELAY`, that would look like a first start.
+    let (machines, delay_ms) = if fleet.rng.random() { (0..fleet.machines.len(), 100..2500) } else { (machine..machine + 1, 100..15_000) };
+    let mut disks = Vec::new();
+    for machine in machines {
+        let host = fleet.machines[machine].host;
+        fleet.stop(machine);
+        disks.push((host, fleet.cluster.image(host)));
+        fleet.cluster.install(host, &Image::default());
+        fleet.start(machine);
+    }
+    fleet.pause(delay_ms).await;
+    for (host, image) in disks {
+        fleet.cluster.mount(host, &image);
+    }
+    fleet.pause(4000..5000).await;
+}
+
+async fn lose_leader_during_succession(fleet: &mut Fleet) -> Result<(), Violation> {
+    let machine = *fleet.servers().choose(&mut fleet.rng).unwrap();
+    let host = fleet.machines[machine].host;
+
+    // The successor needs about ten seconds for this data.
+    for number in 0..20 {
+        fleet.cluster.at(host, |client| async move { client.put(format!("ballast/{number}"), vec![0; 10_000]).await }).await;
+    }
+    for other in 0..fleet.cluster.slot_count() {
+        fleet.cluster.net().set_link(other, host, NetworkConditions { bytes_per_ms: 20, ..NetworkConditions::default() });
+    }
+    overwrite(fleet, machine, &Image::default()).await;
+
+    // After `KV_REPLACE_AFTER`, another client may have taken the place.
+    let is_running = |fleet: &Fleet| {
+        let members = fleet.machines.iter().filter_map(|machine| fleet.cluster.voter_sets(machine.host));
+        if members.count() >= fleet.server_count() { Ok(()) } else { Err(format!("convergence: node {host} has no successor")) }
+    };
+    fleet.until(RECOVERY_TIMEOUT, is_running).await?;
+    fleet.pause(4000..6000).await;
+
+    fleet.cluster.net().set(NetworkConditions::default());
+    if let Some(leader) = fleet.machines.iter().position(|machine| Some(machine.host) == fleet.cluster.leader()) {
+        fleet.count("leaders lost during a succession");
+        fleet.stop(leader);
+        fleet.until_live("after the leader was lost during a succession").await?;
+        fleet.start(leader);
+    }
+    Ok(())
+}
+
+async fn boot_leftover(fleet: &mut Fleet) -> Result<(), Violation> {
+    let leftover = fleet.leftover.take().unwrap();
+    fleet.boot(&leftover);
+    fleet.pause(8000..40_000).await;
+    if fleet.has_written_since(fleet.cluster.now() - Duration::from_secs(2)) {
+        return Err("history: writes go on beside a server of an older cluster".into());
+    }
+    fleet.cluster.end_node(leftover.host, End::PowerLoss);
+    fleet.until_live("after a server of an abandoned cluster is gone").await?;
+
+    let server = fleet.cluster.node(fleet.machines[fleet.servers()[0]].host).unwrap();
+    if !server.warnings().iter().any(|warning| warning.contains("older cluster")) {
+        return Err("convergence: no warning of the older cluster remains".into());
+    }
+    server.resume().await.map_err(|err| format!("convergence: failed to resume: {err}"))
+}
+
+/// Adds a copy of a running machine, without starting it. Half of all copies keep the settings: the name, and an advertised name.
 fn clone(fleet: &mut Fleet, original: usize) -> usize {
     let image = fleet.cluster.image(fleet.machines[original].host);
     let copy = fleet.add(&image);
     if fleet.rng.random() {
         fleet.machines[copy].name = fleet.machines[original].name.clone();
+        if let Some(address) = fleet.machines[original].address.clone() {
+            fleet.count("copies with the same address");
+            fleet.machines[copy].address = Some(address);
+        }
     }
     copy
 }
@@ -133,6 +238,7 @@ async fn clone_and_separate(fleet: &mut Fleet, original: usize) {
     if fleet.rng.random() {
         split(fleet, original, Some(copy)).await;
     }
+    fleet.give_own_address(copy);
 }
 
 /// Replaces the content of a machine's disks, which takes longer than an election.
@@ -153,7 +259,7 @@ async fn split(fleet: &mut Fleet, machine: usize, opposite: Option<usize>) {
 }
 
 /// Cuts these machines off from all others.
-fn cut(fleet: &Fleet, side: &[usize]) {
+pub fn cut(fleet: &Fleet, side: &[usize]) {
     let hosts: Vec<usize> = side.iter().map(|machine| fleet.machines[*machine].host).collect();
     fleet.cluster.note(&format!("== nodes {hosts:?} are cut off"));
     for other in (0..fleet.cluster.slot_count()).filter(|other| !hosts.contains(other)) {

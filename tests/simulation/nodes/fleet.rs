@@ -18,10 +18,13 @@ const REPLACE_AFTER: Duration = Duration::from_secs(10);
 const ZONES: [&str; 3] = ["a", "b", "c"];
 
 /// How long the nodes may take to recover from a fault.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(200);
 
 /// How long writes may pause after the loss of a node: a few elections.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long writes may pause under the liveness invariant.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,6 +42,25 @@ pub struct Machine {
     pub host: usize,
     /// Earlier contents of its disks.
     pub images: Vec<Image>,
+    /// The DNS name that it advertises, if any.
+    pub address: Option<String>,
+    /// The host on which it was created.
+    serial: usize,
+    /// The phase in its last image.
+    phase: Option<Phase>,
+}
+
+/// The facts whose changes are the most interesting moments for a rollback.
+#[derive(PartialEq)]
+struct Phase {
+    node: u128,
+    cluster: Option<u128>,
+    role: Role,
+    voters: Option<(Vec<BTreeSet<u64>>, bool)>,
+}
+
+fn address_of(serial: usize) -> String {
+    format!("n{serial}.test")
 }
 
 /// For each host, the time during which it has a record.
@@ -54,8 +76,13 @@ pub struct Fleet {
     pub cluster: Arc<Cluster>,
     pub rng: StdRng,
     pub machines: Vec<Machine>,
+    /// A server of an abandoned cluster, which is switched off.
+    pub leftover: Option<Machine>,
     config: EmbedConfig,
     has_zones: bool,
+    has_names: bool,
+    /// The serial number of the machine on which each node first ran.
+    origins: BTreeMap<u128, usize>,
     records: Rc<RefCell<Records>>,
     acknowledged: Rc<RefCell<Vec<Write>>>,
     cluster_ids: RefCell<BTreeSet<u128>>,
@@ -66,7 +93,7 @@ impl Fleet {
     pub fn new(cluster: Arc<Cluster>, seed: u64) -> Fleet {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut config = EmbedConfig::default().with_join([POOL]);
-        config.server_count = Some(if rng.random_ratio(1, 6) { 5 } else { 3 });
+        config.server_count = [1, 1, 3, 3, 3, 5].choose(&mut rng).copied();
         config.replace_after = rng.random_ratio(3, 4).then_some(REPLACE_AFTER);
         config.promote_timeout = 3 * REPLACE_AFTER;
         config.server.snapshot_catchup_entries = *[20, 5000].choose(&mut rng).unwrap();
@@ -76,6 +103,9 @@ impl Fleet {
         spawn_local(write(cluster.clone(), Rc::clone(&acknowledged), StdRng::from_rng(&mut rng)));
         Fleet {
             has_zones: rng.random_ratio(1, 3),
+            has_names: rng.random_ratio(1, 3),
+            origins: BTreeMap::new(),
+            leftover: None,
             cluster,
             rng,
             machines: Vec::new(),
@@ -103,11 +133,19 @@ impl Fleet {
     }
 
     pub fn server_count(&self) -> usize {
-        self.config.founders()
+        self.config.founders().max(3)
+    }
+
+    pub fn begins_with_one_server(&self) -> bool {
+        self.config.founders() == 1
     }
 
     pub async fn pause(&mut self, milliseconds: Range<u64>) {
-        sleep(Duration::from_millis(self.rng.random_range(milliseconds))).await;
+        let end = self.cluster.now() + Duration::from_millis(self.rng.random_range(milliseconds));
+        while self.cluster.now() < end {
+            sleep(POLL.min(end - self.cluster.now())).await;
+            self.take_images();
+        }
     }
 
     // ---- Machines
@@ -128,13 +166,36 @@ impl Fleet {
     pub fn add(&mut self, image: &Image) -> usize {
         let host = self.add_host(image);
         let zone = if self.has_zones { ZONES.choose(&mut self.rng).unwrap() } else { "" };
-        self.machines.push(Machine { name: format!("n{host}"), zone, host, images: Vec::new() });
+        let address = self.has_names.then(|| address_of(host));
+        self.machines.push(Machine { name: format!("n{host}"), zone, host, images: Vec::new(), address, serial: host, phase: None });
+        self.publish_address(self.machines.len() - 1);
         self.machines.len() - 1
     }
 
+    /// Points a machine's own DNS name at its host.
+    pub fn publish_address(&self, machine: usize) {
+        let Machine { serial, host, .. } = self.machines[machine];
+        self.cluster.net().set_name(&address_of(serial), host);
+    }
+
+    /// Corrects the settings of a copy that advertises the DNS name of its original.
+    pub fn give_own_address(&mut self, machine: usize) {
+        let own = self.has_names.then(|| address_of(self.machines[machine].serial));
+        if self.machines[machine].address != own {
+            self.stop(machine);
+            self.machines[machine].address = own;
+            self.start(machine);
+        }
+    }
+
     pub fn start(&self, machine: usize) {
-        let Machine { name, zone, host, .. } = &self.machines[machine];
-        self.cluster.start_node(*host, self.config.clone().with_hostname(name).with_zone(*zone));
+        self.boot(&self.machines[machine]);
+    }
+
+    pub fn boot(&self, machine: &Machine) {
+        let mut config = self.config.clone().with_hostname(&machine.name).with_zone(machine.zone);
+        config.advertise_name.clone_from(&machine.address);
+        self.cluster.start_node(machine.host, config);
     }
 
     pub fn stop(&mut self, machine: usize) {
@@ -142,14 +203,38 @@ impl Fleet {
     }
 
     /// Stops a machine for good, which changes the indexes of the others.
-    pub fn destroy(&mut self, machine: usize) {
+    pub fn destroy(&mut self, machine: usize) -> Machine {
         self.stop(machine);
-        let host = self.machines.remove(machine).host;
-        self.remove_record(host);
+        self.remove_record(self.machines[machine].host);
+        self.machines.remove(machine)
     }
 
-    pub fn take_images(&mut self) {
-        self.machines.iter_mut().for_each(|machine| machine.images.push(self.cluster.image(machine.host)));
+    /// Destroys all machines except one server, which becomes the leftover, and forgets their writes.
+    pub async fn abandon_cluster(&mut self) {
+        self.leftover = Some(self.destroy(self.servers()[0]));
+        while !self.machines.is_empty() {
+            self.destroy(0);
+        }
+        sleep(Duration::from_millis(DNS_DELAY_MAX_MS)).await;
+        self.acknowledged.borrow_mut().clear();
+        self.cluster_ids.borrow_mut().clear();
+    }
+
+    /// Takes an image of each machine that has entered another phase, and now and then of the others.
+    fn take_images(&mut self) {
+        for machine in &mut self.machines {
+            let Some(node) = self.cluster.node(machine.host) else { continue };
+            // A rollback to another machine's node would be a further clone, whose original may be gone.
+            if *self.origins.entry(node.id()).or_insert(machine.serial) != machine.serial {
+                continue;
+            }
+            let voters = self.cluster.voter_sets(machine.host);
+            let phase = Some(Phase { node: node.id(), cluster: node.cluster(), role: node.role(), voters });
+            if machine.phase != phase || self.rng.random_ratio(1, 300) {
+                machine.phase = phase;
+                machine.images.push(self.cluster.image(machine.host));
+            }
+        }
     }
 
     pub fn servers(&self) -> Vec<usize> {
@@ -165,12 +250,13 @@ impl Fleet {
 
     // ---- Invariants
 
-    async fn until(&self, limit: Duration, check: impl Fn() -> Result<(), String>) -> Result<(), String> {
+    pub async fn until(&mut self, limit: Duration, check: impl Fn(&Fleet) -> Result<(), String>) -> Result<(), String> {
         let deadline = self.cluster.now() + limit;
         loop {
             let nodes = self.machines.iter().filter_map(|machine| self.cluster.node(machine.host));
             self.cluster_ids.borrow_mut().extend(nodes.filter_map(|node| node.cluster()));
-            match check() {
+            self.take_images();
+            match check(self) {
                 Err(_) if self.cluster.now() < deadline => sleep(POLL).await,
                 checked => return checked,
             }
@@ -185,30 +271,46 @@ impl Fleet {
     }
 
     /// Waits until all nodes report redundancy.
-    pub async fn until_redundant(&self) -> Result<(), Violation> {
-        self.until(RECOVERY_TIMEOUT, || self.check_reports()).await.map_err(|reason| format!("convergence: {reason}"))
+    pub async fn until_redundant(&mut self) -> Result<(), Violation> {
+        self.until(RECOVERY_TIMEOUT, Fleet::check_reports).await.map_err(|reason| format!("convergence: {reason}"))
     }
 
     /// Waits for the desired state, as seen from outside the nodes.
-    pub async fn until_desired(&self) -> Result<(), Violation> {
-        let check = || {
-            self.check_reports()?;
-            let nodes: Vec<_> = self.machines.iter().filter_map(|machine| self.cluster.node(machine.host)).collect();
-            nodes.iter().flat_map(|node| node.warnings()).next().map_or(Ok(()), Err)?;
-            if nodes.iter().map(|node| node.id()).collect::<BTreeSet<_>>().len() < nodes.len() {
-                return Err("two nodes have one id".into());
-            }
-            let servers: Vec<&Machine> = self.servers().into_iter().map(|machine| &self.machines[machine]).collect();
-            let members: BTreeSet<u64> = servers.iter().filter_map(|server| self.cluster.id(server.host)).collect();
-            let voters: Vec<_> = servers.iter().map(|server| self.cluster.voter_sets(server.host)).collect();
-            if servers.len() != self.server_count() || voters.iter().any(|voters| *voters != Some((vec![members.clone()], true))) {
-                return Err(format!("the servers are {members:x?}, and their voters are {voters:x?}"));
-            }
-            let used: BTreeSet<&str> = servers.iter().map(|server| server.zone).collect();
-            let available: BTreeSet<&str> = self.machines.iter().map(|machine| machine.zone).collect();
-            if used == available { Ok(()) } else { Err(format!("the servers are in the zones {used:?} of {available:?}")) }
-        };
-        self.until(RECOVERY_TIMEOUT, check).await.map_err(|reason| format!("convergence: {reason}"))
+    pub async fn until_desired(&mut self) -> Result<(), Violation> {
+        self.until(RECOVERY_TIMEOUT, Fleet::check_desired).await.map_err(|reason| format!("convergence: {reason}"))
+    }
+
+    fn check_desired(&self) -> Result<(), String> {
+        self.check_reports()?;
+        let nodes: Vec<_> = self.machines.iter().filter_map(|machine| self.cluster.node(machine.host)).collect();
+        nodes.iter().flat_map(|node| node.warnings()).next().map_or(Ok(()), Err)?;
+        if nodes.iter().map(|node| node.id()).collect::<BTreeSet<_>>().len() < nodes.len() {
+            return Err("two nodes have one id".into());
+        }
+        let servers: Vec<&Machine> = self.servers().into_iter().map(|machine| &self.machines[machine]).collect();
+        let members: BTreeSet<u64> = servers.iter().filter_map(|server| self.cluster.id(server.host)).collect();
+        let voters: Vec<_> = servers.iter().map(|server| self.cluster.voter_sets(server.host)).collect();
+        if servers.len() != self.server_count() || voters.iter().any(|voters| *voters != Some((vec![members.clone()], true))) {
+            return Err(format!("the servers are {members:x?}, and their voters are {voters:x?}"));
+        }
+        let used: BTreeSet<&str> = servers.iter().map(|server| server.zone).collect();
+        let available: BTreeSet<&str> = self.machines.iter().map(|machine| machine.zone).collect();
+        if used == available { Ok(()) } else { Err(format!("the servers are in the zones {used:?} of {available:?}")) }
+    }
+
+    /// Whether a write that was sent after this time has been acknowledged.
+    pub fn has_written_since(&self, time: Duration) -> bool {
+        self.acknowledged.borrow().last().is_some_and(|write| write.sent > time)
+    }
+
+    async fn until_written(&mut self, limit: Duration, violation: Violation) -> Result<(), Violation> {
+        let began = self.cluster.now();
+        self.until(limit, |fleet| if fleet.has_written_since(began) { Ok(()) } else { Err(violation.clone()) }).await
+    }
+
+    /// Waits until a new write has been acknowledged.
+    pub async fn until_live(&mut self, situation: &str) -> Result<(), Violation> {
+        self.until_written(LIVENESS_TIMEOUT, format!("liveness: no write succeeds {situation}")).await
     }
 
     /// Stops a node, and starts it again once a later write has been acknowledged.
@@ -216,10 +318,8 @@ impl Fleet {
         let machine = self.pick();
         self.count(if self.servers().contains(&machine) { "losses of a server" } else { "losses of a client" });
         self.stop(machine);
-        let stopped = self.cluster.now();
-        let has_written = || self.acknowledged.borrow().last().is_some_and(|write| write.sent > stopped);
         let violation = format!("redundancy: no write succeeds without node {}", self.machines[machine].host);
-        self.until(FAILOVER_TIMEOUT, || has_written().then_some(()).ok_or_else(|| violation.clone())).await?;
+        self.until_written(FAILOVER_TIMEOUT, violation).await?;
         self.start(machine);
         self.until_redundant().await
     }
