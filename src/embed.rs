@@ -35,7 +35,7 @@
 //! | [`config`] | the settings |
 //! | [`bootstrap`] | how the nodes agree on a cluster and its first servers |
 //! | `node`, `lifecycle` | the host's handle; how a node starts, changes its role or address, and stops; its local endpoint |
-//! | `cluster`, `exchange` | the state of a running node, the detection of copied directories, and the reports that nodes send each other |
+//! | `cluster`, `exchange`, `peer_port` | the state of a running node, the detection of copied directories, and the reports that nodes send each other |
 //! | `security` | TLS from files, or from the cluster's own CA |
 //! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
 //! | `reconcile`, `placement` | the next step towards the desired servers; the ranking of nodes as servers |
@@ -85,6 +85,7 @@ mod health;
 mod lifecycle;
 pub mod membership;
 mod node;
+mod peer_port;
 mod placement;
 mod probe;
 mod reconcile;

@@ -3,6 +3,7 @@
 //! | module | |
 //! |---|---|
 //! | [`context`] | the state that a node's tasks share |
+//! | [`local_server`], [`reachability`] | its parts for the node's own server, and for the prober's findings |
 //! | [`roster`], [`pace`] | the last report of each node, and how often reports are due |
 //! | [`identity`], [`rediscovery`] | the detection of copied directories, and of servers that have moved |
 //! | [`record`], [`certificates`] | the facts that nodes need before they reach the store; certificates from the cluster's CA |
@@ -14,8 +15,10 @@ pub(super) mod certificates;
 pub(super) mod context;
 pub(super) mod credentials;
 pub(super) mod identity;
+mod local_server;
 pub(super) mod member;
 pub(super) mod pace;
+mod reachability;
 pub(super) mod record;
 pub(super) mod rediscovery;
 pub(super) mod refusal;

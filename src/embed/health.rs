@@ -43,7 +43,7 @@ use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::member::raft_cluster_id;
-use crate::embed::cluster::warnings::UNASSESSED;
+use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
 use crate::metrics::node::WriteAccess;
 use crate::metrics::{Metrics, TEXT_TYPE};
@@ -215,7 +215,7 @@ impl Report {
             }),
         ];
         let misread = self.misread_settings.iter().cloned().map(NodeWarning::SettingMisread);
-        let of_cluster = node.iter().flat_map(|node| node.warnings());
+        let of_cluster = node.iter().flat_map(|node| warnings::all(node));
         let reports = node.iter().flat_map(|node| node.server_reports());
         NodeNotes {
             cluster,
@@ -261,7 +261,7 @@ impl Checks for Report {
         if role.is_some() && cluster.is_none() {
             return Ok(());
         }
-        node.upgrade().ok_or(UNASSESSED)?.check_redundancy()
+        warnings::check_redundancy(&*node.upgrade().ok_or(UNASSESSED)?)
     }
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {

@@ -49,6 +49,7 @@ use self::shutdown::{DRAIN, ShutdownLimit};
 mod advertise;
 mod backend_switch;
 mod endpoint;
+mod first_authority;
 mod outputs;
 mod parts;
 mod shutdown;
@@ -280,7 +281,7 @@ impl Supervisor<'_> {
         let prober = NodeProber::default();
         // These tasks already run while the server starts, because the server may need the CA from another server.
         let background = async {
-            tokio::join!(prober.run(&node, &config, &outputs.foreign_clusters), outputs.follow(&node), node.create_first_authority());
+            tokio::join!(prober.run(&node, &config, &outputs.foreign_clusters), outputs.follow(&node), first_authority::create(&node));
             pending::<Infallible>().await
         };
         tokio::select! {

@@ -1,18 +1,18 @@
 //! The state that a node's tasks share, created anew each time the node starts in a role.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
-use super::identity::{self, Sightings};
+use super::identity::IdentityCheck;
+use super::local_server::LocalServer;
+use super::reachability::Reachability;
 use crate::config::Url;
 use crate::embed::bootstrap::admin::AdminRequests;
-use crate::embed::bootstrap::client::{Dialer, NodeClient};
+use crate::embed::bootstrap::client::{Dialer, NodeClient, is_tls};
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{ClusterView, JoinList, NodeId, NodeInfo, Role};
 use crate::embed::bootstrap::wire;
@@ -24,19 +24,15 @@ use crate::embed::cluster::roster::{Contact, Roster};
 use crate::embed::cluster::target::{self, ServerSetting};
 use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
-use crate::proto::node::{Assessment, Report, ServerTarget};
+use crate::proto::node::{Report, ServerTarget};
 use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
-use crate::util::sync::lock;
-
-/// The delay between successive servers' attempts to create the cluster's first CA, so that usually only one server creates it.
-const CREATION_STAGGER: Duration = Duration::from_secs(2);
 
 /// The number of a pool's records that a client polls. Each client takes others, so that the load is spread.
 const CLIENT_RECORDS: usize = 5;
 
-/// How long `JOIN` may lead to no node before that is a warning: enough for a listed node to restart.
-const JOIN_VACANCY_MAX: Duration = Duration::from_secs(20);
+/// Maximum nodes that a warning names.
+const NAMES_MAX: usize = 5;
 
 /// The reason that a node cannot continue in its role, as learned from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,22 +63,12 @@ pub(in crate::embed) struct NodeContext {
     failures: LogLimiter,
     /// The parts of this node's report that never change.
     profile: Report,
-    /// This node's member id if its role is server, or else 0.
-    member_id: AtomicU64,
-    member: Mutex<Weak<Member>>,
-    slowdown: Mutex<Slowdown>,
+    pub server: LocalServer,
+    pub identity: IdentityCheck,
+    pub reachability: Reachability,
     pub server_setting: ServerSetting,
     /// The entries of `JOIN`.
     pub join: Vec<String>,
-    /// Since when no entry of `JOIN` has led to a node of this cluster.
-    join_vacant_since: Mutex<Option<Instant>>,
-    /// The servers that refuse this node's token, if they are most of those that answer.
-    refusing_servers: Mutex<Vec<String>>,
-    /// Whether the node has checked that it is not a copy, or needs no check.
-    is_checked: AtomicBool,
-    duplicates: Mutex<Sightings>,
-    /// The reconciler's last assessment; `None` unless a server runs.
-    assessment: Mutex<Option<Assessment>>,
 }
 
 impl NodeContext {
@@ -106,7 +92,7 @@ impl NodeContext {
             ..Report::default()
         };
         let certificates = dialer.tls.clone().map(|tls| Certificates::new(tls, config.cert_lifetime));
-        let (roster, admin, departure, refusals, failures, member_id, member) = Default::default();
+        let (roster, admin, departure, refusals, failures, server, identity, reachability) = Default::default();
         NodeContext {
             driver,
             dialer,
@@ -119,16 +105,11 @@ impl NodeContext {
             refusals,
             failures,
             profile,
-            member_id,
-            member,
-            slowdown: Mutex::default(),
+            server,
+            identity,
+            reachability,
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
-            join_vacant_since: Mutex::default(),
-            refusing_servers: Mutex::default(),
-            is_checked: AtomicBool::new(false),
-            duplicates: Mutex::default(),
-            assessment: Mutex::default(),
         }
     }
 
@@ -149,41 +130,19 @@ impl NodeContext {
 
     /// The role that this node runs in. A server keeps its role while its member is down.
     pub fn role(&self) -> Role {
-        if self.member_id() == 0 { Role::Client } else { Role::Server }
-    }
-
-    pub fn member_id(&self) -> u64 {
-        self.member_id.load(Ordering::Relaxed)
-    }
-
-    pub fn set_member_id(&self, id: u64) {
-        self.member_id.store(id, Ordering::Relaxed);
+        if self.server.id() == 0 { Role::Client } else { Role::Server }
     }
 
     /// Turns a replaced server into a drained client without restarting the node.
     pub fn become_drained_client(&self) {
-        self.set_member_id(0);
+        self.server.set_id(0);
         self.is_drained.store(true, Ordering::Relaxed);
         self.departure.send_replace(None);
     }
 
     /// This node's member, once it has started.
     pub fn member(&self) -> Option<Arc<Member>> {
-        lock(&self.member).upgrade()
-    }
-
-    pub fn set_member(&self, member: &Arc<Member>) {
-        *lock(&self.member) = Arc::downgrade(member);
-        self.apply_record();
-    }
-
-    pub fn clear_member(&self) {
-        *lock(&self.member) = Weak::new();
-        *lock(&self.assessment) = None;
-    }
-
-    pub fn set_assessment(&self, assessment: Assessment) {
-        *lock(&self.assessment) = Some(assessment);
+        self.server.member()
     }
 
     /// Stores a number of servers, unless the stored one is newer.
@@ -203,28 +162,6 @@ impl NodeContext {
         nodes
     }
 
-    // ---- This node's identity
-
-    /// Whether this server has moved, and has yet to find out whether it is a copy.
-    pub fn is_checking(&self) -> bool {
-        !self.is_checked.load(Ordering::Relaxed) && self.known().is_some_and(|known| identity::has_moved(&known, self.me()))
-    }
-
-    pub fn set_checked(&self) {
-        self.is_checked.store(true, Ordering::Relaxed);
-    }
-
-    /// Records that two processes have the id of a node.
-    pub fn note_duplicate(&self, name: &str, urls: [&str; 2]) {
-        let description = format!("node {name} runs both at {} and at {}, so its directory was copied", urls[0], urls[1]);
-        self.log_failure("accept a node", Err(crate::Error::Failed(description.clone())));
-        lock(&self.duplicates).note(Instant::now(), description);
-    }
-
-    pub fn duplicate_warning(&self) -> Option<String> {
-        lock(&self.duplicates).warning(Instant::now())
-    }
-
     // ---- The other nodes
 
     /// The peer URLs of the entries of `JOIN`, and of the records of its pools.
@@ -238,37 +175,9 @@ impl NodeContext {
         self.join.iter().chain(&records).map(|address| self.dialer.url(address)).collect()
     }
 
-    /// Records whether `JOIN` leads to no node, although the cluster can be reached.
-    pub fn set_join_vacant(&self, is_vacant: bool) {
-        let mut since = lock(&self.join_vacant_since);
-        *since = is_vacant.then(|| since.unwrap_or_else(Instant::now));
-    }
-
-    pub fn join_warning(&self) -> Option<String> {
-        let is_lasting = lock(&self.join_vacant_since).is_some_and(|since| since.elapsed() >= JOIN_VACANCY_MAX);
-        is_lasting.then(|| format!("no node of this cluster answers at JOIN ({}), so new nodes cannot join", self.join.join(", ")))
-    }
-
-    pub fn set_refusing_servers(&self, urls: Vec<String>) {
-        let was_accepted = std::mem::replace(&mut *lock(&self.refusing_servers), urls).is_empty();
-        if was_accepted && let Some(warning) = self.token_warning() {
-            tracing::error!("{warning}");
-        }
-    }
-
-    pub fn token_warning(&self) -> Option<String> {
-        let urls = lock(&self.refusing_servers).join(", ");
-        (!urls.is_empty())
-            .then(|| format!("the servers at {urls} refuse this node's KV_TOKEN; restart it with the cluster's current token"))
-    }
-
     /// The factor by which this node slows its polls. Servers never slow down.
     pub fn slowdown(&self) -> Slowdown {
-        if self.role() == Role::Client { *lock(&self.slowdown) } else { Slowdown::default() }
-    }
-
-    pub fn set_slowdown(&self, slowdown: Slowdown) {
-        *lock(&self.slowdown) = slowdown;
+        if self.role() == Role::Client { self.reachability.slowdown() } else { Slowdown::default() }
     }
 
     /// Whether a node is a server of this cluster, or is being promoted to one.
@@ -313,6 +222,18 @@ impl NodeContext {
         self.certificates.as_ref().is_none_or(|certificates| !certificates.needs_renewal(&self.record))
     }
 
+    /// Names the nodes that still accept plain text, as far as this node knows them. `None` unless it has begun the move to TLS.
+    pub(super) fn plain_text_nodes(&self) -> Option<String> {
+        let tls = &self.certificates.as_ref()?.tls;
+        let mut names = BTreeSet::from_iter((!tls.is_required()).then(|| self.me().name.clone()));
+        if self.role() == Role::Server {
+            let others = self.roster.select(|contact| !is_tls(&contact.who.peer_url) && contact.is_recent());
+            names.extend(others.into_iter().map(|contact| contact.who.name));
+        }
+        let more = if names.len() > NAMES_MAX { " and others" } else { "" };
+        (!names.is_empty()).then(|| names.into_iter().take(NAMES_MAX).collect::<Vec<_>>().join(", ") + more)
+    }
+
     /// This node's description of itself.
     pub fn report(&self) -> Report {
         let (origin, older_clusters): (_, Vec<Bytes>) =
@@ -322,11 +243,11 @@ impl NodeContext {
         let digest = self.record.digest();
         Report {
             is_ineligible,
-            is_checking: self.is_checking(),
+            is_checking: self.known().is_some_and(|known| self.identity.is_checking(&known, self.me())),
             clock_ms: wall_clock_ms(),
             server_target: self.record.server_target().filter(|_| is_server),
-            assessment: lock(&self.assessment).clone(),
-            member: self.member_id(),
+            assessment: self.server.assessment(),
+            member: self.server.id(),
             record_digest: digest.record,
             ledger_digest: digest.ledger,
             tls_pending: self.plain_text_nodes().unwrap_or_default(),
@@ -370,7 +291,7 @@ impl NodeContext {
             let subject = Subject {
                 node: self.me().node.0,
                 key: certificates.tls.key().public().to_vec(),
-                server: Some((self.member_id(), host)),
+                server: Some((self.server.id(), host)),
                 is_read_only: false,
             };
             let renewed = certificates::issue(&self.record, &subject, certificates.lifetime).and_then(|new| certificates.install(new));
@@ -384,20 +305,6 @@ impl NodeContext {
             && let Some(unreported) = self.failures.admit()
         {
             tracing::warn!(error = %err, unreported, "failed to {operation}");
-        }
-    }
-
-    /// Creates the cluster's first CA, if this node is a voting server and does not receive a CA from another server in time. If several
-    /// servers create a CA concurrently, merging their records leaves only one.
-    pub async fn create_first_authority(&self) {
-        if self.certificates.is_none() || self.role() == Role::Client || self.driver.promotion.is_some() {
-            return;
-        }
-        let earlier = self.known().map_or(0, |known| known.servers.iter().filter(|server| server.node < self.me().node).count());
-        tokio::time::sleep(CREATION_STAGGER * earlier as u32).await;
-        if self.record.get(|record| record.generation()) == 0 {
-            self.log_failure("create the cluster's CA", certificates::add_authority(&self.record, Duration::ZERO).await);
-            self.apply_record();
         }
     }
 }

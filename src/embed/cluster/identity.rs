@@ -19,6 +19,8 @@
 //! - A copy that starts while its original cannot be reached looks like a move, and takes the id.
 //! - Two copies of the only server that have both served cannot be merged. Both keep running, with a warning.
 
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -27,6 +29,7 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, Role};
 use crate::proto::node::Report;
 use crate::util::environment::{Fault, has_fault};
+use crate::util::sync::lock;
 
 /// How long a duplicate must persist before it is a warning. Most copies find out sooner, and need no operator.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
@@ -35,7 +38,7 @@ const WARNING_DELAY: Duration = Duration::from_secs(5);
 const SIGHTING_LIFETIME: Duration = Duration::from_secs(15);
 
 /// Whether the view lists this node as a server at another address.
-pub(super) fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
+fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
     previous_url(None, view, who).is_some()
 }
 
@@ -73,9 +76,36 @@ impl Accused<'_> {
     }
 }
 
+/// A running node's knowledge of copies, its own or other nodes'.
+#[derive(Default)]
+pub(in crate::embed) struct IdentityCheck {
+    /// Whether the node has checked that it is not a copy, or needs no check.
+    is_checked: AtomicBool,
+    duplicates: Mutex<Sightings>,
+}
+
+impl IdentityCheck {
+    /// Whether this server has moved, and has yet to find out whether it is a copy.
+    pub fn is_checking(&self, view: &ClusterView, me: &NodeInfo) -> bool {
+        !self.is_checked.load(Ordering::Relaxed) && has_moved(view, me)
+    }
+
+    pub fn set_checked(&self) {
+        self.is_checked.store(true, Ordering::Relaxed);
+    }
+
+    pub fn note_duplicate(&self, description: String) {
+        lock(&self.duplicates).note(Instant::now(), description);
+    }
+
+    pub fn warning(&self) -> Option<String> {
+        lock(&self.duplicates).warning(Instant::now())
+    }
+}
+
 /// The latest run of messages from duplicates.
 #[derive(Default)]
-pub(super) struct Sightings(Option<Sighting>);
+struct Sightings(Option<Sighting>);
 
 struct Sighting {
     first: Instant,

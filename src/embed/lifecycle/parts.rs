@@ -35,6 +35,7 @@ use crate::embed::config::EmbedConfig;
 use crate::embed::exchange;
 use crate::embed::health::Report;
 use crate::embed::membership;
+use crate::embed::peer_port;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
 use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_move};
@@ -117,7 +118,7 @@ impl NodeParts {
         };
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
-            node.set_member_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
+            node.server.set_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
         let created_ms = clock_ms().filter(|_| is_founder && !self.lacks_record).map_or(CREATED_BEFORE_RECORDS, i64::unsigned_abs);
@@ -136,7 +137,7 @@ impl NodeParts {
         });
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
-        node.check_identity().await;
+        exchange::start_check::run(node).await;
         Ok(())
     }
 
@@ -155,7 +156,7 @@ impl NodeParts {
         let defaults = Config::default();
         let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
-        let router = bootstrap_router(&exchange::handler(&self.node), defaults.warning_unary_request_duration, &metrics);
+        let router = bootstrap_router(&peer_port::handler(&self.node), defaults.warning_unary_request_duration, &metrics);
         self.bootstrap_port =
             Some(Serving::start(listener, Limits::new(options), App { grpc: Some(Arc::new(router)), http: None, ..App::default() }));
         Ok(())
@@ -182,7 +183,7 @@ impl NodeParts {
         let grant = node.driver.promotion.as_ref();
         // A grant with another cluster's ID did not come from a server of this cluster.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
-        if is_foreign || node.member_id() == UNKNOWN_MEMBER && !node.is_server(node.me().node) {
+        if is_foreign || node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node) {
             return Err(Error::Removed);
         }
         let member = server_config(config, &self.dir, node.me(), grant, &known)?;
@@ -205,7 +206,7 @@ impl NodeParts {
         let notes = Arc::new(move || report.upgrade().map(|report| report.notes()).unwrap_or_default());
         let is_local_endpoint = !config.mirror.is_empty() && super::endpoint::is_taken_by_server(config);
         let hooks =
-            NodeHooks { handler: exchange::handler(&self.node), tls, notes, is_local_endpoint, interceptor: config.interceptor.clone() };
+            NodeHooks { handler: peer_port::handler(&self.node), tls, notes, is_local_endpoint, interceptor: config.interceptor.clone() };
         if let Some(port) = self.bootstrap_port.take() {
             port.stop(DRAIN).await;
         }
@@ -221,14 +222,15 @@ impl NodeParts {
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
-        self.node.set_member(server.member());
+        self.node.server.set_member(server.member());
+        self.node.apply_record();
         self.server = Some(server);
     }
 
     /// Closes a failed server, and reopens the peer port so that the node keeps responding to other nodes.
     pub async fn close_server(&mut self, config: &EmbedConfig) -> Result<()> {
         if let Some(server) = self.server.take() {
-            self.node.clear_member();
+            self.node.server.clear_member();
             // The failure is already logged.
             let _ = server.shutdown().await;
         }
@@ -296,7 +298,7 @@ impl NodeParts {
         if !in_time {
             limit.cut("a backup");
         }
-        self.node.clear_member();
+        self.node.server.clear_member();
         if let Some(port) = self.bootstrap_port {
             port.stop(limit.left(DRAIN)).await;
         }

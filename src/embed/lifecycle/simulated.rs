@@ -21,9 +21,10 @@ use crate::config::Config;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{MembershipChange, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::warnings;
 use crate::embed::config::EmbedConfig;
-use crate::embed::exchange;
 use crate::embed::membership::commands;
+use crate::embed::peer_port;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::ReplacementStatus;
 use crate::embed::security::Security;
@@ -72,12 +73,12 @@ impl SimulatedNode {
     /// # Errors
     /// The reason that the cluster is not redundant.
     pub fn check_redundancy(&self) -> Result<(), String> {
-        self.0.check_redundancy()
+        warnings::check_redundancy(&self.0)
     }
 
     /// The warnings in its health.
     pub fn warnings(&self) -> Vec<String> {
-        self.0.warnings().iter().map(|warning| format!("{warning:?}")).collect()
+        warnings::all(&self.0).iter().map(|warning| format!("{warning:?}")).collect()
     }
 
     /// Removes a member, as an operator would.
@@ -108,7 +109,7 @@ impl SimulatedNode {
     /// Handles another node's message.
     pub(crate) async fn serve(self, request: Bytes) -> Result<Bytes, Status> {
         let envelope = Message::decode(request).map_err(|err| Status::internal(err.to_string()))?;
-        Ok(exchange::handler(&self.0)(envelope, None).await?.encode_to_vec().into())
+        Ok(peer_port::handler(&self.0)(envelope, None).await?.encode_to_vec().into())
     }
 }
 
@@ -165,7 +166,7 @@ async fn run_server(parts: &mut NodeParts, config: &EmbedConfig, prober: &NodePr
         machine.note(&format!("its server has stopped: {failure}"));
         machine.stop_server();
         parts.server = None;
-        parts.node.clear_member();
+        parts.node.server.clear_member();
         if matches!(failure, Error::Removed) {
             return parts.node.depart(Departure::Replaced);
         }

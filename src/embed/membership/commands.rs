@@ -101,7 +101,7 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
     let mut failure = ineligible(NO_CLIENT, "no eligible client is up to take this server's place");
     for client in clients.iter().take(DRAIN_ATTEMPTS) {
-        let server = format!("{:x}", node.member_id());
+        let server = format!("{:x}", node.server.id());
         let by = host_port(&client.who.peer_url).to_owned();
         match execute_or_forward(node, MembershipChange::Replace { server, by, even_alive: true }).await {
             Err(Error::Ineligible { reason, what }) if [UNREACHABLE, NOT_ELIGIBLE, NOT_A_CLIENT].contains(&&*reason) => {

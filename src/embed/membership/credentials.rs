@@ -9,6 +9,7 @@ use crate::embed::cluster::certificates;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::credentials::{ENTRIES_MAX, ISSUED_MAX};
 use crate::embed::cluster::refusal::{NOT_A_CLIENT, NOT_A_NODE, no_own_ca};
+use crate::embed::cluster::warnings;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Record, Revocation};
@@ -111,7 +112,7 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
 
 fn has_wrong_clock(node: &NodeContext) -> bool {
     let others = node.member_nodes().len().saturating_sub(1);
-    others > 1 && node.clock_offsets(CLOCK_OFFSET_MAX).len() >= others
+    others > 1 && warnings::clock_offsets(node, CLOCK_OFFSET_MAX).len() >= others
 }
 
 fn check_room(node: &NodeContext, limit: usize) -> Result<()> {

@@ -15,6 +15,7 @@ use crate::embed::cluster::refusal::{
 };
 use crate::embed::cluster::roster::Contact;
 use crate::embed::config::address;
+use crate::embed::exchange;
 use crate::embed::probe::nodes::PeerAnswer;
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::member::membership::promotion::{ineligible, reason};
@@ -189,10 +190,10 @@ pub(in crate::embed) fn promotion(new: Vec<NodeInfo>, replaces: Vec<u64>, even_a
 /// The client at an address, if it can be promoted.
 pub(in crate::embed) async fn find_client(node: &NodeContext, port: u16, text: &str) -> Result<NodeInfo> {
     let address = address(text, port).map_err(|why| ineligible(UNREACHABLE, format!("{text:?} is not a node address: {why}")))?;
-    let (request, extension) = node.announcement(&node.known().ok_or(Error::Stopped)?);
+    let (request, extension) = exchange::announcement(node, &node.known().ok_or(Error::Stopped)?);
     let reply = node.client(node.dialer.url(&address)).exchange(REQUEST_TIMEOUT, None, &request, extension).await;
     if let Ok(reply) = &reply {
-        node.absorb(reply).await;
+        exchange::absorb(node, reply).await;
     }
     eligible(node, &address, reply.map(|reply| reply.response).map_err(|status| status.message().to_owned()))
 }

@@ -36,6 +36,7 @@ use crate::embed::bootstrap::paxos::{ClusterView, JOIN_MAX, NodeId, NodeInfo, No
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::pace::Slowdown;
 use crate::embed::config::EmbedConfig;
+use crate::embed::exchange;
 use crate::util::sync::lock;
 
 /// How often the schedule is checked.
@@ -259,7 +260,7 @@ impl NodeProber {
                 Some((client, reply)) = requests.next() => {
                     let (client, reply): (NodeClient, Result<Reply, Status>) = (client, reply);
                     if let Ok(reply) = &reply {
-                        node.absorb(reply).await;
+                        exchange::absorb(node, reply).await;
                     }
                     lock(&self.table).note(client.url(), reply, Instant::now());
                     clients.insert(client.url().to_owned(), client);
@@ -270,11 +271,11 @@ impl NodeProber {
             let now = Instant::now();
             let (foreign, due) = {
                 let mut table = lock(&self.table);
-                node.set_slowdown(table.slowdown());
+                node.reachability.set_slowdown(table.slowdown());
                 let schedule = self.schedule(node, config, &known, &table, began.elapsed());
                 let join = node.join_urls();
-                node.set_join_vacant(table.is_vacant(&join, cluster, me));
-                node.set_refusing_servers(table.refusing_servers(&known));
+                node.reachability.set_join_vacant(table.is_vacant(&join, cluster, me));
+                node.reachability.set_refusing_servers(table.refusing_servers(&known));
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);
                 let kept = schedule.followed.as_ref().filter(|_| schedule.slowdown.is_sparse());
                 clients.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
@@ -282,7 +283,7 @@ impl NodeProber {
             };
             for url in due {
                 let mut client = clients.remove(&url).unwrap_or_else(|| node.client(url));
-                let (request, extension) = node.announcement(&known);
+                let (request, extension) = exchange::announcement(node, &known);
                 requests.push(async move {
                     let reply = client.exchange(REQUEST_TIMEOUT, None, &request, extension).await;
                     (client, reply)

@@ -1,0 +1,57 @@
+//! The server of this node, as the node's other tasks see it.
+
+use std::sync::{Arc, Mutex, Weak};
+
+use crate::member::Member;
+use crate::proto::node::Assessment;
+use crate::util::sync::lock;
+
+#[derive(Default)]
+pub(in crate::embed) struct LocalServer(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    id: u64,
+    member: Weak<Member>,
+    assessment: Option<Assessment>,
+}
+
+impl LocalServer {
+    /// The member id if the node's role is server, or else 0.
+    pub fn id(&self) -> u64 {
+        lock(&self.0).id
+    }
+
+    pub fn set_id(&self, id: u64) {
+        lock(&self.0).id = id;
+    }
+
+    /// The member, while it runs.
+    pub fn member(&self) -> Option<Arc<Member>> {
+        lock(&self.0).member.upgrade()
+    }
+
+    pub fn has_leader(&self) -> bool {
+        self.member().is_some_and(|member| member.leadership.has_leader())
+    }
+
+    pub fn set_member(&self, member: &Arc<Member>) {
+        let mut state = lock(&self.0);
+        *state = State { id: state.id, member: Arc::downgrade(member), ..State::default() };
+    }
+
+    pub fn clear_member(&self) {
+        let mut state = lock(&self.0);
+        state.member = Weak::new();
+        state.assessment = None;
+    }
+
+    /// The reconciler's last assessment; `None` unless the member runs.
+    pub fn assessment(&self) -> Option<Assessment> {
+        lock(&self.0).assessment.clone()
+    }
+
+    pub fn set_assessment(&self, assessment: Assessment) {
+        lock(&self.0).assessment = Some(assessment);
+    }
+}

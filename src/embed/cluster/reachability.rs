@@ -1,0 +1,55 @@
+//! The prober's findings that the rest of a node needs: a vacant `JOIN`, a refused token, and the pace of the polls.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::pace::Slowdown;
+use crate::util::sync::lock;
+
+/// How long `JOIN` may lead to no node before that is a warning: enough for a listed node to restart.
+const JOIN_VACANCY_MAX: Duration = Duration::from_secs(20);
+
+#[derive(Default)]
+pub(in crate::embed) struct Reachability {
+    /// Since when no entry of `JOIN` has led to a node of this cluster.
+    join_vacant_since: Mutex<Option<Instant>>,
+    /// The servers that refuse this node's token, if they are most of those that answer.
+    refusing_servers: Mutex<Vec<String>>,
+    slowdown: Mutex<Slowdown>,
+}
+
+impl Reachability {
+    /// Records whether `JOIN` leads to no node, although the cluster can be reached.
+    pub fn set_join_vacant(&self, is_vacant: bool) {
+        let mut since = lock(&self.join_vacant_since);
+        *since = is_vacant.then(|| since.unwrap_or_else(Instant::now));
+    }
+
+    pub fn join_warning(&self, join: &[String]) -> Option<String> {
+        let is_lasting = lock(&self.join_vacant_since).is_some_and(|since| since.elapsed() >= JOIN_VACANCY_MAX);
+        is_lasting.then(|| format!("no node of this cluster answers at JOIN ({}), so new nodes cannot join", join.join(", ")))
+    }
+
+    pub fn set_refusing_servers(&self, urls: Vec<String>) {
+        let was_accepted = std::mem::replace(&mut *lock(&self.refusing_servers), urls).is_empty();
+        if was_accepted && let Some(warning) = self.token_warning() {
+            tracing::error!("{warning}");
+        }
+    }
+
+    pub fn token_warning(&self) -> Option<String> {
+        let urls = lock(&self.refusing_servers).join(", ");
+        (!urls.is_empty())
+            .then(|| format!("the servers at {urls} refuse this node's KV_TOKEN; restart it with the cluster's current token"))
+    }
+
+    pub fn slowdown(&self) -> Slowdown {
+        *lock(&self.slowdown)
+    }
+
+    pub fn set_slowdown(&self, slowdown: Slowdown) {
+        *lock(&self.slowdown) = slowdown;
+    }
+}

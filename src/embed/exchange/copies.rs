@@ -1,0 +1,61 @@
+//! Applies the [rules for copies](identity) to the messages of other nodes.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse};
+use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::identity::{self, Accused};
+use crate::proto::node::{Extension, Report};
+
+/// How long a node's previous address has to answer. The sender of the poll that is being checked waits only a little longer.
+pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Handles a response which says that another process has this node's id.
+pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, their_view: &ClusterView, extension: &Extension) {
+    let Some(view) = node.known().filter(|view| view.decision.cluster == their_view.decision.cluster) else { return };
+    note_duplicate(node, &node.me().name, [&extension.holder, &node.me().peer_url]);
+    let has_leader = node.server.has_leader();
+    let accused = Accused { who: node.me(), role: node.role(), has_leader, view: &view };
+    if extension.has_leader && accused.believes(from, their_view) && other_process_of(node, from, &view).await.is_none() {
+        node.depart(Departure::Copied);
+    }
+}
+
+/// Asks the node at a URL who it is, without announcing this node.
+pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<(NodeInfo, Option<Report>)> {
+    let mut client = node.client(url.to_owned());
+    let reply = timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()?.ok()?;
+    let NodeResponse::Present { who, .. } = reply.response else { return None };
+    Some((who, reply.extension.report))
+}
+
+/// The URL of another process with the sender's id, if one still runs where that node was last known.
+pub(super) async fn other_process_of(node: &NodeContext, sender: &NodeInfo, view: &ClusterView) -> Option<String> {
+    let contact = node.roster.get(sender.node);
+    let previous = identity::previous_url(contact.as_ref().map(|contact| &contact.who), view, sender)?;
+    let (holder, _) = identify(node, previous).await.filter(|(holder, _)| identity::is_other_process(holder, sender))?;
+    note_duplicate(node, &holder.name, [&holder.peer_url, &sender.peer_url]);
+    Some(holder.peer_url)
+}
+
+/// Handles a response with this node's own id.
+pub(in crate::embed) fn meet_twin(node: &NodeContext, who: &NodeInfo, report: Option<&Report>) {
+    let own = node.report();
+    let twin = report.cloned().unwrap_or_default();
+    if twin.session == own.session {
+        return;
+    }
+    note_duplicate(node, &node.me().name, [&who.peer_url, &node.me().peer_url]);
+    if identity::yields_to(&own, &twin) {
+        node.depart(Departure::Copied);
+    }
+}
+
+/// Records that two processes have the id of a node.
+fn note_duplicate(node: &NodeContext, name: &str, urls: [&str; 2]) {
+    let description = format!("node {name} runs both at {} and at {}, so its directory was copied", urls[0], urls[1]);
+    node.log_failure("accept a node", Err(crate::Error::Failed(description.clone())));
+    node.identity.note_duplicate(description);
+}

@@ -1,0 +1,159 @@
+//! Serves the requests at a node's peer port: [exchanges](super::exchange), the bootstrap, and operators' commands.
+//!
+//! # Invariants
+//! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id
+//!   that the TLS handshake has proved, so it cannot be relayed or sent in another node's name.
+//! - The CA's key is sent only to a server, over TLS.
+//! - A removed node is told of its removal, and otherwise learns no more than it could learn without presenting its id.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use futures_util::FutureExt;
+use tonic::Status;
+
+use crate::api::peer::BootstrapHandler;
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse, Role};
+use crate::embed::bootstrap::wire;
+use crate::embed::cluster::certificates;
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::refusal::refusal;
+use crate::embed::exchange::copies::{identify, meet_twin};
+use crate::embed::exchange::{Sender, observe};
+use crate::embed::membership::commands;
+use crate::proto::founding::Envelope;
+use crate::proto::node::Extension;
+use crate::status::unix_ms;
+use crate::tls::{self, NodeIdentity, Subject};
+use crate::util::sync::lock;
+
+/// The handler for the requests at a node's peer port.
+pub(in crate::embed) fn handler(node: &Arc<NodeContext>) -> BootstrapHandler {
+    let node = node.clone();
+    Arc::new(move |envelope, identity| {
+        let node = node.clone();
+        async move { serve(&node, &envelope, identity).await }.boxed()
+    })
+}
+
+/// Checks that a request was created by the node that authenticated the connection, and that it does not claim another node's id.
+fn check_sender(identity: &NodeIdentity, request: &NodeRequest, extension: &Extension) -> Result<(), Status> {
+    let claimed = match request {
+        NodeRequest::Present { from: Some((_, who)) } => Some(who.node),
+        NodeRequest::Prepare { ballot, .. } | NodeRequest::Accept { ballot, .. } => Some(ballot.by),
+        _ => None,
+    };
+    let sender = NodeId(identity.node);
+    match claimed {
+        _ if extension.key != identity.key => Err(Status::permission_denied(format!("node {sender} has relayed another node's message"))),
+        Some(claimed) if claimed != sender => Err(Status::permission_denied(format!("node {sender} presents the id of node {claimed}"))),
+        _ => Ok(()),
+    }
+}
+
+async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIdentity>) -> Result<Envelope, Status> {
+    let token = node.dialer.token_of(envelope);
+    let admitted = wire::open_request(token, node.me().node, envelope).and_then(|(request, extension)| {
+        identity.iter().try_for_each(|identity| check_sender(identity, &request, &extension))?;
+        let is_poll = matches!(request, NodeRequest::Present { from: Some(_) }) && extension.command.is_none();
+        match identity.as_ref().map(|identity| NodeId(identity.node)).filter(|sender| !is_poll && node.is_removed(*sender)) {
+            Some(sender) => Err(Status::permission_denied(format!("node {sender} was removed from the cluster"))),
+            None => Ok((request, extension)),
+        }
+    });
+    let (request, theirs) = admitted.inspect_err(|status| {
+        // A request for another node is routine after a change of addresses.
+        if status.code() != tonic::Code::FailedPrecondition {
+            log_refusal(node, identity.as_ref().map(|identity| NodeId(identity.node)), status.message());
+        }
+    })?;
+    let mut extension = Extension { key: node.dialer.key(), ..Extension::default() };
+    if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
+        serve_poll(node, who, *cluster, &theirs, identity.as_ref(), &mut extension).await;
+    }
+    if let Some(command) = &theirs.command {
+        extension.outcome = Some(commands::execute(node, command, identity.as_ref()).await);
+    }
+    let mut response = match request {
+        NodeRequest::Order { ticket, order } => {
+            let outcome = async { node.admin.redeem(ticket).map(|()| node.admin.submit(order))?.await };
+            NodeResponse::Ordered { who: node.me().node, outcome: outcome.await.map_err(refusal) }
+        }
+        request => node.driver.request(request).await?,
+    };
+    if let NodeResponse::Present { ticket, .. } = &mut response {
+        *ticket = node.admin.ticket();
+    }
+    extension.report = Some(node.report());
+    extension.records = node.known().is_none().then(|| node.driver.seen.borrow().clone());
+    Ok(wire::response(token, envelope, &response, &extension))
+}
+
+fn log_refusal(node: &NodeContext, sender: Option<NodeId>, error: &str) {
+    if let Some(unreported) = node.refusals.admit() {
+        tracing::warn!(node = sender.map(|sender| sender.to_string()), error, unreported, "refused a node");
+    }
+}
+
+async fn serve_poll(
+    node: &NodeContext,
+    who: &NodeInfo,
+    cluster: u128,
+    theirs: &Extension,
+    identity: Option<&NodeIdentity>,
+    response: &mut Extension,
+) {
+    if node.is_removed(who.node) {
+        response.is_node_removed = true;
+        return log_refusal(node, Some(who.node), &format!("node {} ({}) was removed from the cluster", who.node, who.name));
+    }
+    let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
+    let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
+    // A request may be old. Only a response proves that its sender is running now.
+    if is_twin
+        && node.report().is_checking
+        && let Some((twin, report)) = identify(node, &who.peer_url).await.filter(|(twin, _)| twin.node == who.node)
+    {
+        meet_twin(node, &twin, report.as_ref());
+    }
+    let sender = observe(node, who, cluster, view.as_ref(), theirs.report.as_ref()).await;
+    response.has_leader = node.server.has_leader();
+    match sender {
+        Sender::Peer => {}
+        Sender::Duplicate(holder) => return response.holder = holder,
+        Sender::Other => return,
+    }
+    let servers = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
+    response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
+    let Some(report) = theirs.report.as_ref().filter(|_| node.role() == Role::Server) else { return };
+    response.nodes = node.roster.count_recent() as u32;
+    response.authority_time_ms = unix_ms(node.record.authority_time());
+    response.is_member_removed = node.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
+    let identity = match identity {
+        Some(identity) if owns_id(node, identity).await => Some(identity),
+        Some(_) => return log_refusal(node, Some(who.node), "another key is pinned to the node's id, or no more keys can be pinned"),
+        None => None,
+    };
+    if !node.record.digest().is_reported(report) {
+        let gets_keys = identity.is_some() && report.member != 0 && !response.is_member_removed && node.is_server(who.node);
+        response.record = Some(node.record.get(|record| if gets_keys { record.clone() } else { record.public() }));
+    }
+    if let (Some(identity), Some(certificates)) = (identity.filter(|_| theirs.wants_certificate), &node.certificates) {
+        let subject = Subject { node: identity.node, key: identity.key.clone(), server: None, is_read_only: false };
+        // Issuing fails if this server has just started and lacks the CA's key. The node then asks again in its next poll.
+        response.certificate = certificates::issue(&node.record, &subject, certificates.lifetime).unwrap_or_default().into();
+    }
+}
+
+/// Whether a key belongs to its node. For a node that was created without TLS, the first key that it presents in a sealed message is
+/// pinned to its id.
+async fn owns_id(node: &NodeContext, identity: &NodeIdentity) -> bool {
+    let is_pinned = || node.record.get(|record| record.is_pinned(NodeId(identity.node), &identity.key));
+    if tls::is_derived(identity.node) || is_pinned() {
+        return true;
+    }
+    let pinned = node.record.update(|record| record.pin(NodeId(identity.node), &identity.key, SystemTime::now())).await;
+    node.log_failure("store the cluster record", pinned);
+    node.apply_record();
+    is_pinned()
+}
