@@ -38,6 +38,7 @@ use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::error::{Error, Result};
 use crate::member::wall_clock_ms;
 use crate::proxy::ProxyPorts;
+use crate::storage::files::vanished;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
@@ -234,7 +235,18 @@ impl Supervisor<'_> {
     async fn run_role(&mut self) -> Result<RoleEnd> {
         let is_supervised = self.control.is_supervised;
         let mut parts = NodeParts::open(&mut self.config, &mut self.security, is_supervised, self.is_drained.clone(), &self.late).await?;
-        let end = self.join_and_serve(&mut parts).await;
+        let watch_directory = parts.watch_directory();
+        let mut end = tokio::select! {
+            biased;
+            end = self.join_and_serve(&mut parts) => end,
+            never = watch_directory => match never {},
+        };
+        // The failures and verdicts of this role do not apply to another directory.
+        if !self.control.stop.is_cancelled() && parts.leave_if_displaced(&mut self.config) {
+            let can_start_over = is_supervised || self.started.is_some();
+            end = Ok(if can_start_over { RoleEnd::Changed } else { RoleEnd::Failed(vanished(&self.config.data_dir)) });
+        }
+
         if self.control.stop.is_cancelled() {
             self.limit.deadline = *lock(&self.control.deadline);
             self.outputs.close();
@@ -269,7 +281,7 @@ impl Supervisor<'_> {
         if let Some(ip) = moved {
             return Ok(self.move_to(ip).await);
         }
-        if *node.departure.borrow() == Some(Departure::Copied) {
+        if matches!(*node.departure.borrow(), Some(Departure::Copied | Departure::Displaced)) {
             return self.depart(&node).await;
         }
         // A new node learns only now how its cluster connects.
@@ -431,6 +443,7 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
             tracing::error!("this node's directory is a copy of another node's: it sets its data aside, and joins as a new node");
             node.record.update_file(|file| file.copy_of = wire::id(node.me().node.0)).await
         }
+        Departure::Displaced => Ok(()),
         Departure::Evicted => {
             let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);
             node.record.update(|record| record.remove_node(node.me().node, std::time::SystemTime::now(), lifetime)).await?;

@@ -98,7 +98,7 @@ pub(crate) struct DataDir {
     wal: PathBuf,
     identity: Option<Identity>,
     _log_lock: Option<DirLock>,
-    _lock: DirLock,
+    lock: DirLock,
 }
 
 impl DataDir {
@@ -131,7 +131,7 @@ impl DataDir {
         for (_, path) in list_with_prefix(&member, INCOMING)? {
             fs::remove_file(&path).map_err(|err| Error::io("remove the partially received snapshot", &path, err))?;
         }
-        Ok(DataDir { member, wal, identity, _log_lock: log_lock, _lock: lock })
+        Ok(DataDir { member, wal, identity, _log_lock: log_lock, lock })
     }
 
     /// The member's identity, or `None` in a new directory.
@@ -150,6 +150,8 @@ impl DataDir {
     }
 
     fn write_identity(&mut self, identity: Identity) -> Result<()> {
+        // A disk may have been mounted while the member was waiting for its cluster.
+        self.lock.check_held(&self.member)?;
         write_whole(&self.member, IDENTITY, encode_identity(&identity).as_bytes())?;
         self.identity = Some(identity);
         Ok(())
@@ -259,6 +261,7 @@ impl DataDir {
     /// # Errors
     /// `Io`.
     pub fn set_removed(&self) -> Result<()> {
+        self.lock.check_held(&self.member)?;
         write_whole(&self.member, REMOVED, b"")
     }
 

@@ -21,6 +21,16 @@ pub(crate) struct DirLock {
     file: File,
 }
 
+impl DirLock {
+    /// Checks that the path of a directory still leads to this lock's file.
+    ///
+    /// # Errors
+    /// `Failed`.
+    pub(super) fn check_held(&self, dir: &Path) -> Result<()> {
+        check_in_place(&self.file, &dir.join("LOCK"))
+    }
+}
+
 impl Drop for DirLock {
     fn drop(&mut self) {
         // Closing the file is not enough: while the host process spawns a child, the child briefly holds a copy of the descriptor.

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! # Invariants
+//! - The node's files are written only to the directory that it has [locked](LockedDir).
 //! - The state file is written last, so a directory that has one is complete. Server data without a state file is rejected.
 //! - Data is set aside by renaming it, and an interrupted move is completed at the next start. Only copies beyond [`ASIDE_MAX`] are
 //!   deleted.
@@ -20,6 +21,7 @@ use std::time::SystemTime;
 
 use chrono::{DateTime, Utc};
 
+use super::locked_dir::LockedDir;
 use super::paxos::{NodeId, NodeState, Role, Unbound};
 use super::record_file;
 use super::state_file::{self, FILE};
@@ -27,7 +29,7 @@ use super::wire::from_id;
 use crate::error::{Error, Result};
 use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
-use crate::storage::files::{DirLock, list_with_prefix, lock_dir, make_dir, read_existing, remove_tree, sync_dir, write_whole};
+use crate::storage::files::{list_with_prefix, make_dir, read_existing, remove_tree, sync_dir, write_whole};
 use crate::tls::{self, NodeKey};
 use crate::util::environment;
 
@@ -62,9 +64,8 @@ pub(crate) struct DirOptions {
 /// A node's directory, locked by this node until it is dropped.
 #[derive(Debug)]
 pub(crate) struct NodeDir {
-    path: PathBuf,
+    pub locked: LockedDir,
     node: NodeId,
-    _hold: DirLock,
 }
 
 impl NodeDir {
@@ -74,9 +75,19 @@ impl NodeDir {
     /// # Errors
     /// `Removed` if an operator has removed the node; `Locked` if the directory is in use; `Corrupt` or `Format` for an invalid file; `Io`.
     pub fn open(path: &Path, options: &DirOptions) -> Result<(NodeDir, NodeState)> {
-        let hold = lock_dir(path)?;
+        loop {
+            let locked = LockedDir::open(path)?;
+            let loaded = NodeDir::load(&locked, options);
+            if !locked.is_displaced() {
+                return loaded.map(|(node, state)| (NodeDir { locked, node }, state));
+            }
+        }
+    }
+
+    fn load(dir: &LockedDir, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+        let path = dir.path();
         let (node, state) = match state_file::read(path)? {
-            Some((node, state)) => resume(path, node, state, options)?,
+            Some((node, state)) => resume(dir, node, state, options)?,
             None => {
                 // An interrupted restore leaves "restoring" and no state file.
                 if let Some(foreign) = [SERVER, "member", "restoring"].into_iter().find(|name| path.join(name).exists()) {
@@ -86,14 +97,14 @@ impl NodeDir {
                     );
                     return Err(Error::Format { path: path.to_owned(), what });
                 }
-                create(path, &RecordFile::default(), options)?
+                create(dir, &RecordFile::default(), options)?
             }
         };
         options.wal_dir.as_deref().map(keep_staged).transpose()?;
         if let Some(aside) = keep_staged(path)? {
             tracing::warn!(path = %aside.display(), "this node is no longer a server, has left its cluster, or was a copy: its data was set aside");
         }
-        Ok((NodeDir { path: path.to_owned(), node, _hold: hold }, state))
+        Ok((node, state))
     }
 
     /// This node's id.
@@ -102,17 +113,17 @@ impl NodeDir {
     }
 
     pub fn path(&self) -> &Path {
-        &self.path
+        self.locked.path()
     }
 
     /// The directory of the server's data.
     pub fn server(&self) -> PathBuf {
-        self.path.join(SERVER)
+        self.path().join(SERVER)
     }
 
     /// Whether the node has used the cluster's own CA.
     pub fn has_key(&self) -> bool {
-        tls::is_derived(self.node.0) || self.path.join(KEY).exists()
+        tls::is_derived(self.node.0) || self.path().join(KEY).exists()
     }
 
     /// Reads the node's key. Creates a key if the node has never had one.
@@ -122,9 +133,9 @@ impl NodeDir {
     #[cfg_attr(not(feature = "tls"), allow(unreachable_patterns, reason = "without TLS there is no key"))]
     pub fn key(&self) -> Result<NodeKey> {
         if !self.has_key() {
-            return create_key(&self.path);
+            return create_key(|pem| self.locked.write(KEY, pem));
         }
-        let path = self.path.join(KEY);
+        let path = self.path().join(KEY);
         let damaged = |why: String| {
             let what = format!("{why}; restore the file, or start the node with an empty directory");
             Error::Corrupt { path: path.clone(), offset: None, what }
@@ -141,15 +152,23 @@ impl NodeDir {
     /// Replaces the state on disk.
     ///
     /// # Errors
-    /// As [`state_file::write`].
+    /// As [`LockedDir::write`].
     pub fn save(&self, state: &NodeState) -> Result<()> {
-        state_file::write(&self.path, self.node, state)
+        self.locked.write(FILE, state_file::encode(self.node, state).as_bytes())
+    }
+
+    /// Replaces the cluster record on disk.
+    ///
+    /// # Errors
+    /// As [`LockedDir::write`].
+    pub fn save_record(&self, file: &RecordFile) -> Result<()> {
+        self.locked.write(record_file::FILE, &record_file::encode(file))
     }
 }
 
-fn create_key(path: &Path) -> Result<NodeKey> {
+fn create_key(store: impl FnOnce(&[u8]) -> Result<()>) -> Result<NodeKey> {
     let key = NodeKey::generate()?;
-    write_whole(path, KEY, key.to_pem().as_bytes()).map(|()| key)
+    store(key.to_pem().as_bytes()).map(|()| key)
 }
 
 /// Chooses the id of a new node. If `with_key` is set, also writes a new key and derives the id from it.
@@ -157,23 +176,28 @@ fn create_key(path: &Path) -> Result<NodeKey> {
 /// # Errors
 /// `Io`, `Failed`.
 pub(crate) fn create_id(path: &Path, with_key: bool) -> Result<NodeId> {
+    choose_id(with_key, |pem| write_whole(path, KEY, pem))
+}
+
+fn choose_id(with_key: bool, store_key: impl FnOnce(&[u8]) -> Result<()>) -> Result<NodeId> {
     if with_key {
-        return Ok(NodeId(create_key(path)?.derived_id()));
+        return Ok(NodeId(create_key(store_key)?.derived_id()));
     }
     let random = || u128::from(environment::random()) << 64 | u128::from(environment::random());
     Ok(NodeId(std::iter::repeat_with(random).find(|id| !tls::is_derived(*id)).unwrap_or_default()))
 }
 
-fn create(path: &Path, record: &RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
-    let node = create_id(path, options.with_key)?;
+fn create(dir: &LockedDir, record: &RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+    let node = choose_id(options.with_key, |pem| dir.write(KEY, pem))?;
     let state = NodeState::Unbound(Unbound::default());
-    record_file::write(path, record)?;
-    state_file::write(path, node, &state)?;
+    dir.write(record_file::FILE, &record_file::encode(record))?;
+    dir.write(FILE, state_file::encode(node, &state).as_bytes())?;
     Ok((node, state))
 }
 
 /// Sets aside the data that an existing node no longer uses. Returns the node's id and state, which are new if it has left its cluster.
-fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+    let path = dir.path();
     let file = record_file::read(path)?.unwrap_or_default();
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
     let has_former_server = match &state {
@@ -183,8 +207,8 @@ fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> 
             return Err(Error::Removed);
         }
         // Releases up to 0.1.1 left a replaced server without a view of its cluster.
-        NodeState::Removed { .. } => return start_over(path, node, &state, file, options),
-        _ if is_superseded || from_id(&file.copy_of) == Some(node.0) => return start_over(path, node, &state, file, options),
+        NodeState::Removed { .. } => return start_over(dir, node, &state, file, options),
+        _ if is_superseded || from_id(&file.copy_of) == Some(node.0) => return start_over(dir, node, &state, file, options),
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
         NodeState::Enlisted { grant, .. } => {
             matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
@@ -192,30 +216,31 @@ fn resume(path: &Path, node: NodeId, state: NodeState, options: &DirOptions) -> 
         NodeState::Bound { role: Role::Server, .. } | NodeState::Unbound(_) => false,
     };
     if has_former_server {
-        stage(path, node, &[SERVER], options)?;
+        stage(dir, node, &[SERVER], options)?;
     }
     Ok((node, state))
 }
 
 /// Sets all data aside, and reinitializes the directory for a new node. If the old one had a cluster, it may not bootstrap another.
-fn start_over(path: &Path, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
-    stage(path, node, &[SERVER, KEY], options)?;
-    let staging = path.join(STAGING);
+fn start_over(dir: &LockedDir, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
+    stage(dir, node, &[SERVER, KEY], options)?;
+    let staging = dir.path().join(STAGING);
     if !staging.join(FILE).exists() {
         record_file::write(&staging, &RecordFile { record: file.record, ..RecordFile::default() })?;
         state_file::write(&staging, node, state)?;
     }
     let has_joined = file.has_joined || !matches!(state, NodeState::Unbound(_));
-    create(path, &RecordFile { has_joined, successor: file.successor, copy_of: file.copy_of, ..RecordFile::default() }, options)
+    create(dir, &RecordFile { has_joined, successor: file.successor, copy_of: file.copy_of, ..RecordFile::default() }, options)
 }
 
 /// Moves the server's log and the named entries of the node's directory into the staging directories next to them. Idempotent.
-fn stage(path: &Path, node: NodeId, names: &[&str], options: &DirOptions) -> Result<()> {
+fn stage(dir: &LockedDir, node: NodeId, names: &[&str], options: &DirOptions) -> Result<()> {
+    dir.check_in_place()?;
     let log = node.to_string();
     if let Some(logs) = options.wal_dir.as_deref().filter(|logs| logs.join(&log).exists()) {
         move_to_staging(logs, &[&log])?;
     }
-    move_to_staging(path, names)
+    move_to_staging(dir.path(), names)
 }
 
 fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {

@@ -38,7 +38,11 @@ pub(in crate::embed) fn read(dir: &Path) -> Result<Option<RecordFile>> {
 /// # Errors
 /// `Io`.
 pub(in crate::embed) fn write(dir: &Path, file: &RecordFile) -> Result<()> {
+    write_whole(dir, FILE, &encode(file))
+}
+
+pub(super) fn encode(file: &RecordFile) -> Vec<u8> {
     let mut bytes = RecordFile { format: FORMAT, ..file.clone() }.encode_to_vec();
     bytes.extend(crc32c::crc32c(&bytes).to_be_bytes());
-    write_whole(dir, FILE, &bytes)
+    bytes
 }

@@ -53,7 +53,7 @@ pub(crate) fn write(path: &Path, node: NodeId, state: &NodeState) -> Result<()> 
     write_whole(path, FILE, encode(node, state).as_bytes())
 }
 
-fn encode(node: NodeId, state: &NodeState) -> String {
+pub(super) fn encode(node: NodeId, state: &NodeState) -> String {
     let mut whole = Map::new();
     let format = if matches!(state, NodeState::Enlisted { .. }) { FORMAT } else { 1 };
     whole.insert("format".into(), format.into());

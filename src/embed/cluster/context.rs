@@ -34,7 +34,7 @@ const CLIENT_RECORDS: usize = 5;
 /// Maximum nodes that a warning names.
 const NAMES_MAX: usize = 5;
 
-/// The reason that a node cannot continue in its role, as learned from another node.
+/// The reason that a node cannot continue in its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::embed) enum Departure {
     /// Its member was removed from the Raft membership.
@@ -45,6 +45,8 @@ pub(in crate::embed) enum Departure {
     Superseded(u128),
     /// Another process has the node's id: this directory is a copy.
     Copied,
+    /// The path of the node's directory leads to another directory.
+    Displaced,
 }
 
 pub(in crate::embed) struct NodeContext {

@@ -2,7 +2,7 @@
 //! clusters that it has discovered.
 //!
 //! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
-//! Every node stores a copy in [`cluster-record`](record_file), and [merges](Record::merge) a server's copy into its own when their digests
+//! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
 //! differ.
 //!
 //! # Invariants
@@ -21,7 +21,6 @@ use sha2::{Digest, Sha256};
 
 use crate::config::credentials::LIFETIME;
 use crate::embed::bootstrap::paxos::{NodeId, Role};
-use crate::embed::bootstrap::record_file;
 use crate::embed::bootstrap::saver::Saver;
 use crate::embed::bootstrap::wire::from_id;
 use crate::error::Result;
@@ -288,7 +287,7 @@ impl RecordStore {
         let current = lock(&self.current).clone();
         if current != *stored {
             let file = current.clone();
-            self.saver.run(move |dir| record_file::write(dir.path(), &file)).await?;
+            self.saver.run(move |dir| dir.save_record(&file)).await?;
             *lock(&self.stored_digest) = current.record.as_ref().map(Record::digest).unwrap_or_default();
             *stored = current;
         }

@@ -6,6 +6,7 @@
 //! - The peer port is never shared. While the node runs no server, the port serves only other nodes' messages, and that listener is closed
 //!   before the server opens the port.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -49,6 +50,9 @@ use crate::tls::{self, Acceptor};
 /// How often a starting node checks whether it has its certificate.
 const CERTIFICATE_POLL: Duration = Duration::from_millis(20);
 
+/// How often a node checks that its directory is still at its path.
+const DIRECTORY_POLL: Duration = Duration::from_millis(500);
+
 /// The placeholder member id of a server whose data is gone. No real member has this id.
 const UNKNOWN_MEMBER: u64 = u64::MAX;
 
@@ -60,6 +64,8 @@ pub(super) struct NodeParts {
     backups: Option<Arc<NodeBackups>>,
     /// Whether the directory was last used by a release that predates cluster records.
     lacks_record: bool,
+    /// Whether the node belongs to a cluster.
+    has_joined: bool,
     saver: SaverThread,
     pub dir: Arc<NodeDir>,
 }
@@ -89,6 +95,7 @@ impl NodeParts {
         warn_of_changed_list(&state, &list);
         let file = record_file::read(dir.path())?;
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
+        let has_joined = state.known().is_some();
         let file = file.unwrap_or_default();
         let peer_url = config.peer_url()?.to_string();
         let client_url = config.client_url()?.to_string();
@@ -105,17 +112,52 @@ impl NodeParts {
         let node = Arc::new(NodeContext::new(config, is_supervised, is_drained, driver, security.dialer.clone(), record));
         node.apply_record();
         let acceptor = security.acceptor.clone();
-        Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, saver: thread, dir })
+        Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, has_joined, saver: thread, dir })
     }
 
-    /// Waits until the node belongs to a cluster or `late` is cancelled. If the node is a copy, a departure is
-    /// recorded instead. `clock_ms` dates a new cluster.
-    pub async fn join(&self, late: &CancellationToken, clock_ms: impl Fn() -> Option<i64>) -> Result<()> {
+    /// Records a departure once the directory's path leads elsewhere. The future keeps the directory locked.
+    pub fn watch_directory(&self) -> impl Future<Output = Infallible> + use<> {
+        let dir = self.dir.clone();
+        let node = self.node.clone();
+        async move {
+            while !dir.locked.is_displaced() {
+                tokio::time::sleep(node.slowdown().stretch(DIRECTORY_POLL)).await;
+            }
+            node.depart(Departure::Displaced);
+            pending().await
+        }
+    }
+
+    /// Returns whether the directory's path leads elsewhere, and if so, prepares `config` for a start from there.
+    pub fn leave_if_displaced(&self, config: &mut EmbedConfig) -> bool {
+        if !self.dir.locked.is_displaced() {
+            return false;
+        }
+        tracing::warn!(
+            path = %self.dir.path().display(),
+            "the data directory was mounted, unmounted or replaced while in use: the node starts over with the directory that is there now"
+        );
+        // The other directory may be an empty mount point, which is no reason for a new cluster.
+        config.bootstrap &= !self.has_joined;
+        true
+    }
+
+    /// Waits until the node belongs to a cluster or `late` is cancelled. Returns early if a departure is
+    /// recorded. `clock_ms` dates a new cluster.
+    pub async fn join(&mut self, late: &CancellationToken, clock_ms: impl Fn() -> Option<i64>) -> Result<()> {
         let node = &self.node;
-        let Some((role, known)) = bound(&node.driver, late).await? else {
+        let mut departure = node.departure.subscribe();
+        let bound = tokio::select! {
+            biased;
+            bound = bound(&node.driver, late) => bound?,
+            _ = departure.wait_for(Option::is_some) => return Ok(()),
+        };
+        let Some((role, known)) = bound else {
             node.depart(Departure::Copied);
             return Ok(());
         };
+        self.has_joined = true;
+
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
             node.server.set_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
@@ -178,6 +220,7 @@ impl NodeParts {
     /// # Errors
     /// `Removed` if the node is no longer a member; `Format` if the server's data does not fit the node.
     pub fn server_settings(&self, config: &EmbedConfig) -> Result<(Config, Origin)> {
+        self.dir.locked.check_in_place()?;
         let node = &self.node;
         let known = node.known().ok_or(Error::Stopped)?;
         let grant = node.driver.promotion.as_ref();
@@ -210,6 +253,7 @@ impl NodeParts {
         if let Some(port) = self.bootstrap_port.take() {
             port.stop(DRAIN).await;
         }
+        self.dir.locked.check_in_place()?;
         match Server::start_with(member, Some(hooks), cancel.clone(), origin).await {
             Err(Error::Stopped) if cancel.is_cancelled() => Err(late("its state")),
             started => started.map(|server| self.set_server(config, server)),

@@ -120,30 +120,43 @@ pub(crate) async fn run(mut config: EmbedConfig, machine: &impl Machine) -> Resu
     let late = CancellationToken::new();
     loop {
         let mut parts = NodeParts::open(&mut config, &mut security, true, Arc::default(), &late).await?;
-        let node = parts.node.clone();
-        machine.listen(Some(SimulatedNode(node.clone())));
-        parts.join(&late, || Some(machine.clock_ms())).await?;
-        machine.note(&format!("{} is a {}", node.me().node, node.role()));
-        let prober = NodeProber::default();
-        let foreign_clusters = watch::Sender::default();
-        let mut departures = node.departure.subscribe();
-        let mut promoted = node.driver.promoted();
-        tokio::select! {
+        let watch_directory = parts.watch_directory();
+        let end = tokio::select! {
             biased;
-            _ = departures.wait_for(Option::is_some) => {}
-            _ = promoted.wait_for(|promoted| *promoted) => {}
-            () = prober.run(&node, &config, &foreign_clusters) => {}
-            () = run_server(&mut parts, &config, &prober, machine) => {}
-        }
-        let departure = *departures.borrow();
-        if let Some(departure) = departure {
-            machine.note(&format!("departs: {departure:?}"));
-            store_departure(&node, departure).await?;
+            end = run_role(&mut parts, &config, machine, &late) => end,
+            never = watch_directory => match never {},
+        };
+        if !parts.leave_if_displaced(&mut config) {
+            end?;
         }
         machine.listen(None);
         parts.close(&mut ShutdownLimit::default()).await.unwrap_or_else(|err| machine.note(&err.to_string()));
         machine.stop_server();
     }
+}
+
+async fn run_role(parts: &mut NodeParts, config: &EmbedConfig, machine: &impl Machine, late: &CancellationToken) -> Result<()> {
+    let node = parts.node.clone();
+    machine.listen(Some(SimulatedNode(node.clone())));
+    parts.join(late, || Some(machine.clock_ms())).await?;
+    machine.note(&format!("{} is a {}", node.me().node, node.role()));
+    let prober = NodeProber::default();
+    let foreign_clusters = watch::Sender::default();
+    let mut departures = node.departure.subscribe();
+    let mut promoted = node.driver.promoted();
+    tokio::select! {
+        biased;
+        _ = departures.wait_for(Option::is_some) => {}
+        _ = promoted.wait_for(|promoted| *promoted) => {}
+        () = prober.run(&node, config, &foreign_clusters) => {}
+        () = run_server(parts, config, &prober, machine) => {}
+    }
+    let departure = *departures.borrow();
+    if let Some(departure) = departure {
+        machine.note(&format!("departs: {departure:?}"));
+        store_departure(&node, departure).await?;
+    }
+    Ok(())
 }
 
 /// Runs the server of a node that has that role, and restarts it after a failure. Returns once its member was removed.

@@ -1,0 +1,97 @@
+//! A locked directory whose files are written through its descriptor.
+//!
+//! A path may lead elsewhere at any moment, as when a disk is mounted late. A write by path would then replace another node's identity.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, Mode, OFlags, openat, renameat, unlinkat};
+
+use crate::error::{Error, Result};
+use crate::storage::files::{DirLock, FileId, check_in_place, lock_dir, make_dir};
+
+#[derive(Debug)]
+pub(crate) struct LockedDir {
+    path: PathBuf,
+    handle: File,
+    _lock: DirLock,
+}
+
+impl LockedDir {
+    /// Locks a directory, and creates it if it is missing.
+    ///
+    /// # Errors
+    /// `Locked`, `Io`.
+    pub fn open(path: &Path) -> Result<LockedDir> {
+        make_dir(path)?;
+        let handle = File::open(path).map_err(|err| Error::io("open", path, err))?;
+        Ok(LockedDir { path: path.to_owned(), handle, _lock: lock_dir(path)? })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// # Errors
+    /// `Failed` if the path leads to another directory, or nowhere.
+    pub fn check_in_place(&self) -> Result<()> {
+        check_in_place(&self.handle, &self.path)
+    }
+
+    /// Whether the path leads to another directory.
+    pub fn is_displaced(&self) -> bool {
+        match (fs::metadata(&self.path), self.handle.metadata()) {
+            (Ok(found), Ok(locked)) => found.is_dir() && FileId::from(found) != FileId::from(locked),
+            _ => false,
+        }
+    }
+
+    /// Replaces a file atomically and durably.
+    ///
+    /// # Errors
+    /// `Io`; `Failed` if a restart would not find the file.
+    pub fn write(&self, name: &str, content: &[u8]) -> Result<()> {
+        self.check_in_place()?;
+
+        let dir = &self.handle;
+        let temporary = format!("{name}.new");
+        let write = || -> io::Result<()> {
+            let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC;
+            let mut file = File::from(openat(dir, &temporary, flags, Mode::RUSR | Mode::WUSR)?);
+            file.write_all(content)?;
+            file.sync_all()?;
+            renameat(dir, &temporary, dir, name)?;
+            dir.sync_all()
+        };
+        if let Err(err) = write() {
+            // A partial file would keep a full disk full.
+            let _ = unlinkat(dir, &temporary, AtFlags::empty());
+            return Err(Error::io("write", self.path.join(name), err));
+        }
+
+        self.check_in_place()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_directory_at_the_path_is_not_written() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("data");
+        let dir = LockedDir::open(&path).unwrap();
+        dir.write("file", b"first").unwrap();
+
+        fs::rename(&path, root.path().join("hidden")).unwrap();
+        assert!(!dir.is_displaced());
+        assert!(dir.write("file", b"second").is_err());
+
+        fs::create_dir(&path).unwrap();
+        assert!(dir.is_displaced());
+        assert!(dir.write("file", b"third").is_err());
+        assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
+    }
+}
