@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //! - A record is accepted only from a server.
-//! - A node at a new address is recorded only once its previous address has been asked; see [`copies`].
+//! - A new run of a node is recorded only once the node's last known URL has been asked; see [`copies`].
 
 use self::copies::{consider_accusation, meet_twin, other_process_of};
 use self::foreign::meet_foreign;
@@ -18,6 +18,7 @@ use crate::embed::bootstrap::client::Reply;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::identity::Run;
 use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::proto::node::{Extension, Report};
 
@@ -117,7 +118,7 @@ pub(super) async fn observe(
     if who.node == node.me().node || node.is_removed(who.node) {
         return Sender::Other;
     }
-    if let Some(holder) = other_process_of(node, who, &ours).await {
+    if let Some(holder) = other_process_of(node, Run::new(who, report), &ours).await {
         return Sender::Duplicate(holder);
     }
     // Older releases send no report. Their nodes announce themselves only if they accept a promotion or are servers.

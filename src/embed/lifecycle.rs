@@ -275,7 +275,7 @@ impl Supervisor<'_> {
         parts.open_port(&config).await?;
         let moved = tokio::select! {
             biased;
-            joined = parts.join(&self.late, wall_clock_ms) => joined.map(|()| None)?,
+            joined = parts.join(&config, &self.late, wall_clock_ms) => joined.map(|()| None)?,
             ip = advertise::until_changed(self.detected_address(), self.has_moved, &node) => Some(ip),
         };
         if let Some(ip) = moved {

@@ -1,15 +1,16 @@
 //! The rules by which a node's id stays with one process, although directories get copied. Pure logic; [`exchange`](crate::embed::exchange)
 //! applies it.
 //!
-//! A node that appears at a new address has either moved or been copied. Only a response from its previous address tells the two apart:
+//! Each run of a node has a random session. A node that appears with another session has restarted, moved or been copied. Only a response
+//! from its last known URL tells them apart. The URL may be the same, because a copy advertises the DNS name of its original:
 //!
 //! ```text
-//! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      .2 answers as n2: n1 ignores n2', and names .2 as the holder
+//! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      another run of n2: n1 ignores n2', and names the holder
 //!                                                                   no answer, or another node: n2 has moved
-//! n2' has moved, and first asks its previous address, the servers and JOIN itself; it starts its server only if it is not a copy
+//! n2' has moved, or finds n2 at its own URL; it first asks the servers and JOIN, and starts its server only if it is not a copy
 //! ```
 //!
-//! A copy sets its data aside, and joins as a new node. Members guard their links in the same way; see [`crate::peer`].
+//! A copy stores the verdict, sets its data aside, and joins as a new node. Members guard their links in the same way; see [`crate::peer`].
 //!
 //! # Invariants
 //! - Nothing that a copy sends is recorded, and it gets neither the cluster record nor a certificate.
@@ -48,9 +49,24 @@ pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'
     Some(known.peer_url.as_str()).filter(|url| host_port(url) != host_port(&who.peer_url) && !has_fault(Fault::CopiesAccepted))
 }
 
-/// Whether the node that answers at the previous URL is another process of the sender's node.
-pub(in crate::embed) fn is_other_process(holder: &NodeInfo, sender: &NodeInfo) -> bool {
-    holder.node == sender.node && host_port(&holder.peer_url) != host_port(&sender.peer_url)
+/// One run of a node.
+#[derive(Clone, Copy)]
+pub(in crate::embed) struct Run<'a> {
+    pub who: &'a NodeInfo,
+    /// 0 for releases before 0.1.3, whose runs differ only by their addresses.
+    pub session: u64,
+}
+
+impl<'a> Run<'a> {
+    pub fn new(who: &'a NodeInfo, report: Option<&Report>) -> Run<'a> {
+        Run { who, session: report.map_or(0, |report| report.session) }
+    }
+
+    /// Whether these are different runs of one node.
+    pub fn is_twin_of(self, other: Run<'_>) -> bool {
+        let differs = self.session != other.session || host_port(&self.who.peer_url) != host_port(&other.who.peer_url);
+        self.who.node == other.who.node && differs && !has_fault(Fault::CopiesAccepted)
+    }
 }
 
 /// Whether a process gives way to another process of the same node. Only one that has not served yet does.
@@ -81,13 +97,19 @@ impl Accused<'_> {
 pub(in crate::embed) struct IdentityCheck {
     /// Whether the node has checked that it is not a copy, or needs no check.
     is_checked: AtomicBool,
+    /// Whether another run of this node has answered at this node's own URL.
+    is_url_taken: AtomicBool,
     duplicates: Mutex<Sightings>,
 }
 
 impl IdentityCheck {
-    /// Whether this server has moved, and has yet to find out whether it is a copy.
+    /// Whether this server has moved or lost its URL, and has yet to find out whether it is a copy.
     pub fn is_checking(&self, view: &ClusterView, me: &NodeInfo) -> bool {
-        !self.is_checked.load(Ordering::Relaxed) && has_moved(view, me)
+        !self.is_checked.load(Ordering::Relaxed) && (has_moved(view, me) || self.is_url_taken.load(Ordering::Relaxed))
+    }
+
+    pub fn set_url_taken(&self) {
+        self.is_url_taken.store(true, Ordering::Relaxed);
     }
 
     pub fn set_checked(&self) {
@@ -185,5 +207,14 @@ mod tests {
         sightings.note(start + WARNING_DELAY, "twice".into());
         assert_eq!(sightings.warning(start + WARNING_DELAY).as_deref(), Some("twice"));
         assert_eq!(sightings.warning(start + WARNING_DELAY + SIGHTING_LIFETIME), None);
+    }
+
+    #[test]
+    fn twins_may_share_a_url() {
+        let run = Run { who: &node_info(1), session: 5 };
+        assert!(!run.is_twin_of(run));
+        assert!(run.is_twin_of(Run { session: 6, ..run }));
+        assert!(run.is_twin_of(Run { who: &moved(1), ..run }));
+        assert!(!run.is_twin_of(Run { who: &node_info(2), session: 6 }));
     }
 }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse};
+use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
-use crate::embed::cluster::identity::{self, Accused};
+use crate::embed::cluster::identity::{self, Accused, Run};
 use crate::proto::node::{Extension, Report};
 
 /// How long a node's previous address has to answer. The sender of the poll that is being checked waits only a little longer.
@@ -18,7 +18,10 @@ pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, the
     note_duplicate(node, &node.me().name, [&extension.holder, &node.me().peer_url]);
     let has_leader = node.server.has_leader();
     let accused = Accused { who: node.me(), role: node.role(), has_leader, view: &view };
-    if extension.has_leader && accused.believes(from, their_view) && other_process_of(node, from, &view).await.is_none() {
+    if extension.has_leader
+        && accused.believes(from, their_view)
+        && other_process_of(node, Run::new(from, extension.report.as_ref()), &view).await.is_none()
+    {
         node.depart(Departure::Copied);
     }
 }
@@ -32,12 +35,23 @@ pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<
 }
 
 /// The URL of another process with the sender's id, if one still runs where that node was last known.
-pub(super) async fn other_process_of(node: &NodeContext, sender: &NodeInfo, view: &ClusterView) -> Option<String> {
-    let contact = node.roster.get(sender.node);
-    let previous = identity::previous_url(contact.as_ref().map(|contact| &contact.who), view, sender)?;
-    let (holder, _) = identify(node, previous).await.filter(|(holder, _)| identity::is_other_process(holder, sender))?;
-    note_duplicate(node, &holder.name, [&holder.peer_url, &sender.peer_url]);
+pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: &ClusterView) -> Option<String> {
+    let contact = node.roster.get(sender.who.node);
+    let is_new_run = match &contact {
+        Some(contact) => contact.report.session != sender.session,
+        // A server that has restarted may hear from a copy first.
+        None => node.role() == Role::Server && node.is_server(sender.who.node),
+    };
+    let previous = identity::previous_url(contact.as_ref().map(|contact| &contact.who), view, sender.who);
+    let holder = twin_at(node, previous.or(is_new_run.then_some(&sender.who.peer_url))?, sender).await?;
+    note_duplicate(node, &holder.name, [&holder.peer_url, &sender.who.peer_url]);
     Some(holder.peer_url)
+}
+
+/// The node at a URL, if it is another run of the same node.
+pub(super) async fn twin_at(node: &NodeContext, url: &str, run: Run<'_>) -> Option<NodeInfo> {
+    let (found, report) = identify(node, url).await?;
+    Run::new(&found, report.as_ref()).is_twin_of(run).then_some(found)
 }
 
 /// Handles a response with this node's own id.
@@ -55,7 +69,9 @@ pub(in crate::embed) fn meet_twin(node: &NodeContext, who: &NodeInfo, report: Op
 
 /// Records that two processes have the id of a node.
 fn note_duplicate(node: &NodeContext, name: &str, urls: [&str; 2]) {
-    let description = format!("node {name} runs both at {} and at {}, so its directory was copied", urls[0], urls[1]);
+    let places =
+        if urls[0] == urls[1] { format!("twice with the URL {}", urls[0]) } else { format!("both at {} and at {}", urls[0], urls[1]) };
+    let description = format!("node {name} runs {places}, so its directory was copied");
     node.log_failure("accept a node", Err(crate::Error::Failed(description.clone())));
     node.identity.note_duplicate(description);
 }

@@ -144,7 +144,7 @@ impl NodeParts {
 
     /// Waits until the node belongs to a cluster or `late` is cancelled. Returns early if a departure is
     /// recorded. `clock_ms` dates a new cluster.
-    pub async fn join(&mut self, late: &CancellationToken, clock_ms: impl Fn() -> Option<i64>) -> Result<()> {
+    pub async fn join(&mut self, config: &EmbedConfig, late: &CancellationToken, clock_ms: impl Fn() -> Option<i64>) -> Result<()> {
         let node = &self.node;
         let mut departure = node.departure.subscribe();
         let bound = tokio::select! {
@@ -179,7 +179,7 @@ impl NodeParts {
         });
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
-        exchange::start_check::run(node).await;
+        exchange::start_check::run(node, config).await;
         Ok(())
     }
 

@@ -138,7 +138,7 @@ pub(crate) async fn run(mut config: EmbedConfig, machine: &impl Machine) -> Resu
 async fn run_role(parts: &mut NodeParts, config: &EmbedConfig, machine: &impl Machine, late: &CancellationToken) -> Result<()> {
     let node = parts.node.clone();
     machine.listen(Some(SimulatedNode(node.clone())));
-    parts.join(late, || Some(machine.clock_ms())).await?;
+    parts.join(config, late, || Some(machine.clock_ms())).await?;
     machine.note(&format!("{} is a {}", node.me().node, node.role()));
     let prober = NodeProber::default();
     let foreign_clusters = watch::Sender::default();
