@@ -44,7 +44,7 @@ use crate::status::{NotesSource, StatusSource};
 use crate::tls::Tls;
 use crate::util::sync::lock;
 
-pub(crate) use bootstrap::{IdScheme, Promotion, bootstrap_identity, initial_members};
+pub(crate) use bootstrap::{BOOTSTRAPPED, IdScheme, Promotion, bootstrap_identity, initial_members};
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
 #[cfg(feature = "testing")]

@@ -60,7 +60,7 @@ use crate::member::{Health, Member};
 use crate::metrics::Metrics;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::machine::Clock;
-use crate::server::{IdScheme, MemberParts, OpenError, OpenMember, check_log_matches, load_state_machine};
+use crate::server::{IdScheme, MemberParts, OpenError, OpenMember, Origin, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::mem::Mem;
@@ -610,11 +610,18 @@ async fn open_standalone(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMe
     };
     let member_dir = cluster.dir.join(Cluster::name(member));
     std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;
-    open(cluster, member, config, identity, member_dir).await
+    open(cluster, member, config, Origin::Configured, identity, member_dir).await
 }
 
 /// Starts a member on the disks of its slot, within its process.
-async fn open(cluster: Arc<Cluster>, member: usize, config: Config, identity: Identity, member_dir: PathBuf) -> Result<ReadyMember> {
+async fn open(
+    cluster: Arc<Cluster>,
+    member: usize,
+    config: Config,
+    origin: Origin,
+    identity: Identity,
+    member_dir: PathBuf,
+) -> Result<ReadyMember> {
     let (host, disk, mem, seed) = {
         let mut state = cluster.state();
         let seed: u64 = state.rng.random();
@@ -646,6 +653,7 @@ async fn open(cluster: Arc<Cluster>, member: usize, config: Config, identity: Id
     let metrics = Metrics::new(ETCD_VERSION, "3.7");
     let machine = load_state_machine(&config, Arc::new(mem), &history, &clock, &metrics.counters)?;
     check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;
+    OpenMember::checked_membership(&config, &origin, &identity, &wal, &machine)?;
     let tls = Tls::open(&config)?;
     let tokens = Arc::new(TokenProvider::open(&config)?);
     let parts = MemberParts {

@@ -12,13 +12,14 @@
 //! - A record is accepted only from a server.
 //! - A new run of a node is recorded only once the node's last known URL has been asked; see [`copies`].
 
-use self::copies::{consider_accusation, meet_twin, other_process_of};
+use self::copies::{consider_accusation, meet_twin, other_process_of, twin_at};
 use self::foreign::meet_foreign;
 use crate::embed::bootstrap::client::Reply;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
-use crate::embed::cluster::identity::Run;
+use crate::embed::cluster::identity::{Run, previous_url};
+use crate::embed::cluster::member::other_voters;
 use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::proto::node::{Extension, Report};
 
@@ -80,7 +81,10 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.log_failure("store the cluster record", merged.await);
         node.apply_record();
     }
-    if extension.is_member_removed && node.role() == Role::Server {
+    if extension.has_leader && node.server.is_outdated() {
+        node.depart(Departure::Outdated);
+    }
+    if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }
     if let Some(certificates) = node.certificates.as_ref().filter(|_| !extension.certificate.is_empty() && node.role() == Role::Client) {
@@ -137,9 +141,33 @@ pub(super) async fn observe(
     if let Some(member) = &member {
         crate::embed::cluster::rediscovery::hint(member, node, who);
     }
-    // A server with a leader takes its view from the Raft membership.
-    if let Some(view) = view.filter(|view| view.as_of > ours.as_of && member.is_none_or(|member| !member.leadership.has_leader())) {
+    if let Some(view) = view
+        && view.as_of > ours.as_of
+        && should_learn(node, view).await
+    {
         node.driver.learn(view.clone()).await;
     }
     Sender::Peer
+}
+
+/// Whether this node adopts a newer view. A server with a leader takes its view from the Raft membership, unless that is outdated.
+async fn should_learn(node: &NodeContext, view: &ClusterView) -> bool {
+    if !node.server.has_leader() {
+        return true;
+    }
+    if !is_outdated_by(node, view) {
+        return false;
+    }
+
+    // The view may be that of a running copy of this server, which has grown a cluster of its own.
+    let own = Run { who: node.me(), session: node.driver.session };
+    match previous_url(None, view, own.who) {
+        Some(url) => twin_at(node, url, own).await.is_none(),
+        None => true,
+    }
+}
+
+/// Whether a view shows that this node's running member has outdated data.
+fn is_outdated_by(node: &NodeContext, view: &ClusterView) -> bool {
+    node.member().is_some_and(|member| member.membership.check_current(other_voters(view, node.me().node)).is_err())
 }

@@ -61,8 +61,8 @@ pub(crate) mod simulated;
 /// than the maximum.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// How long an unsupervised node waits, after its member was removed, to learn whether an operator has removed the node too.
-const EVICTION_WAIT: Duration = Duration::from_millis(2500);
+/// How long a node whose member was removed, or is outdated, waits to learn the consequences from another server.
+const VERDICT_WAIT: Duration = Duration::from_millis(2500);
 
 /// How long a client's start waits for its certificate, without which the servers refuse its first calls.
 const CERTIFICATE_WAIT: Duration = Duration::from_millis(1500);
@@ -310,6 +310,15 @@ impl Supervisor<'_> {
         let mut backoff = RETRY_BACKOFF;
         let mut failure = self.start_server(parts).await.err();
         loop {
+            if let Some(err) = &failure {
+                node.server.note_failure(err);
+                if node.server.is_outdated() {
+                    outputs.withdraw_server();
+                    parts.close_server(&self.config).await?;
+                    // The next poll shows whether the other servers can do without this one.
+                    control.stop.run_until_cancelled(timeout(VERDICT_WAIT, node.departure.subscribe().wait_for(Option::is_some))).await;
+                }
+            }
             match failure.take() {
                 failure if matches!(failure, Some(Error::Removed)) || node.departure.borrow().is_some() => match self.depart(node).await {
                     // The new role could not be saved. Continue as a client, because reopening the directory would fail too, and the node
@@ -403,7 +412,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
-            err => matches!(err, Error::Config(_) | Error::Locked { .. }),
+            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !node.server.is_outdated(),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
         self.control.is_supervised && has_others && !(is_mistake && self.started.is_some())
@@ -417,7 +426,7 @@ impl Supervisor<'_> {
         let mut departure = node.departure.subscribe();
         if !changes_role {
             let is_final = departure.wait_for(|departure| departure.is_some_and(|departure| departure != Departure::Replaced));
-            self.control.stop.run_until_cancelled(timeout(EVICTION_WAIT, is_final)).await;
+            self.control.stop.run_until_cancelled(timeout(VERDICT_WAIT, is_final)).await;
         }
         let departure = departure.borrow().unwrap_or(Departure::Replaced);
         store_departure(node, departure).await?;
@@ -430,6 +439,10 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
     match departure {
         Departure::Replaced => {
             tracing::warn!("this node's server is no longer a member of the cluster: the node becomes a client");
+            node.driver.demote().await
+        }
+        Departure::Outdated => {
+            tracing::error!("this node's directory is older than its server: it sets its data aside, and becomes a client");
             node.driver.demote().await
         }
         Departure::Superseded(cluster) => {

@@ -47,6 +47,7 @@ pub(crate) use plan::checked_urls;
 use plan::{MemberStatus, MembershipView, Plan};
 
 pub(crate) mod directory;
+pub(crate) mod outdated;
 mod plan;
 pub(crate) mod promotion;
 mod quorum;

@@ -173,11 +173,11 @@ pub(crate) async fn truncate_after(wal: &Wal, index: Option<u64>) -> Result<()> 
     durable(|done| wal.truncate_after(index, done)).await
 }
 
-/// The latest membership at or after index `from`, committed or not.
+/// The latest membership at or after index `from`, committed or not, and its index.
 ///
 /// # Errors
 /// As [`Wal::entries`]; `Failed` for an entry that this release does not know.
-pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membership>> {
+pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<(u64, Membership)>> {
     let mut next = from.max(wal.log_state().first);
     let end = wal.log_state().next();
     let mut newest = None;
@@ -185,7 +185,7 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<Membershi
         for entry in wal.entries(next..end, READ_BYTES)? {
             next = entry.id.index + 1;
             if let EntryPayload::Membership(membership) = decode(&entry)?.payload {
-                newest = Some(membership);
+                newest = Some((entry.id.index, membership));
             }
         }
     }

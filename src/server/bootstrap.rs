@@ -55,6 +55,9 @@ pub(crate) struct Promotion {
     pub peer_urls: Vec<String>,
 }
 
+/// Part of the message for a member that has run before and lost its data.
+pub(crate) const BOOTSTRAPPED: &str = "has already been bootstrapped";
+
 /// The reason for ignoring the response of a running member.
 const NO_LEADER: &str = "it does not know of a leader";
 
@@ -286,7 +289,7 @@ fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Re
 /// The error for a member that has run before and lost its data. It must not run again, because it has forgotten its votes and
 /// acknowledgements.
 fn bootstrapped(id: u64) -> Error {
-    Error::Config(format!("member {id:x} has already been bootstrapped: remove it, and add it again"))
+    Error::Config(format!("member {id:x} {BOOTSTRAPPED}, but its data directory is empty: mount its disk, or remove it, and add it again"))
 }
 
 /// The identity of an initial member with an empty directory. Asks the other initial members, to check that this member has not run before

@@ -19,16 +19,17 @@ use crate::channel::{ChannelConnector, SocketFilter};
 use crate::config::{ClusterState, Config, ETCD_VERSION, MINOR_VERSION, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::{EtcdDirectory, remove_stray_database};
+use crate::member::membership::outdated::OtherVotersAt;
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
 use crate::metrics::Metrics;
 use crate::peer::Transport;
 use crate::proto::internal;
-use crate::raft::Raft;
 use crate::raft::apply::Applier;
 use crate::raft::log::{LogStore, newest_membership};
 use crate::raft::machine::{Clock, StateMachine};
 use crate::raft::members::can_be_stored;
 use crate::raft::network::Network;
+use crate::raft::{Membership, Raft};
 use crate::storage::dir::{DataDir, Identity, lost_entries};
 use crate::storage::files::when_unlocked;
 use crate::storage::history::{HistoryOptions, LogBarrier};
@@ -48,9 +49,9 @@ pub(crate) enum Origin {
     /// The identity is derived from the configuration.
     Configured,
     /// The identity is derived from the decision with which the embedded mode bootstrapped the cluster.
-    Founder,
+    Founder(OtherVotersAt),
     /// The identity was assigned by the embedded servers that added this member.
-    Promoted(Promotion),
+    Promoted(Promotion, OtherVotersAt),
     /// The member belongs to the test server.
     #[cfg(feature = "testing")]
     Memory(memory::MemoryMember),
@@ -171,8 +172,7 @@ impl OpenMember {
         dir.set_rebuilt()?;
         // If the disk is full, the next start claims the log instead.
         dir.claim_log().or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })?;
-        let logged = newest_membership(&wal, machine.applied_log_id().map_or(0, |id| id.index + 1))?;
-        let membership = logged.unwrap_or_else(|| machine.applied().membership.membership().clone());
+        let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
         if matches!(origin, Origin::Configured) && !config.force_new_cluster {
             super::misplaced::check(config, &identity, &membership, &opener.connector).await?;
         }
@@ -199,6 +199,30 @@ impl OpenMember {
             MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens, peer_filter: None },
         )
         .await
+    }
+
+    /// The latest membership in a member's data.
+    ///
+    /// # Errors
+    /// As [`newest_membership`] and [`OtherVotersAt::check`].
+    pub fn checked_membership(
+        config: &Config,
+        origin: &Origin,
+        identity: &Identity,
+        wal: &Wal,
+        machine: &StateMachine,
+    ) -> Result<Membership> {
+        let applied = machine.applied().membership;
+        let logged = newest_membership(wal, machine.applied_log_id().map_or(0, |id| id.index + 1))?;
+        let (index, membership) = logged.unwrap_or_else(|| (applied.log_id().map_or(0, |id| id.index), applied.membership().clone()));
+
+        if let Origin::Founder(others) | Origin::Promoted(_, others) = origin {
+            // An empty log is about to get the initial membership.
+            let is_new = membership.nodes().next().is_none() && !identity.joined;
+            let effective = if is_new { initial_membership(config, identity)?.into() } else { membership.clone() };
+            others.check(identity.member_id, index, &effective)?;
+        }
+        Ok(membership)
     }
 
     /// The identity of a new member: obtained from the cluster that it joins, or derived from the initial members.
@@ -229,8 +253,8 @@ impl OpenMember {
         given_up: &(dyn Fn() -> bool + Sync),
     ) -> Result<Identity> {
         match origin {
-            Origin::Promoted(promotion) => join_promoted(config, promotion, connector, given_up).await,
-            Origin::Founder | Origin::Configured => Self::identify(config, IdScheme::Sha256, connector, given_up).await,
+            Origin::Promoted(promotion, _) => join_promoted(config, promotion, connector, given_up).await,
+            Origin::Founder(_) | Origin::Configured => Self::identify(config, IdScheme::Sha256, connector, given_up).await,
             #[cfg(feature = "testing")]
             Origin::Memory(_) => memory::identity(config),
         }

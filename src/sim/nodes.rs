@@ -242,5 +242,5 @@ async fn open_member(cluster: Arc<Cluster>, host: usize, config: Config, origin:
         }
     };
     let member_dir = open_dir()?.member().to_owned();
-    open(cluster, host, config, identity, member_dir).await
+    open(cluster, host, config, origin, identity, member_dir).await
 }

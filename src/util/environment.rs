@@ -59,6 +59,8 @@ pub enum Fault {
     NoRefill,
     /// A node reports redundancy, whatever the state of the servers.
     BlindHealth,
+    /// A sole server that was rolled back serves, although its cluster has grown.
+    OutdatedDataServed,
 }
 
 /// A limit in bytes. A simulation divides it by the same factor as the log's segments, so that its small loads reach the limit.

@@ -45,6 +45,8 @@ pub(in crate::embed) enum Departure {
     Superseded(u128),
     /// Another process has the node's id: this directory is a copy.
     Copied,
+    /// The directory is too old for the node's member, and the other servers have a quorum without it.
+    Outdated,
     /// The path of the node's directory leads to another directory.
     Displaced,
 }

@@ -2,6 +2,8 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
+use super::member::is_outdated;
+use crate::error::Error;
 use crate::member::Member;
 use crate::proto::node::Assessment;
 use crate::util::sync::lock;
@@ -14,6 +16,7 @@ struct State {
     id: u64,
     member: Weak<Member>,
     assessment: Option<Assessment>,
+    is_outdated: bool,
 }
 
 impl LocalServer {
@@ -53,5 +56,14 @@ impl LocalServer {
 
     pub fn set_assessment(&self, assessment: Assessment) {
         lock(&self.0).assessment = Some(assessment);
+    }
+
+    /// Whether the member has failed because the node's directory is too old for it.
+    pub fn is_outdated(&self) -> bool {
+        lock(&self.0).is_outdated
+    }
+
+    pub fn note_failure(&self, failure: &Error) {
+        lock(&self.0).is_outdated = is_outdated(failure);
     }
 }

@@ -13,8 +13,12 @@ use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, Pr
 use crate::embed::config::EmbedConfig;
 use crate::error::{Error, Result};
 use crate::member::MemberInfo;
-use crate::server::{IdScheme, Promotion};
+use crate::member::membership::outdated::{OUTDATED, OtherVotersAt};
+use crate::server::{BOOTSTRAPPED, IdScheme, Promotion};
 use crate::storage::dir::identity_in;
+
+/// Part of the message for a server whose directory has lost its member's data.
+const DATA_GONE: &str = "its data is gone";
 
 /// The founders' member names: their host names if those are unique, otherwise suffixed with part of the node id. All founders derive the
 /// same names.
@@ -74,7 +78,18 @@ pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGra
     promotion.map(|grant| grant.member).or_else(stored).or_else(as_founder)
 }
 
-/// The configuration of the node's server.
+/// The evidence in a view that a node is not the only server.
+pub(in crate::embed) fn other_voters(view: &ClusterView, own: NodeId) -> OtherVotersAt {
+    OtherVotersAt(if view.servers.iter().any(|server| server.node != own) { view.as_of } else { 0 })
+}
+
+/// Whether a server has failed because its directory is older than its member, which can therefore never run from it.
+pub(in crate::embed) fn is_outdated(failure: &Error) -> bool {
+    let message = failure.to_string();
+    [OUTDATED, BOOTSTRAPPED, DATA_GONE].iter().any(|cause| message.contains(cause))
+}
+
+/// The configuration of the node's server. `has_run` says whether its member is known to have run in this directory.
 ///
 /// # Errors
 /// `Format`, with a remedy, when the server's data does not belong to the node's cluster; `Config` for an invalid or unknown address.
@@ -84,6 +99,7 @@ pub(in crate::embed) fn server_config(
     me: &NodeInfo,
     promotion: Option<&PromotionGrant>,
     known: &ClusterView,
+    has_run: bool,
 ) -> Result<Config> {
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
@@ -100,10 +116,11 @@ pub(in crate::embed) fn server_config(
                 found.cluster_id
             ));
         }
-        (Ok(None), _) if needs_data => {
-            let what = "its data is gone, and the cluster has other servers: replace this server, remove the node's whole directory, and start \
-                        it as a client with the others in JOIN";
-            return wrong(what.into());
+        (Ok(None), _) if has_run && others.is_empty() => {
+            return wrong(format!("{DATA_GONE}, and it is the only server: put the data back, or restore a backup"));
+        }
+        (Ok(None), _) if has_run || needs_data => {
+            return wrong(format!("{DATA_GONE}, and the cluster has other servers: put the data back, or start them"));
         }
         (Err(err), _) if needs_data => return Err(err),
         // The server itself reports any other unreadable data.

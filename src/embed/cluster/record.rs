@@ -242,6 +242,11 @@ impl RecordStore {
         lock(&self.current).certificate.clone()
     }
 
+    /// The member that has last run in this node's directory; 0 if none is known.
+    pub fn started_member(&self) -> u64 {
+        lock(&self.current).started_member
+    }
+
     pub fn server_target(&self) -> Option<ServerTarget> {
         lock(&self.current).server_target
     }

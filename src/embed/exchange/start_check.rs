@@ -1,25 +1,28 @@
-//! Asks the other nodes before a server starts from a directory that may be a copy.
+//! Asks the other nodes before a server starts from a directory that may be a copy, or outdated.
+//!
+//! That concerns a server that has moved or lost its URL, and a sole server, which needs no vote to accept writes. The wait is short, and
+//! silence lets the server start: a restart needs no network.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use tokio::time::{sleep, timeout};
+use futures_util::future::{join, join_all};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::copies::{HOLDER_TIMEOUT, twin_at};
 use super::{absorb, announcement};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
-use crate::embed::bootstrap::paxos::Role;
+use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, Role};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
 
-/// How long a server that has moved waits for the other nodes before it starts, and how often it asks them.
+/// How long a server waits for the other nodes before it starts, and how often it asks them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Asks this node's previous address, the servers and `JOIN` whether this node is a copy, if it is a server that has moved. If it is a
-/// copy, a departure is recorded.
-pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig) {
+/// Records a departure if this node is a copy, and stores any newer view. `is_restart` says whether the view is from the disk.
+pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
     // A name, or an address that is forwarded, may lead to another machine.
     let is_indirect = config.advertise_name.is_some() || config.listen_ip.is_some();
     let own = Run { who: node.me(), session: node.driver.session };
@@ -27,30 +30,52 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig) {
         node.identity.set_url_taken();
     }
 
-    if let Some(known) = node.known().filter(|_| node.report().is_checking) {
-        let mut urls: Vec<String> = known.servers.iter().map(|server| server.peer_url.clone()).collect();
-        let mut records = node.driver.records.clone();
-        let _ = timeout(HOLDER_TIMEOUT, records.wait_for(|records| records.has_looked_up(&node.join))).await;
-        urls.extend(node.join_urls());
-        // A refused connection proves nothing: another copy closes its port while its server starts.
-        let poll = async |url: String| loop {
-            let (request, extension) = announcement(node, &known);
-            if let Ok(reply) = node.client(url.clone()).exchange(REQUEST_TIMEOUT, None, &request, extension).await {
-                absorb(node, &reply).await;
-                if reply.response.who() != node.me().node {
-                    return;
-                }
-            }
-            sleep(CHECK_INTERVAL).await;
-        };
-        let mut departure = node.departure.subscribe();
-        tokio::select! {
-            _ = timeout(CHECK_TIMEOUT, join_all(urls.into_iter().map(poll))) => {}
-            _ = departure.wait_for(Option::is_some) => {}
-        }
+    let Some(known) = node.known() else { return };
+    let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
+    let mut wait = if node.report().is_checking { CHECK_TIMEOUT } else { Duration::ZERO };
+    if is_sole && !config.is_on_loopback() {
+        // `JOIN` may list no other server, so this is also the time for their polls to arrive.
+        wait = wait.max(CHECK_TIMEOUT.min(config.bootstrap_delay).min(config.start_timeout / 2));
     }
+
+    if is_sole || !wait.is_zero() {
+        let mut departure = node.departure.subscribe();
+        let listen = sleep(if is_sole { wait } else { Duration::ZERO });
+        tokio::select! {
+            biased;
+            _ = departure.wait_for(Option::is_some) => {}
+            _ = join(ask_all(node, &known, wait), listen) => {}
+        }
+        // The driver handles its inputs in order, so a newer view is in effect once it has responded.
+        let _ = node.driver.request(NodeRequest::Hello).await;
+    }
+
     // A copy keeps reporting that it is checking, so that no other copy yields to it.
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }
+}
+
+/// Polls the servers and `JOIN`. Addresses at which no other node answers are tried again for `retry_for`.
+async fn ask_all(node: &NodeContext, known: &ClusterView, retry_for: Duration) {
+    let mut records = node.driver.records.clone();
+    let _ = timeout(HOLDER_TIMEOUT, records.wait_for(|records| records.has_looked_up(&node.join))).await;
+    let urls: BTreeSet<String> = known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect();
+
+    // A refused connection proves nothing: another copy closes its port while its server starts.
+    let began = Instant::now();
+    let poll = async |url: String| loop {
+        let (request, extension) = announcement(node, known);
+        if let Ok(reply) = node.client(url.clone()).exchange(REQUEST_TIMEOUT, None, &request, extension).await {
+            absorb(node, &reply).await;
+            if reply.response.who() != node.me().node {
+                return;
+            }
+        }
+        if began.elapsed() >= retry_for {
+            return;
+        }
+        sleep(CHECK_INTERVAL).await;
+    };
+    let _ = timeout(CHECK_TIMEOUT, join_all(urls.into_iter().map(poll))).await;
 }

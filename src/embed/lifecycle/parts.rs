@@ -30,7 +30,7 @@ use crate::embed::bootstrap::record_file;
 use crate::embed::bootstrap::saver::{Saver, SaverThread};
 use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::{Departure, NodeContext};
-use crate::embed::cluster::member::{member_id, promotion, raft_cluster_id, server_config};
+use crate::embed::cluster::member::{member_id, other_voters, promotion, raft_cluster_id, server_config};
 use crate::embed::cluster::record::{CREATED_BEFORE_RECORDS, RecordStore};
 use crate::embed::config::EmbedConfig;
 use crate::embed::exchange;
@@ -156,7 +156,7 @@ impl NodeParts {
             node.depart(Departure::Copied);
             return Ok(());
         };
-        self.has_joined = true;
+        let is_restart = std::mem::replace(&mut self.has_joined, true);
 
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
@@ -179,7 +179,7 @@ impl NodeParts {
         });
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
-        exchange::start_check::run(node, config).await;
+        exchange::start_check::run(node, config, is_restart).await;
         Ok(())
     }
 
@@ -229,9 +229,12 @@ impl NodeParts {
         if is_foreign || node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node) {
             return Err(Error::Removed);
         }
-        let member = server_config(config, &self.dir, node.me(), grant, &known)?;
+        let started = node.record.started_member();
+        let has_run = started != 0 && grant.is_none_or(|grant| grant.member == started);
+        let member = server_config(config, &self.dir, node.me(), grant, &known, has_run)?;
+        let others = other_voters(&known, node.me().node);
         let own = config.peer_url()?;
-        Ok((member, grant.map_or(Origin::Founder, |grant| Origin::Promoted(promotion(config, grant, &known, &own)))))
+        Ok((member, grant.map_or(Origin::Founder(others), |grant| Origin::Promoted(promotion(config, grant, &known, &own), others))))
     }
 
     /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
@@ -298,7 +301,7 @@ impl NodeParts {
         Ok(())
     }
 
-    /// Runs the tasks of the backups and the server. Returns only if the server stops on its own, with the error that stopped it. `is_used`
+    /// Runs the tasks of the backups and the server. Returns only if the server stops on its own or has to stop, with the reason. `is_used`
     /// says whether the node's client uses the server.
     pub async fn run_tasks(
         &self,
@@ -316,17 +319,17 @@ impl NodeParts {
         let Some(server) = &self.server else { return watch_backups.await };
         let node = &*self.node;
         let cluster = ServerCluster { server, node, config, prober, status, is_used: &is_used };
+        let record_start = async {
+            node.log_failure("store the cluster record", node.record.update_file(|file| file.started_member = server.member_id()).await);
+        };
         let tasks = async {
-            tokio::join!(
-                membership::sync::run(server, &node.driver),
-                membership::requests::serve(server, node, config.peer_port),
-                cluster.reconcile(),
-            );
+            tokio::join!(record_start, membership::requests::serve(server, node, config.peer_port), cluster.reconcile(),);
             pending().await
         };
         tokio::select! {
             never = watch_backups => never,
             never = tasks => never,
+            outdated = membership::sync::run(server, &node.driver) => outdated,
             stopped = server.stopped() => stopped.err().unwrap_or(Error::Stopped),
         }
     }

@@ -180,6 +180,7 @@ async fn run_server(parts: &mut NodeParts, config: &EmbedConfig, prober: &NodePr
         machine.stop_server();
         parts.server = None;
         parts.node.server.clear_member();
+        parts.node.server.note_failure(&failure);
         if matches!(failure, Error::Removed) {
             return parts.node.depart(Departure::Replaced);
         }

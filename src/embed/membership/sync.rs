@@ -4,21 +4,31 @@ use std::time::Duration;
 
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
-use crate::embed::cluster::member::{founder_id, nodes_of};
+use crate::embed::cluster::member::{founder_id, nodes_of, other_voters};
+use crate::error::Error;
 use crate::server::Server;
 
 /// How often the membership is checked for changes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Synchronizes until the future is dropped.
-pub(in crate::embed) async fn run(server: &Server, driver: &Driver) {
+/// Synchronizes until the node's view shows that the server's data is outdated, and returns that error.
+pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     let client = server.client();
     let own = &driver.me.peer_url;
     let mut ticks = tokio::time::interval(INTERVAL);
     let mut votes = driver.promotion.is_none();
+    let mut progress = driver.progress();
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {}
+            Ok(()) = progress.changed() => {}
+        }
         let Some(known) = driver.known() else { continue };
+        if let Err(err) = server.member().membership.check_current(other_voters(&known, driver.me.node)) {
+            return err;
+        }
+
         // Read the applied index first, so that the view's index is never newer than its member list.
         let applied = server.applied();
         let members = client.last_members();
