@@ -7,11 +7,13 @@
 //! | [`roster`], [`pace`] | the last report of each node, and how often reports are due |
 //! | [`identity`], [`rediscovery`] | the detection of copied directories, and of servers that have moved |
 //! | [`record`], [`certificates`] | the facts that nodes need before they reach the store; certificates from the cluster's CA |
+//! | [`claims`] | the servers of older clusters that stop this cluster's writes for a while |
 //! | [`credentials`] | the ledger of issued and revoked certificates |
 //! | [`member`], [`target`] | the ids and the configuration of a node's server; the desired number of servers |
 //! | [`warnings`], [`refusal`] | the conditions that need an operator, and the reasons for refusing an operator's request |
 
 pub(super) mod certificates;
+mod claims;
 pub(super) mod context;
 pub(super) mod credentials;
 pub(super) mod identity;

@@ -13,7 +13,7 @@
 //! - A new run of a node is recorded only once the node's last known URL has been asked; see [`copies`].
 
 use self::copies::{consider_accusation, meet_twin, other_process_of, twin_at};
-use self::foreign::meet_foreign;
+use self::foreign::{meet_foreign, merge_older_clusters};
 use crate::embed::bootstrap::client::Reply;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeResponse, Role};
 use crate::embed::bootstrap::wire;
@@ -130,10 +130,7 @@ pub(super) async fn observe(
     let report =
         report.cloned().or_else(|| Some(node.roster.get(who.node)?.report).filter(|before| before.version.is_empty() && view.is_some()));
     let report = report.unwrap_or_else(unreported);
-    if node.role() == Role::Server && node.record.get(|own| report.older_clusters.iter().any(|older| !own.older_clusters.contains(older))) {
-        node.log_failure("store the cluster record", node.record.update(|own| own.add_older_clusters(&report.older_clusters)).await);
-        node.apply_record();
-    }
+    merge_older_clusters(node, &report).await;
     let server_target = report.server_target.filter(|_| node.role() == Role::Server);
     node.roster.note(who.clone(), report);
     node.merge_server_target(server_target).await;

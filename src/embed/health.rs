@@ -204,7 +204,7 @@ impl Report {
     pub fn notes(&self) -> NodeNotes {
         let NodeFacts { cluster, node, backend_switch, server_failure, mirror, .. } = self.facts();
         let node = node.upgrade();
-        let older = node.as_ref().and_then(|node| node.record.get(|record| record.read_only_reason()));
+        let older = node.as_ref().and_then(|node| node.read_only_reason());
         let warnings = [
             older.map(NodeWarning::OlderCluster),
             backend_switch.map(NodeWarning::BackendSwitched),

@@ -24,6 +24,8 @@ pub(crate) struct NodeNotes {
 pub(crate) enum NodeWarning {
     /// The cluster is read-only, because it has discovered an older cluster.
     OlderCluster(String),
+    /// A server of an older cluster has stopped the writes for a while.
+    OlderClusterSeen(String),
     BackendSwitched(String),
     /// The server of a supervised node has failed, and the node keeps running without it.
     ServerFailed(String),
@@ -48,6 +50,7 @@ impl NodeWarning {
     pub fn parts(&self) -> (&'static str, &str) {
         match self {
             NodeWarning::OlderCluster(text) => ("older-cluster", text),
+            NodeWarning::OlderClusterSeen(text) => ("older-cluster-seen", text),
             NodeWarning::BackendSwitched(text) => ("backend-switched", text),
             NodeWarning::ServerFailed(text) => ("server-failed", text),
             NodeWarning::MirrorFailed(text) => ("mirror-failed", text),

@@ -55,6 +55,10 @@ fn node_problem(found: &NodeWarning) -> Problem {
         NodeWarning::OlderCluster(_) => {
             critical(id, "This cluster is read-only: there is an older one", detail, "Decide which has the right data (docs/embedding.md).")
         }
+        NodeWarning::OlderClusterSeen(_) => {
+            let action = "If this cluster has the right data, run `quorate node resume`. Otherwise recover from that server.";
+            warning(id, "A server of an older cluster was seen", detail, action)
+        }
         NodeWarning::BackendSwitched(_) => {
             warning(id, "The backend was switched", detail, "Migrate the keys, or switch `KV_BACKEND` back.")
         }

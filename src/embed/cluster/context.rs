@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use super::claims::Claims;
 use super::identity::IdentityCheck;
 use super::local_server::LocalServer;
 use super::reachability::Reachability;
@@ -70,6 +72,7 @@ pub(in crate::embed) struct NodeContext {
     pub server: LocalServer,
     pub identity: IdentityCheck,
     pub reachability: Reachability,
+    pub claims: Claims,
     pub server_setting: ServerSetting,
     /// The entries of `JOIN`.
     pub join: Vec<String>,
@@ -112,6 +115,7 @@ impl NodeContext {
             server,
             identity,
             reachability,
+            claims: Claims::default(),
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
         }
@@ -257,6 +261,8 @@ impl NodeContext {
             tls_pending: self.plain_text_nodes().unwrap_or_default(),
             origin,
             older_clusters,
+            has_quorum: self.server.has_quorum(),
+            claims: self.claims.current(Instant::now()),
             slowdown_steps: self.slowdown().steps,
             ..self.profile.clone()
         }
@@ -273,6 +279,12 @@ impl NodeContext {
 
     // ---- The record
 
+    /// The reason that this cluster refuses writes, if it has met an older one.
+    pub fn read_only_reason(&self) -> Option<String> {
+        self.record
+            .get(|record| record.read_only_reason().or_else(|| self.claims.read_only_reason(Instant::now(), &record.dismissed_clusters)))
+    }
+
     /// The CAs and nodes that this node trusts at this time.
     pub fn trust(&self) -> Trust {
         let now = self.record.authority_time();
@@ -283,7 +295,7 @@ impl NodeContext {
     /// writes.
     pub fn apply_record(&self) {
         if let Some(member) = self.member() {
-            member.controls().set_read_only(self.record.get(|record| record.read_only_reason()).as_deref());
+            member.controls().set_read_only(self.read_only_reason().as_deref());
         }
         let Some(certificates) = &self.certificates else { return };
         certificates.tls.set_trust(self.trust());

@@ -17,6 +17,7 @@ struct State {
     member: Weak<Member>,
     assessment: Option<Assessment>,
     is_outdated: bool,
+    has_quorum: bool,
 }
 
 impl LocalServer {
@@ -47,6 +48,7 @@ impl LocalServer {
         let mut state = lock(&self.0);
         state.member = Weak::new();
         state.assessment = None;
+        state.has_quorum = false;
     }
 
     /// The reconciler's last assessment; `None` unless the member runs.
@@ -54,8 +56,14 @@ impl LocalServer {
         lock(&self.0).assessment.clone()
     }
 
-    pub fn set_assessment(&self, assessment: Assessment) {
-        lock(&self.0).assessment = Some(assessment);
+    pub fn set_assessment(&self, assessment: Assessment, has_quorum: bool) {
+        let mut state = lock(&self.0);
+        state.assessment = Some(assessment);
+        state.has_quorum = has_quorum;
+    }
+
+    pub fn has_quorum(&self) -> bool {
+        lock(&self.0).has_quorum
     }
 
     /// Whether the member has failed because the node's directory is too old for it.

@@ -52,7 +52,7 @@ const REMOVED_MAX: usize = 1024;
 const PINS_MAX: usize = 1024;
 
 /// Maximum length of the lists of older and of dismissed clusters. Further clusters are ignored.
-const CLUSTERS_MAX: usize = 64;
+pub(super) const CLUSTERS_MAX: usize = 64;
 
 impl Record {
     /// Merges a server's record into this record. `role` is the role of this node.
@@ -193,13 +193,15 @@ impl Record {
     pub(in crate::embed) fn read_only_reason(&self) -> Option<String> {
         let older = self.undismissed_clusters().find_map(|older| from_id(older))?;
         Some(format!(
-            "the older cluster {older:032x} has the same JOIN list; restart this cluster's nodes with empty directories to join it, or stop \
-             the older cluster and run `quorate node resume`"
+            "the older cluster {older:032x} has the same JOIN list, and had a quorum. To keep this cluster, stop the older one and run \
+             `quorate node resume`. To join the older one, check that it serves, and restart this cluster's nodes with their directories \
+             moved away"
         ))
     }
 }
 
-fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
+/// Adds cluster ids to a sorted list.
+pub(in crate::embed) fn unite(own: &mut Vec<Bytes>, other: &[Bytes]) {
     let all: BTreeSet<Bytes> = own.iter().chain(other).filter(|id| from_id(id).is_some()).cloned().collect();
     *own = all.into_iter().take(CLUSTERS_MAX).collect();
 }
@@ -240,6 +242,13 @@ impl RecordStore {
     /// The certificate that this node last received as a client; empty if there is none.
     pub fn certificate(&self) -> Bytes {
         lock(&self.current).certificate.clone()
+    }
+
+    /// The older clusters that have made a [claim](super::claims), and were not dismissed.
+    pub fn claimants(&self) -> Vec<Bytes> {
+        let mut claimants = lock(&self.current).claimants.clone();
+        self.get(|record| claimants.retain(|cluster| !record.dismissed_clusters.contains(cluster)));
+        claimants
     }
 
     /// The member that has last run in this node's directory; 0 if none is known.

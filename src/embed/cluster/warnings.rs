@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::context::NodeContext;
 use crate::embed::bootstrap::paxos::Role;
+use crate::embed::bootstrap::wire::from_id;
 use crate::proto::node::Assessment;
 use crate::status::{NodeWarning, unix_ms};
 use crate::util::environment::{Fault, has_fault};
@@ -67,9 +68,19 @@ fn tls_warning(node: &NodeContext) -> Option<String> {
     Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
 }
 
+/// Describes an older cluster whose claim has expired.
+fn claimant_warning(node: &NodeContext) -> Option<String> {
+    if node.read_only_reason().is_some() {
+        return None;
+    }
+    let older = from_id(node.record.claimants().first()?)?;
+    Some(format!("a server of the older cluster {older:032x} had the same JOIN list, and stops the writes again if it returns"))
+}
+
 pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
     let pending = assessment(node).filter(|assessment| !assessment.pending.is_empty());
     let warnings = [
+        claimant_warning(node).map(NodeWarning::OlderClusterSeen),
         node.identity.warning().map(NodeWarning::DuplicateNode),
         clock_warning(node).map(NodeWarning::ClockOffset),
         node.reachability.join_warning(&node.join).map(NodeWarning::JoinUnreachable),

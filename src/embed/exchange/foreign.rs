@@ -1,13 +1,16 @@
 //! Handles the messages of other clusters' nodes.
 
-use crate::embed::bootstrap::paxos::ClusterView;
+use tokio::time::Instant;
+
+use crate::embed::bootstrap::paxos::{ClusterView, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::member::raft_cluster_id;
+use crate::embed::cluster::record::unite;
 use crate::proto::node::Report;
 
 /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
-/// older cluster with the same JOIN list, this node's cluster becomes read-only.
+/// older cluster with the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
 pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &Report) {
     let (own, Some(origin)) = (node.report(), &theirs.origin) else { return };
     if raft_cluster_id(&ours.decision).is_some_and(|id| origin.adopts.contains(&id)) {
@@ -15,13 +18,40 @@ pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster
     }
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
     // Only a server proves that the older cluster still has its data.
-    if is_older
-        && theirs.member != 0
-        && theirs.join_digest == own.join_digest
-        && !node.record.get(|own| own.older_clusters.contains(&wire::id(cluster)))
-    {
+    if !is_older || theirs.member == 0 || theirs.join_digest != own.join_digest {
+        return;
+    }
+
+    if !theirs.has_quorum {
+        node.claims.renew(Instant::now(), cluster);
+        apply_claims(node).await;
+    } else if !node.record.get(|own| own.older_clusters.contains(&wire::id(cluster))) {
         tracing::error!(older = %format_args!("{cluster:032x}"), "an older cluster has the same JOIN list: this cluster is read-only now");
         node.log_failure("store the cluster record", node.record.update(|own| own.add_older_clusters(&[wire::id(cluster)])).await);
         node.apply_record();
+    }
+}
+
+/// Adopts the older clusters that another node of this cluster has reported.
+pub(super) async fn merge_older_clusters(node: &NodeContext, report: &Report) {
+    if !report.claims.is_empty() {
+        node.claims.merge(Instant::now(), &report.claims);
+        apply_claims(node).await;
+    }
+    if node.role() == Role::Server && node.record.get(|own| report.older_clusters.iter().any(|older| !own.older_clusters.contains(older))) {
+        node.log_failure("store the cluster record", node.record.update(|own| own.add_older_clusters(&report.older_clusters)).await);
+        node.apply_record();
+    }
+}
+
+/// Stops the writes, and stores the claimants, so that a warning outlasts their claims.
+async fn apply_claims(node: &NodeContext) {
+    node.apply_record();
+
+    let before = node.record.claimants();
+    let claimants: Vec<_> = node.claims.current(Instant::now()).into_iter().map(|claim| claim.cluster).collect();
+    node.log_failure("store the cluster record", node.record.update_file(|file| unite(&mut file.claimants, &claimants)).await);
+    if node.record.claimants() != before {
+        tracing::error!(reason = node.read_only_reason(), "this cluster is read-only now");
     }
 }

@@ -11,7 +11,7 @@ use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, Refusal, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::certificates;
 use crate::embed::cluster::context::NodeContext;
-use crate::embed::cluster::record::ACTIVATION_DELAY;
+use crate::embed::cluster::record::{ACTIVATION_DELAY, unite};
 use crate::embed::cluster::refusal::{NO_CLIENT, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, no_own_ca, refusal};
 use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
@@ -115,7 +115,12 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
 
 /// Dismisses the older clusters that this cluster has met.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
-    change_record(node, Record::dismiss_older_clusters).await
+    let claimants = node.record.claimants();
+    let dismiss = |record: &mut Record| {
+        record.dismiss_older_clusters();
+        unite(&mut record.dismissed_clusters, &claimants);
+    };
+    change_record(node, dismiss).await
 }
 
 async fn rotate_ca(node: &NodeContext) -> Result<()> {

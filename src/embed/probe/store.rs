@@ -214,7 +214,7 @@ impl StoreProber {
                                 self.alarms = refusal(&alarms);
                             }
                             self.last = Some(endpoint);
-                            let fence = self.targets.node.as_ref().and_then(|node| node.record.get(|record| record.read_only_reason()));
+                            let fence = self.targets.node.as_ref().and_then(|node| node.read_only_reason());
                             fence.map(Probe::Refused).or_else(|| self.alarms.clone()).unwrap_or(Probe::Good)
                         }
                         Err(failure) => failure,

@@ -115,7 +115,7 @@ impl ServerCluster<'_> {
 
     /// Makes a plan's assessment known.
     pub(super) fn publish(&self, observed: &Observed, plan: &Plan) {
-        self.node.server.set_assessment(plan.assessment.clone());
+        self.node.server.set_assessment(plan.assessment.clone(), observed.has_quorum());
         if let Some(figures) = self.status.update(&observed.servers, plan.wanted.clone()) {
             self.server.metrics().counters.node.set_replacements(figures);
         }

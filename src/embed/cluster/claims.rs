@@ -1,0 +1,92 @@
+//! The claims of older clusters that have no quorum. Pure logic, with the time as an argument.
+//!
+//! A server of an older cluster with the same `JOIN` may be the last survivor of the real store, or a machine that was forgotten. Its word
+//! alone cannot tell, so it stops this cluster's writes only while it is heard from. Nodes pass claims on in their reports, because the
+//! server may reach only some of them. An older cluster with a quorum goes into the [record](super::record) instead, for good.
+//!
+//! # Invariants
+//! - Passing a claim on shortens it, so nodes cannot keep it alive among themselves.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::record::CLUSTERS_MAX;
+use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
+use crate::embed::bootstrap::wire;
+use crate::proto::node::Claim;
+use crate::util::sync::lock;
+
+/// How long a claim outlasts the last message of the older cluster's server.
+const LIFETIME: Duration = Duration::from_secs(30);
+
+/// The expiry of each cluster's claim. Clusters beyond [`CLUSTERS_MAX`] are ignored.
+#[derive(Default)]
+pub(in crate::embed) struct Claims(Mutex<BTreeMap<u128, Instant>>);
+
+impl Claims {
+    /// Records a message from a server of an older cluster.
+    pub fn renew(&self, now: Instant, cluster: u128) {
+        self.extend(now, cluster, LIFETIME);
+    }
+
+    /// Records the claims that another node of this cluster has reported.
+    pub fn merge(&self, now: Instant, claims: &[Claim]) {
+        for claim in claims {
+            if let Some(cluster) = wire::from_id(&claim.cluster) {
+                self.extend(now, cluster, Duration::from_millis(claim.remaining_ms).min(LIFETIME).saturating_sub(REQUEST_TIMEOUT));
+            }
+        }
+    }
+
+    fn extend(&self, now: Instant, cluster: u128, remaining: Duration) {
+        let mut claims = lock(&self.0);
+        claims.retain(|_, expiry| *expiry > now);
+        if claims.len() < CLUSTERS_MAX || claims.contains_key(&cluster) {
+            let expiry = claims.entry(cluster).or_insert(now);
+            *expiry = (now + remaining).max(*expiry);
+        }
+    }
+
+    /// The claims that have not expired.
+    pub fn current(&self, now: Instant) -> Vec<Claim> {
+        let claims = lock(&self.0);
+        let current = claims.iter().filter(|(_, expiry)| **expiry > now);
+        current.map(|(cluster, expiry)| Claim { cluster: wire::id(*cluster), remaining_ms: (*expiry - now).as_millis() as u64 }).collect()
+    }
+
+    /// The reason that this cluster refuses writes, if a claim was not dismissed.
+    pub fn read_only_reason(&self, now: Instant, dismissed: &[bytes::Bytes]) -> Option<String> {
+        let claim = self.current(now).into_iter().find(|claim| !dismissed.contains(&claim.cluster))?;
+        Some(format!(
+            "a server of the older cluster {:032x} has the same JOIN list, and no quorum. If it has the data that counts, recover from it \
+             (docs/recovery.md); otherwise stop it, or run `quorate node resume`",
+            wire::from_id(&claim.cluster)?
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claim_spreads_and_expires_although_nodes_repeat_it() {
+        let start = Instant::now();
+        let [first, second] = [Claims::default(), Claims::default()];
+        first.renew(start, 7);
+        second.merge(start, &first.current(start));
+        assert!(second.read_only_reason(start, &[]).is_some());
+        assert_eq!(second.read_only_reason(start, &[wire::id(7)]), None);
+
+        for sent in (0..LIFETIME.as_secs()).map(|seconds| start + Duration::from_secs(seconds)) {
+            let arrived = sent + Duration::from_secs(1);
+            first.merge(arrived, &second.current(sent));
+            second.merge(arrived, &first.current(sent));
+        }
+        assert_eq!(first.current(start + LIFETIME), []);
+        assert_eq!(second.current(start + LIFETIME), []);
+    }
+}
