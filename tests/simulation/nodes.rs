@@ -30,11 +30,13 @@ use crate::{DETECTION_SEEDS_MAX, Suite, check_seeds, simulate};
 const FAILED_BEFORE: &[(u64, &str)] = &[];
 
 /// The guards that can be switched off, each with the invariant that must then fail.
-const BUILT_IN_BUGS: [(Fault, &str); 4] = [
+const BUILT_IN_BUGS: [(Fault, &str); 6] = [
     (Fault::CopiesAccepted, "history: "),
     (Fault::SilentRecordsIgnored, "history: "),
     (Fault::NoRefill, "convergence: "),
     (Fault::BlindHealth, "redundancy: "),
+    (Fault::OutdatedDataServed, "history: "),
+    (Fault::HiddenVoters, "liveness: "),
 ];
 
 const REQUIRED_EVENTS: &[&str] = &[

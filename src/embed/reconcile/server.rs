@@ -65,6 +65,7 @@ impl ServerCluster<'_> {
             let is_linked = || id == own || member.transport().get(id).is_some_and(|link| link.is_connected());
             let contact = leading.as_ref().and_then(|leading| leading.voters.get(&id).copied());
             let placement = reports.get(&id).map(Placement::from).unwrap_or_default();
+            let lag = (listed.member.enlisted != 0 && !listed.published).then_some("it is still fetching the data");
             ObservedServer {
                 member: id,
                 node: nodes.get(&id).copied(),
@@ -72,7 +73,7 @@ impl ServerCluster<'_> {
                 peer_url: listed.member.peer_urls.first().cloned().unwrap_or_default(),
                 stage: stage(listed),
                 contact: contact.unwrap_or_else(|| Contact { recent: is_linked(), ago: None }),
-                problem: member.fitness.problem_of(id).map(|problem| problem.description()).or(own_problem.filter(|_| id == own)),
+                problem: member.fitness.problem_of(id).map(|problem| problem.description()).or(own_problem.filter(|_| id == own)).or(lag),
                 is_fit_to_lead: leading.is_some() && placement.priority > self.config.leader_priority && member.fitness.is_equally_fit(id),
                 is_supervised: reports.get(&id).is_some_and(|report| report.is_supervised),
                 placement,

@@ -99,7 +99,9 @@ impl ObservedServer {
     /// Whether a client runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server.
     pub fn is_succeeded_by(&self, client: &ObservedClient) -> bool {
         let who = &client.who;
-        self.node == Some(who.node) || who.name == self.name && host_port(&who.peer_url) == host_port(&self.peer_url)
+        // A promoted server has no name until it has caught up.
+        let has_name = who.name == self.name || self.name.is_empty() && self.node.is_some();
+        self.node == Some(who.node) || has_name && host_port(&who.peer_url) == host_port(&self.peer_url)
     }
 }
 

@@ -10,6 +10,9 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
+//! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. Its vote can then
+//! elect one of them if the leader is lost while it catches up, which the dead server's cannot.
+//!
 //! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
 //! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
 //! Only the timer that detects a learner without progress ([`StalledLearners`]) restarts with each new leader.
@@ -61,6 +64,7 @@ use crate::proto::internal::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
+use crate::util::environment::{Fault, has_fault};
 
 /// The allowed numbers of voting servers. An even number is no safer than the odd number below it.
 const SERVERS: [usize; 3] = [1, 3, 5];
@@ -97,7 +101,7 @@ pub(crate) fn ineligible(reason: &str, what: impl Into<String>) -> Error {
 #[derive(Debug, PartialEq)]
 enum Step {
     Wait,
-    /// All added servers have the log, so the leader appends this joint membership.
+    /// All added servers are ready, so the leader appends this joint membership.
     Promote(Membership),
     /// The added servers can never be promoted, for the given reason.
     Remove(String),
@@ -213,7 +217,12 @@ impl MembershipView {
             // Another membership change has intervened.
             return Some(Step::Remove(format!("with {} others there would be {} voters", goal.len() - added.len(), goal.len())));
         }
-        let is_ready = added.keys().all(|id| self.is_in_sync(*id) && self.is_active(*id));
+        let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
+        let fills_dead_seats = goal.len() == voters.len() && self.count_active(&replaced) == 0;
+        let fills_free_seat = replaced.is_empty() && added.len() == 1;
+        let may_lag =
+            (fills_dead_seats || fills_free_seat) && self.count_active(&staying) >= quorum(goal.len()) && !has_fault(Fault::HiddenVoters);
+        let is_ready = added.keys().all(|id| self.is_active(*id) && (may_lag || self.is_in_sync(*id)));
         let has_quorum = |set: &BTreeSet<u64>| self.count_active(set) >= quorum(set.len());
         if !is_ready || !has_quorum(&voters) || !has_quorum(&goal) {
             return Some(Step::Wait);
@@ -322,7 +331,7 @@ impl ClusterMembership {
             Step::Wait => return Ok(()),
             Step::Promote(membership) => {
                 if self.append_within_timeout(Plan::Replace(membership), view.at).await? {
-                    tracing::info!(members = hex_list(&added), "the added servers have caught up and are now voters");
+                    tracing::info!(members = hex_list(&added), "the added servers are now voters");
                     self.leave_joint().await?;
                 }
                 return Ok(());
@@ -463,6 +472,18 @@ mod tests {
         let last = without_joint(&joint).unwrap();
         assert_eq!(*last.get_joint_config(), vec![[1, 2, 90].into()]);
         assert!(last.get_node(&3).is_none() && last.get_node(&90).is_some());
+    }
+
+    #[test]
+    fn server_votes_before_it_has_the_log_only_in_a_dead_or_free_seat() {
+        let empty = MemberStatus { matched: 0, ..LEARNER };
+        let is_promoted =
+            |before, change: &Enlist, new| matches!(after(before, change, &[new]).added_servers_step(), Some(Step::Promote(_)));
+        let replace = Enlist { even_alive: true, ..servers(&[9], &[3]) };
+        assert!(is_promoted(view(3, &[(3, DOWN)]), &replace, empty.clone()));
+        assert!(is_promoted(view(2, &[]), &servers(&[9], &[]), empty.clone()));
+        assert!(!is_promoted(view(3, &[]), &replace, empty.clone()));
+        assert!(!is_promoted(view(3, &[(3, DOWN)]), &replace, MemberStatus { active: false, ..empty }));
     }
 
     #[test]
