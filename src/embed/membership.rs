@@ -29,7 +29,9 @@
 //! silent or missing for that long. In any case it promotes a node that appears on the machine of a silent server, and moves supervised
 //! servers to spread them over zones. `reconcile/reconciler.rs` has the rules.
 //!
-//! Growing raises the number of servers that the cluster keeps. Removing a live server lowers it, if that leaves one or three.
+//! Growing raises the number of servers that the cluster keeps. Removing a live server lowers it, if that leaves one or three, but never
+//! below an explicit `KV_SERVERS`. A server beyond that number is removed without a replacement when it is drained, or has been silent
+//! for `replace_after`.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:

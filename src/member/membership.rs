@@ -131,14 +131,14 @@ impl ClusterMembership {
         self.change(Change::Enlist(servers)).await.map(drop)
     }
 
-    /// Like [`add_servers`](Self::add_servers), but only while this member leads in `term`, because the next leader has its own view of
-    /// which members are dead. Returns whether this member was still that leader; if not, nothing was changed.
+    /// Makes a change only while this member leads in `term`, because the next leader has its own view of which members are dead. Returns
+    /// whether this member was still that leader; if not, nothing was changed.
     ///
     /// # Errors
     /// As `add_servers`.
-    pub async fn add_servers_in_term(&self, servers: Enlist, term: u64) -> Result<bool> {
+    pub async fn change_in_term(&self, change: Change, term: u64) -> Result<bool> {
         self.ctx.check_running()?;
-        match self.change_as_leader(&Change::Enlist(servers), term).await? {
+        match self.change_as_leader(&change, Some(term)).await? {
             Sent::Done(_) => Ok(true),
             Sent::Refused => Ok(false),
             Sent::Unknown => Err(ApplyError::TimeoutLeaderFail.into()),
@@ -232,7 +232,9 @@ impl ClusterMembership {
         let change = request.change.ok_or_else(|| Error::Failed("the membership change request contains no change".into()))?;
         self.ctx.check_running()?;
         let sent = if self.ctx.leadership.is_leader() {
-            self.change_as_leader(&change, self.ctx.leadership.term()).await
+            // Adding servers relies on this leader's contact with the members.
+            let term = matches!(change, Change::Enlist(_)).then(|| self.ctx.leadership.term());
+            self.change_as_leader(&change, term).await
         } else {
             Ok(Sent::Refused)
         };
@@ -249,9 +251,9 @@ impl ClusterMembership {
 
     // ---- As the leader
 
-    /// Executes a change. Servers are added only while this member leads in `term`. Returns the entry's index and the member's id.
-    async fn change_as_leader(&self, change: &Change, term: u64) -> Result<Sent<(u64, u64)>> {
-        let leads = || self.ctx.leadership.is_leader() && (self.ctx.leadership.term() == term || !matches!(change, Change::Enlist(_)));
+    /// Executes a change while this member leads, and only in `term` if that is set. Returns the entry's index and the member's id.
+    async fn change_as_leader(&self, change: &Change, term: Option<u64>) -> Result<Sent<(u64, u64)>> {
+        let leads = || self.ctx.leadership.is_leader() && term.is_none_or(|term| self.ctx.leadership.term() == term);
         if let Change::Enlist(servers) = change
             && !self.wait_for_contact(servers, leads).await?
         {

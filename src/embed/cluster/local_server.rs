@@ -18,6 +18,7 @@ struct State {
     assessment: Option<Assessment>,
     is_outdated: bool,
     has_quorum: bool,
+    desired_servers: Option<usize>,
 }
 
 impl LocalServer {
@@ -64,6 +65,15 @@ impl LocalServer {
 
     pub fn has_quorum(&self) -> bool {
         lock(&self.0).has_quorum
+    }
+
+    /// The number of servers that the cluster should have, once the reconciler has run.
+    pub fn desired_servers(&self) -> Option<usize> {
+        lock(&self.0).desired_servers
+    }
+
+    pub fn set_desired_servers(&self, servers: usize) {
+        lock(&self.0).desired_servers = Some(servers);
     }
 
     /// Whether the member has failed because the node's directory is too old for it.

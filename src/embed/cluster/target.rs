@@ -3,6 +3,10 @@
 //! It is the configured number, until the cluster is grown beyond that or shrunk by an operator. The servers then store a
 //! [`ServerTarget`], which holds until `KV_SERVERS` changes, and pass it on in their reports. It is not a part of the cluster record, whose
 //! digest must be the same in servers of earlier releases.
+//!
+//! # Invariants
+//! - The number is never below an explicit `KV_SERVERS`.
+//! - Voters that remain after `KV_SERVERS` was lowered are a surplus, not a growth.
 
 use crate::proto::node::ServerTarget;
 
@@ -21,16 +25,25 @@ impl ServerSetting {
         ServerTarget { servers: voters as u32, as_of, setting: self.encoded() }
     }
 
-    /// The desired number of servers. `auto` is the number for that setting. An even number of voters is never desired: it tolerates no
-    /// more failures than one voter fewer.
-    pub fn desired(self, stored: Option<ServerTarget>, auto: usize, voters: usize) -> usize {
+    /// The desired number of servers. `auto` is the number for that setting.
+    pub fn desired(self, stored: Option<ServerTarget>, auto: usize) -> usize {
         let stored = stored.filter(|target| target.setting == self.encoded()).map(|target| target.servers as usize);
-        stored.or(self.0).unwrap_or(auto).max(voters | 1).min(SERVERS_MAX)
+        stored.max(self.0).unwrap_or(auto).min(SERVERS_MAX)
     }
 
-    /// The target to store if the membership with this log index has grown beyond the desired number.
-    pub fn after_growth(self, stored: Option<ServerTarget>, auto: usize, voters: usize, as_of: u64) -> Option<ServerTarget> {
-        (voters % 2 == 1 && voters > self.desired(stored, auto, 0)).then(|| self.target(voters, as_of))
+    /// The target to store if the membership with this log index has reached the desired number, or has grown beyond it.
+    pub fn after_change(
+        self,
+        stored: Option<ServerTarget>,
+        auto: usize,
+        founders: usize,
+        voters: usize,
+        as_of: u64,
+    ) -> Option<ServerTarget> {
+        let before = stored.map_or(founders, |target| target.servers as usize);
+        let desired = self.desired(stored, auto);
+        let has_grown = voters % 2 == 1 && voters > before.max(desired);
+        (has_grown || voters == desired && voters != before).then(|| self.target(voters, as_of))
     }
 
     /// The target to store after an operator has removed a voter. A shrink leaves an odd number, and takes a live server or only undoes a
@@ -50,26 +63,43 @@ mod tests {
     use super::*;
 
     const AUTO: ServerSetting = ServerSetting(None);
+    const THREE: ServerSetting = ServerSetting(Some(3));
     const FIVE: ServerSetting = ServerSetting(Some(5));
 
     #[test]
     fn target_follows_growth_and_explicit_shrinks() {
-        assert_eq!([1, 2, 3, 4].map(|voters| AUTO.desired(None, 3, voters)), [3, 3, 3, 5]);
-        assert_eq!([3, 4].map(|voters| AUTO.after_growth(None, 3, voters, 7)), [None, None]);
-        let grown = AUTO.after_growth(None, 3, 5, 7);
-        assert_eq!(AUTO.desired(grown, 3, 3), 5);
+        assert_eq!(AUTO.desired(None, 3), 3);
+        assert_eq!([3, 4].map(|voters| AUTO.after_change(None, 3, 3, voters, 7)), [None, None]);
+        let grown = AUTO.after_change(None, 3, 3, 5, 7);
+        assert_eq!(AUTO.desired(grown, 3), 5);
         assert_eq!([FIVE.after_removal(false, 3, 9), AUTO.after_removal(true, 4, 8)], [None, None]);
-        assert_eq!(AUTO.desired(newer(grown, AUTO.after_removal(false, 3, 9)), 3, 3), 3);
+        assert_eq!(AUTO.desired(newer(grown, AUTO.after_removal(false, 3, 9)), 3), 3);
         let shrunk = newer(grown, AUTO.after_removal(true, 1, 11));
-        assert_eq!(AUTO.desired(shrunk, 3, 1), 1);
+        assert_eq!(AUTO.desired(shrunk, 3), 1);
         // A server that still applies the older membership does not undo the shrink.
-        assert_eq!(newer(shrunk, AUTO.after_growth(shrunk, 3, 5, 7)), shrunk);
+        assert_eq!(newer(shrunk, AUTO.after_change(shrunk, 3, 3, 5, 7)), shrunk);
     }
 
     #[test]
     fn changed_setting_overrides_the_target_and_the_bootstrap() {
         let shrunk = AUTO.after_removal(true, 1, 11);
-        assert_eq!(FIVE.desired(shrunk, 3, 1), 5);
-        assert_eq!(ServerSetting(Some(1)).desired(None, 3, 1), 1);
+        assert_eq!(FIVE.desired(shrunk, 3), 5);
+        assert_eq!(ServerSetting(Some(1)).desired(None, 3), 1);
+    }
+
+    #[test]
+    fn removals_do_not_undercut_an_explicit_setting() {
+        assert_eq!(THREE.desired(THREE.after_removal(true, 1, 11), 3), 3);
+    }
+
+    #[test]
+    fn lowered_setting_is_not_taken_for_a_growth() {
+        assert_eq!(THREE.after_change(None, 3, 5, 5, 7), None);
+        let raised = FIVE.after_change(None, 5, 3, 5, 7);
+        assert_eq!(THREE.after_change(raised, 3, 3, 5, 8), None);
+        assert_eq!(THREE.desired(raised, 3), 3);
+
+        let lowered = THREE.after_change(raised, 3, 3, 3, 9);
+        assert_eq!(THREE.desired(THREE.after_change(lowered, 3, 3, 5, 10), 3), 5);
     }
 }

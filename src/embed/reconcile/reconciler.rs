@@ -7,6 +7,7 @@
 //! |---|---|
 //! | no quorum | none |
 //! | a promotion is in progress | inform the promoted nodes |
+//! | there are more servers than desired, and one has been silent for `replace_after` or has lost its data | remove it |
 //! | a client runs on the machine of a silent server | promote it in that server's place, at once |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
 //! | servers have been missing for `replace_after` | promote the best clients, up to the next odd number |
@@ -16,7 +17,7 @@
 //! If that yields no step, the leadership goes to a fit server with a higher priority.
 //!
 //! # Invariants
-//! - The assessment is empty only if the desired number of servers vote, all are up and fit, and no move is due.
+//! - The assessment is empty only if at least the desired number of servers vote, all are up and fit, and no move is due.
 //! - Silence is measured by one leader, in one term, without interruption. A leader that has lost its quorum or was suspended starts over,
 //!   because it may itself be the partitioned server.
 //! - Replacements for silence alone are at least `replace_after` apart.
@@ -200,12 +201,14 @@ impl<'a> Planner<'a> {
             return plan;
         }
         match silent {
+            Some(silent) if voters > self.desired.servers => self.remove_surplus(silent),
             // A change must leave an odd number of voters.
             Some(silent) if voters % 2 == 1 => self.replace(silent),
             _ if is_short => self.grow(voters),
             Some(silent) => at_risk(format!("server {} does not answer", silent.label())),
             None => match observed.voters().find_map(|voter| Some((voter.label(), voter.problem?))) {
                 Some((server, problem)) => at_risk(format!("server {server} cannot be relied on: {problem}")),
+                None if voters.is_multiple_of(2) => Plan::default(),
                 None => self.rebalance().unwrap_or_default(),
             },
         }
@@ -246,6 +249,20 @@ impl<'a> Planner<'a> {
         let labels: Vec<String> = promoted.iter().map(|server| server.label()).collect();
         let pending = format!("the promotion of {} is not complete", labels.join(" and "));
         Some(Plan { step: (!unaware.is_empty()).then_some(Step::Inform(unaware)), ..in_progress(pending) })
+    }
+
+    fn remove_surplus(&self, silent: &ObservedServer) -> Plan {
+        let problem = format!("server {} does not answer, and the cluster needs only {}", silent.label(), self.desired.servers);
+        let mut plan = at_risk(match self.desired.replace_after {
+            Some(after) => format!("{problem}: start it, or it is removed after {after:?}"),
+            None => format!("{problem}: start it, or run `quorate node remove`"),
+        });
+
+        let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
+        if is_overdue || self.successor(silent).is_some() {
+            plan.step = self.tenure().map(|tenure| Step::Remove { member: silent.member, term: tenure.term });
+        }
+        plan
     }
 
     fn replace(&self, silent: &ObservedServer) -> Plan {

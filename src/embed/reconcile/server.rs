@@ -17,6 +17,7 @@ use crate::embed::probe::nodes::NodeProber;
 use crate::error::Error;
 use crate::member::membership::promotion::reason;
 use crate::member::{Contact, MemberInfo};
+use crate::proto::peer::change_request::Change;
 use crate::server::Server;
 
 pub(in crate::embed) struct ServerCluster<'a> {
@@ -92,11 +93,15 @@ impl ServerCluster<'_> {
         };
         let voters = observed.voters().count() - replacing;
         let setting = self.node.server_setting;
-        let auto = self.auto_servers();
+        let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
+        let auto = self.auto_servers().max(founders);
         if leading.is_some() {
-            self.node.merge_server_target(setting.after_growth(self.node.record.server_target(), auto, voters, as_of)).await;
+            self.node.merge_server_target(setting.after_change(self.node.record.server_target(), auto, founders, voters, as_of)).await;
         }
-        let servers = setting.desired(self.node.record.server_target(), auto, voters);
+        let servers = setting.desired(self.node.record.server_target(), auto);
+        self.node.server.set_desired_servers(servers);
+        // The way down to one server passes through two, of which neither may fail. Only an operator takes it.
+        let servers = if voters > 1 { servers.max(3) } else { servers };
         (Desired { servers, replace_after: self.config.replace_after }, observed)
     }
 
@@ -104,6 +109,7 @@ impl ServerCluster<'_> {
         match step {
             Step::Inform(members) => Outcome::Informed(inform(self.server, self.node, |member| members.contains(&member)).await),
             Step::Promote(promotion) => self.promote(promotion).await,
+            Step::Remove { member, term } => self.remove(*member, *term).await,
             Step::TransferLeadership(to) => {
                 if let Err(err) = self.server.member().transfer.move_leader(*to).await {
                     let to = format_args!("{to:x}");
@@ -128,8 +134,7 @@ impl ServerCluster<'_> {
         let urls = node.join_urls();
         let answers = self.prober.answers(&urls).into_iter().filter_map(|(_, answer)| Some(answer.ok()?.who()));
         let listed: BTreeSet<_> = answers.chain(urls.contains(&node.me().peer_url).then_some(node.me().node)).collect();
-        let founders = node.known().map_or(1, |known| known.decision.founders.len());
-        self.config.servers_for(listed.len().max(node.join.len())).max(founders)
+        self.config.servers_for(listed.len().max(node.join.len()))
     }
 
     /// The clients that are up, and the reasons that there is none at the other entries of `JOIN`.
@@ -161,6 +166,17 @@ impl ServerCluster<'_> {
         (clients.collect(), vacant_entries)
     }
 
+    async fn remove(&self, member: u64, term: u64) -> Outcome {
+        match self.server.member().membership.change_in_term(Change::Remove(member), term).await {
+            Ok(true) => {
+                tracing::warn!(server = %format_args!("{member:x}"), "removed a dead server, because the cluster has enough others");
+                Outcome::Done
+            }
+            Ok(false) => Outcome::Postponed("another server leads".into()),
+            Err(err) => Outcome::Postponed(describe(err)),
+        }
+    }
+
     async fn promote(&self, Promotion { clients, purpose, term }: &Promotion) -> Outcome {
         let found = join_all(clients.iter().map(|client| find_client(self.node, 0, host_port(&client.peer_url)))).await;
         for (client, found) in clients.iter().zip(found) {
@@ -176,7 +192,7 @@ impl ServerCluster<'_> {
             Purpose::Move(member) => promotion(clients.clone(), vec![member], true),
         };
         let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
-        match (self.server.member().membership.add_servers_in_term(change, *term).await, purpose) {
+        match (self.server.member().membership.change_in_term(Change::Enlist(change), *term).await, purpose) {
             (Ok(false), _) => return Outcome::Postponed("another server leads".into()),
             (Err(Error::Ineligible { reason, what }), _) => {
                 tracing::debug!(?nodes, reason, what, "failed to promote clients automatically");

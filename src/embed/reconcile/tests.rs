@@ -257,3 +257,18 @@ fn transfers_to_a_higher_priority_back_off() {
     leader.observed.servers[2].is_fit_to_lead = false;
     assert_eq!(leader.next_step(), Some((16, Step::TransferLeadership(2))));
 }
+
+#[test]
+fn only_dead_surplus_servers_are_removed() {
+    for voters in [4, 5] {
+        let mut leader = Leader::new(voters, &[8]);
+        leader.desired.servers = 3;
+        assert_eq!(leader.plan(), Plan::default());
+
+        let mut leader = leader.silence(&[4]);
+        assert_eq!(leader.next_step(), Some((AFTER, Step::Remove { member: 4, term: 1 })));
+        leader.desired.replace_after = None;
+        assert_eq!(leader.next_step(), None);
+        assert!(leader.plan().assessment.is_at_risk);
+    }
+}
