@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -92,6 +93,7 @@ pub struct NodeFigures {
     write_access: Mutex<Option<WriteAccess>>,
     is_bootstrapping: Mutex<Option<bool>>,
     replacements: Mutex<Option<ReplacementFigures>>,
+    successions: AtomicU64,
     endpoints: Mutex<BTreeMap<String, EndpointFigures>>,
     warnings: Computed<BTreeSet<&'static str>>,
     mirror_age: Computed<Option<Duration>>,
@@ -132,6 +134,11 @@ impl NodeFigures {
         *lock(&self.replacements) = Some(figures);
     }
 
+    /// Counts the promotion of a node in the place of its machine's former server.
+    pub(crate) fn count_succession(&self) {
+        self.successions.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Replaces the probe results, keyed by server URL.
     pub fn follow(&self, endpoints: BTreeMap<String, EndpointFigures>) {
         *lock(&self.endpoints) = endpoints;
@@ -156,6 +163,8 @@ pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     let Some((read, write)) = *lock(&node.access) else { return Ok(()) };
     page.gauge("quorate_node_can_read", "Whether this node can read the store", i64::from(read))?;
     page.gauge("quorate_node_can_write", "Whether this node can write the store", i64::from(write))?;
+    let help = "Servers that this node has replaced as leader, because their machine came back without its data";
+    page.counter("quorate_node_successions", help, node.successions.load(Ordering::Relaxed))?;
     if let Some(figures) = *lock(&node.replacements) {
         let help = "Automatic replacements of dead servers that this node has started as leader";
         page.counter("quorate_replacements_begun", help, figures.begun)?;

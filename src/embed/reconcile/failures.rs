@@ -1,7 +1,7 @@
 //! Remembers the clients whose promotion has failed, regardless of who requested it.
 //!
 //! Such a client is not tried again for a time that doubles with each failure. After that it is tried again, because its host may only have
-//! been down.
+//! been down. A client that could not be reached has no backoff, but comes after those that have failed less often.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,6 +27,8 @@ pub(super) struct FailureRecord {
 pub(super) struct FailedPromotions {
     /// The nodes that are promoted and do not vote yet, by member id.
     waiting: BTreeMap<u64, NodeId>,
+    /// The nodes that were promoted since the last observation.
+    expected: Vec<NodeId>,
     /// How often each client has failed in a row, and until when it is not tried again.
     failed: BTreeMap<NodeId, (u32, Instant)>,
 }
@@ -34,6 +36,12 @@ pub(super) struct FailedPromotions {
 impl FailedPromotions {
     /// Follows the membership. A member that disappears before it votes has failed. The first backoff is twice `unit`.
     pub fn update(&mut self, now: Instant, unit: Duration, servers: &[ObservedServer]) {
+        for node in std::mem::take(&mut self.expected) {
+            if servers.iter().all(|server| server.node != Some(node)) {
+                // No backoff, because the promotion may not have reached the log.
+                self.note(now, Duration::ZERO, node);
+            }
+        }
         for (member, node) in std::mem::take(&mut self.waiting) {
             match servers.iter().find(|server| server.member == member) {
                 None => self.note(now, unit, node),
@@ -43,6 +51,11 @@ impl FailedPromotions {
         }
         let waiting = servers.iter().filter(|server| server.stage != Stage::Voter);
         self.waiting = waiting.filter_map(|server| Some((server.member, server.node?))).collect();
+    }
+
+    /// Records that a node was promoted, because its member may come and go between two observations.
+    pub fn expect(&mut self, node: NodeId) {
+        self.expected.push(node);
     }
 
     pub fn note(&mut self, now: Instant, unit: Duration, node: NodeId) {

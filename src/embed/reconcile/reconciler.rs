@@ -128,8 +128,16 @@ impl Reconciler {
                 self.tenure.iter_mut().for_each(|tenure| tenure.fit_since.clear());
             }
             (_, Outcome::Informed(members)) => self.tenure.iter_mut().for_each(|tenure| tenure.informed.extend(&members)),
-            (Step::Promote(Promotion { purpose: Purpose::Replace(_), .. }), Outcome::Done) => self.last_replacement = Some(now),
-            (_, Outcome::ClientGone(node, reason)) => drop(self.gone.insert(node, (now, reason))),
+            (Step::Promote(promotion), Outcome::Done) => {
+                promotion.clients.iter().for_each(|client| self.failures.expect(client.node));
+                if matches!(promotion.purpose, Purpose::Replace(_) | Purpose::Succeed(_)) {
+                    self.last_replacement = Some(now);
+                }
+            }
+            (_, Outcome::ClientGone(node, reason)) => {
+                self.failures.note(now, Duration::ZERO, node);
+                self.gone.insert(node, (now, reason));
+            }
             (Step::Promote(promotion), Outcome::Conflict(reason)) => {
                 promotion.clients.iter().for_each(|client| self.failures.note(now, backoff_unit(desired), client.node));
                 self.refusal = Some(reason);
@@ -228,6 +236,8 @@ impl<'a> Planner<'a> {
     fn successor(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
         let silence = Some(self.silence(server)).filter(|silence| *silence >= SUCCESSION_DELAY)?;
         let successors = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
+        // A copy with the server's settings claims its address too, but does not answer there.
+        let successors = successors.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
         successors.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
     }
 
@@ -269,14 +279,20 @@ impl<'a> Planner<'a> {
         let server = silent.label();
         let successor = self.successor(silent);
         let cause = if successor.is_some() { "has lost its data" } else { "does not answer" };
-        if let Some(successor) = successor.filter(|successor| self.obstacle(successor).is_none()) {
+        let has_failed = |client: &ObservedClient| self.reconciler.failures.record(self.now, client.who.node).times > 0;
+        let is_late = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
+        let has_untried = is_late && self.best_clients(1).iter().any(|client| !has_failed(client));
+        if let Some(successor) = successor
+            && self.obstacle(successor).is_none()
+            && !(has_failed(successor) && has_untried)
+        {
             let plan = at_risk(format!("server {server} {cause}, and the node on its machine is taking its place"));
-            return Plan { step: self.promote(&[successor], Purpose::Replace(silent.member)), ..plan };
+            return Plan { step: self.promote(&[successor], Purpose::Succeed(silent.member)), ..plan };
         }
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace`"));
         };
-        let is_overdue = self.silence(silent) >= after && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
+        let is_overdue = is_late && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
         let plan = at_risk(format!("server {server} {cause}: start it, or a client replaces it after {after:?}"));
         if successor.is_none() && !is_overdue {
             return plan;
@@ -311,7 +327,9 @@ impl<'a> Planner<'a> {
         let placements: Vec<Placement> = servers.iter().map(|server| server.placement.clone()).collect();
         let best_move = |uptime: Duration| {
             let is_ready = |client: &&ObservedClient| client.is_supervised && self.now - client.up_since >= uptime;
-            let clients: Vec<_> = self.observed.clients.iter().filter(is_ready).filter(|client| self.obstacle(client).is_none()).collect();
+            let mut clients: Vec<_> =
+                self.observed.clients.iter().filter(is_ready).filter(|client| self.obstacle(client).is_none()).collect();
+            clients.sort_by_key(|client| self.reconciler.failures.record(self.now, client.who.node).times);
             let candidates: Vec<Placement> = clients.iter().map(|client| client.placement.clone()).collect();
             next_move(&placements, &candidates, |server| servers[server].is_supervised).map(|(from, to)| (servers[from], clients[to]))
         };

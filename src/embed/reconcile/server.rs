@@ -188,7 +188,7 @@ impl ServerCluster<'_> {
         }
         let change = match *purpose {
             Purpose::Grow => promotion(clients.clone(), Vec::new(), false),
-            Purpose::Replace(member) => promotion(clients.clone(), vec![member], false),
+            Purpose::Replace(member) | Purpose::Succeed(member) => promotion(clients.clone(), vec![member], false),
             Purpose::Move(member) => promotion(clients.clone(), vec![member], true),
         };
         let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
@@ -205,9 +205,17 @@ impl ServerCluster<'_> {
             (Ok(true), Purpose::Replace(member)) => {
                 tracing::warn!(server = %format_args!("{member:x}"), ?nodes, "a server is dead: a client was promoted in its place");
             }
+            (Ok(true), Purpose::Succeed(member)) => {
+                self.server.metrics().counters.node.count_succession();
+                tracing::warn!(
+                    server = %format_args!("{member:x}"), ?nodes,
+                    "a server's machine is back without its data, and its new node takes the server's place. Unless the machine was \
+                     reinstalled or rolled back, check that its data disk is mounted"
+                );
+            }
             (Ok(true), Purpose::Move(member)) => tracing::info!(server = %format_args!("{member:x}"), ?nodes, "moving a server"),
         }
-        if let (Purpose::Replace(_), [client]) = (purpose, &clients[..]) {
+        if let (Purpose::Replace(_) | Purpose::Succeed(_), [client]) = (purpose, &clients[..]) {
             self.status.attempted(client.node);
         }
         Outcome::Done

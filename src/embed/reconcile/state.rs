@@ -142,6 +142,8 @@ pub(super) enum Purpose {
     Grow,
     /// To replace this member, which is dead.
     Replace(u64),
+    /// To replace this member, on whose machine the client runs.
+    Succeed(u64),
     /// To take over from this member, which is up.
     Move(u64),
 }

@@ -168,12 +168,14 @@ fn best_client_is_chosen_and_failed_ones_come_last() {
 }
 
 #[test]
-fn client_that_is_gone_is_skipped_until_it_is_heard_from() {
+fn client_that_is_gone_comes_after_untried_ones() {
     let mut leader = Leader::new(3, &[4, 5]).silence(&[3]);
     leader.finish(Outcome::ClientGone(NodeId(4), "Unreachable".into()));
     leader.now += Duration::from_secs(1);
     assert_eq!(leader.next_promotion().unwrap().1, [5]);
     leader.observed.clients[0].last_heard = leader.now;
+    assert_eq!(leader.next_promotion().unwrap().1, [5]);
+    leader.finish(Outcome::ClientGone(NodeId(5), "Unreachable".into()));
     assert_eq!(leader.next_promotion().unwrap().1, [4]);
 }
 
@@ -185,7 +187,7 @@ fn node_on_the_machine_of_a_silent_server_takes_its_place_at_once() {
         let mut leader = Leader::new(3, &[4, 5]).silence(&[3]);
         leader.desired.replace_after = None;
         leader.observed.clients[1].who = who.clone();
-        assert_eq!(leader.next_promotion(), Some((1, vec![who.node.0], Purpose::Replace(3))));
+        assert_eq!(leader.next_promotion(), Some((1, vec![who.node.0], Purpose::Succeed(3))));
     }
     // An address alone proves nothing, because addresses are reused.
     let mut leader = Leader::new(3, &[4, 5]).silence(&[3]);
@@ -271,4 +273,11 @@ fn only_dead_surplus_servers_are_removed() {
         assert_eq!(leader.next_step(), None);
         assert!(leader.plan().assessment.is_at_risk);
     }
+}
+
+#[test]
+fn promotion_that_ends_between_two_observations_has_failed() {
+    let mut leader = Leader::new(3, &[4, 5]).silence(&[3]);
+    leader.finish(Outcome::Done);
+    assert_eq!(leader.next_promotion().unwrap().1, [5]);
 }
