@@ -10,6 +10,7 @@
 //! | [`claims`] | the servers of older clusters that stop this cluster's writes for a while |
 //! | [`credentials`] | the ledger of issued and revoked certificates |
 //! | [`member`], [`target`] | the ids and the configuration of a node's server; the desired number of servers |
+//! | [`succession`] | the readiness of a node that takes the place of its machine's server |
 //! | [`warnings`], [`refusal`] | the conditions that need an operator, and the reasons for refusing an operator's request |
 
 pub(super) mod certificates;
@@ -25,5 +26,6 @@ pub(super) mod record;
 pub(super) mod rediscovery;
 pub(super) mod refusal;
 pub(super) mod roster;
+pub(super) mod succession;
 pub(super) mod target;
 pub(super) mod warnings;

@@ -3,7 +3,7 @@
 //! | path | |
 //! |---|---|
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
-//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe |
+//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe. A node that is due to succeed a server is ready once it votes, or that has failed |
 //! | `/readyz?redundant` | also whether the cluster has all its servers, and no change is due |
 //! | `/health` | the same check as `/readyz`, in the format of etcd's older check |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
@@ -43,6 +43,7 @@ use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::member::raft_cluster_id;
+use crate::embed::cluster::succession::Succession;
 use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
 use crate::metrics::node::WriteAccess;
@@ -85,6 +86,7 @@ pub(super) struct NodeFacts {
     pub backend_switch: Option<String>,
     /// The last error of a supervised node's server. Cleared when the server runs again.
     pub server_failure: Option<String>,
+    pub succession: Option<Succession>,
 }
 
 impl Default for NodeFacts {
@@ -107,6 +109,7 @@ impl Default for NodeFacts {
             mirror,
             backend_switch,
             server_failure,
+            succession: None,
         }
     }
 }
@@ -234,6 +237,16 @@ impl Report {
         }
     }
 
+    /// Whether this node is due to succeed a server, and does not vote yet.
+    fn is_succeeding(&self) -> bool {
+        let NodeFacts { succession: Some(succession), node, .. } = self.facts() else { return false };
+        let is_pending = succession.is_pending(node.upgrade().as_deref());
+        if !is_pending {
+            self.set(|facts| facts.succession = None);
+        }
+        is_pending
+    }
+
     fn checks(&self) -> Option<Arc<dyn Checks>> {
         // While the node's client is routed to the other servers, the node's health is checked like that of a client.
         let facts = lock(&self.facts);
@@ -266,6 +279,9 @@ impl Checks for Report {
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            if !serializable && self.is_succeeding() {
+                return Err(Error::Unavailable("this node takes the place of its machine's server, and does not vote yet".into()));
+            }
             if let Some(server) = self.checks() {
                 return server.read(serializable).await;
             }

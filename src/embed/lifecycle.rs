@@ -35,6 +35,7 @@ use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
 use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::succession::Succession;
 use crate::error::{Error, Result};
 use crate::member::wall_clock_ms;
 use crate::proxy::ProxyPorts;
@@ -287,6 +288,10 @@ impl Supervisor<'_> {
         // A new node learns only now how its cluster connects.
         if keep_finished_move(&mut self.config, &mut self.security, node.known().as_ref()) {
             return Ok(RoleEnd::Changed);
+        }
+        if self.control.is_supervised && self.started.is_some() {
+            let succession = Succession::due(&node, &config);
+            outputs.report.set(|facts| facts.succession = succession);
         }
         outputs.connect(&config, &self.security, Some(&node))?;
         outputs.open_mirror(&config).await?;

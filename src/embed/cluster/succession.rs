@@ -1,0 +1,64 @@
+//! Holds back the readiness of a node that has started on the machine of a server, until it votes in that server's place.
+//!
+//! Such a node can use the store at once, as a client. But a rolling restart takes readiness as its signal to stop the next server, which
+//! would end the quorum.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::context::NodeContext;
+use crate::embed::bootstrap::client::host_port;
+use crate::embed::bootstrap::paxos::{NodeInfo, Role};
+use crate::embed::config::EmbedConfig;
+
+/// A succession that is due. It outlives the node's change of role.
+#[derive(Clone)]
+pub(in crate::embed) struct Succession {
+    predecessor: NodeInfo,
+    began: Instant,
+    /// The succession has failed if no member runs after this time.
+    timeout: Duration,
+}
+
+impl Succession {
+    /// The succession that is due for a supervised node which has just joined its cluster.
+    pub fn due(node: &NodeContext, config: &EmbedConfig) -> Option<Succession> {
+        if !config.eligible || node.role() == Role::Server && node.driver.promotion.is_none() {
+            return None;
+        }
+
+        let me = node.me();
+        let servers = node.known()?.servers;
+        let namesakes = servers.iter().filter(|server| server.name == me.name).count();
+        servers.into_iter().find_map(|server| {
+            let has_name = server.name == me.name;
+            let delay = if server.node == me.node || has_name && host_port(&server.peer_url) == host_port(&me.peer_url) {
+                Duration::ZERO
+            } else if has_name && namesakes == 1 {
+                // A pod keeps its name, but not its address. Its server is replaced like any dead one.
+                config.replace_after?
+            } else {
+                return None;
+            };
+            Some(Succession { predecessor: server, began: Instant::now(), timeout: delay.saturating_add(config.promotion_limit()) })
+        })
+    }
+
+    /// Whether the succession has neither succeeded nor failed. There is no `node` between two roles.
+    pub fn is_pending(&self, node: Option<&NodeContext>) -> bool {
+        let is_in_time = self.began.elapsed() < self.timeout;
+        let Some(node) = node else { return is_in_time };
+
+        if let Some(member) = node.member() {
+            let members = member.membership.members().1;
+            let Some(own) = members.get(&node.server.id()) else { return true };
+            return !own.votes || !own.published || own.member.replaces.iter().any(|replaced| members.contains_key(replaced));
+        }
+
+        let predecessor = self.predecessor.node;
+        let is_listed = node.known().is_none_or(|known| known.servers.iter().any(|server| server.node == predecessor));
+        let is_alive = node.roster.get(predecessor).is_some_and(|contact| contact.is_recent());
+        is_in_time && (node.driver.promotion.is_some() || is_listed && !is_alive)
+    }
+}
