@@ -8,6 +8,7 @@
 //! | [`paxos`] | the consensus: a state machine without clock, disk and network, which the tests exercise |
 //! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
 //! | `records`, `entries` | the DNS records of the names in the list, and the acceptors that follow from them |
+//! | `greetings` | which entries of a long list a waiting node asks, and how often |
 //! | `node_dir`, `locked_dir`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
@@ -65,6 +66,7 @@ pub(crate) mod admin;
 pub(crate) mod client;
 pub(crate) mod driver;
 mod entries;
+mod greetings;
 mod locked_dir;
 pub(crate) mod node_dir;
 // Public in earlier releases. Hosts need only `Role`, which `embed` re-exports.

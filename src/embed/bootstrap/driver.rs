@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 
 use super::client::{Dialer, NodeClient, Reply};
 use super::entries::JoinEntries;
+use super::greetings::{self, FULL_MESH_MAX, Greeting, Outcome};
 use super::paxos::{ClusterView, Effect, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role};
 use super::records::{self, Records};
 use super::report::{conflict, waiting_for};
@@ -244,6 +245,9 @@ struct JoinEntry {
     pending: usize,
     /// The error of the last request, if it failed.
     error: Option<String>,
+    greeting: Greeting,
+    /// Whether this node greets the entry at all.
+    is_greeted: bool,
 }
 
 /// The outcome of a request to the entry with this address, and the client with its connection.
@@ -288,6 +292,7 @@ impl Core {
                 Some(response) = self.requests.next() => self.handle_response(response).await,
                 _ = ticks.tick() => {
                     self.update_entries();
+                    self.select_greeted();
                     let effects = self.paxos.tick();
                     self.report();
                     if self.paxos.bound().is_some() {
@@ -334,8 +339,14 @@ impl Core {
             return;
         }
         if self.records.has_changed().unwrap_or(false) || self.seen.borrow().addresses.is_empty() {
-            self.seen.send_replace(self.join.seen(&self.records.borrow_and_update(), records::is_of_this_machine));
+            let seen = self.join.seen(&self.records.borrow_and_update(), records::is_of_this_machine);
+            self.join.has_changed |= seen != *self.seen.borrow();
+            self.seen.send_replace(seen);
         }
+        if !self.join.has_changed {
+            return;
+        }
+
         let (addresses, open) = self.join.current(&self.seen.borrow());
         let mut before = std::mem::take(&mut self.entries);
         for address in &addresses {
@@ -343,11 +354,36 @@ impl Core {
                 Some(at) => before.swap_remove(at),
                 None => {
                     let client = self.dialer.client(self.dialer.url(address));
-                    JoinEntry { address: address.clone(), client, who: None, pending: 0, error: None }
+                    JoinEntry {
+                        address: address.clone(),
+                        client,
+                        who: None,
+                        pending: 0,
+                        error: None,
+                        greeting: Greeting::default(),
+                        is_greeted: true,
+                    }
                 }
             });
         }
         self.paxos.set_entries(addresses, open);
+    }
+
+    fn select_greeted(&mut self) {
+        if self.paxos.bound().is_some() {
+            return;
+        }
+        if !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
+            return self.entries.iter_mut().for_each(|entry| entry.is_greeted = true);
+        }
+
+        let outcomes: Vec<Outcome> = self.entries.iter().map(|entry| entry.greeting.outcome).collect();
+        // Only their own answers end a conflict between entries.
+        let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
+        for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
+            // Records that this node knows only from another must be able to expire.
+            entry.is_greeted = is_selected || has_conflict || self.join.has_other_records(&entry.address, &self.seen.borrow());
+        }
     }
 
     /// Sends a request to an entry. All requests except `Hello` are addressed to a specific node, whose ID `Hello` discovers.
@@ -358,9 +394,13 @@ impl Core {
         if entry.pending >= most || !is_hello && entry.who.is_none() {
             return;
         }
+        if is_hello && !(entry.is_greeted && entry.greeting.is_due(Instant::now())) {
+            return;
+        }
         // Dialing a name whose records are not known yet could mistake a whole pool for one machine.
         if let Some(obstacle) = self.records.borrow().obstacle(&entry.address) {
             entry.error = Some(obstacle);
+            entry.greeting.outcome = Outcome::Failed;
             return;
         }
         entry.pending += 1;
@@ -380,6 +420,14 @@ impl Core {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.address == address) else { return Ok(()) };
         entry.client = client;
         entry.pending = entry.pending.saturating_sub(1);
+        let outcome = match response.as_ref().map(|reply| &reply.response) {
+            Err(_) => Outcome::Failed,
+            Ok(response) if response.who() == self.paxos.me().node => Outcome::Own,
+            Ok(NodeResponse::Bound { .. }) => Outcome::Bound,
+            Ok(_) => Outcome::Unbound,
+        };
+        entry.greeting.note(Instant::now(), outcome, self.paxos.stretch());
+
         let Reply { response, extension, .. } = match response {
             Ok(reply) => reply,
             Err(status) => {
@@ -465,7 +513,8 @@ impl Core {
             return;
         }
         let errors: Vec<Option<&str>> = self.entries.iter().map(|entry| entry.error.as_deref()).collect();
-        let text = waiting_for(&self.paxos, &errors);
+        let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
+        let text = waiting_for(&self.paxos, &errors, &greeted);
         let pause = if text == self.logged { REPORT } else { REPORT_CHANGED };
         if self.logged_at.is_none_or(|at| at.elapsed() >= pause) {
             let at = &self.paxos.me().peer_url;

@@ -18,27 +18,50 @@ pub(crate) struct JoinEntries {
     is_open: bool,
     /// The entries that have ever answered, each with the records in its last answer.
     answered: BTreeMap<String, SeenRecords>,
+    /// The last entries of an open list, and the optional ones among them.
+    entries: Vec<String>,
+    aliases: BTreeSet<String>,
+    /// Whether [`current`](Self::current) may differ from its last result.
+    pub has_changed: bool,
 }
 
 impl JoinEntries {
     pub fn new(list: &JoinList, is_auto: bool) -> JoinEntries {
-        JoinEntries { configured: list.entries.clone(), is_auto, is_open: list.servers > list.entries.len(), answered: BTreeMap::new() }
+        JoinEntries {
+            configured: list.entries.clone(),
+            is_auto,
+            is_open: list.servers > list.entries.len(),
+            answered: BTreeMap::new(),
+            entries: Vec::new(),
+            aliases: BTreeSet::new(),
+            has_changed: true,
+        }
     }
 
     /// Records an answer from an entry, or the failure of a request to it.
     pub fn note(&mut self, entry: &str, answer: Option<SeenRecords>) {
         match answer {
+            Some(seen) if self.answered.get(entry) == Some(&seen) => {}
             Some(mut seen) => {
                 for addresses in [&mut seen.addresses, &mut seen.own] {
                     addresses.retain(|address| address.parse::<SocketAddr>().is_ok());
                     addresses.truncate(JOIN_MAX);
                 }
                 self.is_open |= !seen.addresses.is_empty();
+                // Most nodes see the same records, and only confirm the entries.
+                let is_news =
+                    self.answered.contains_key(entry) || seen.addresses != self.entries || seen.own.iter().any(|own| own != entry);
+                self.has_changed |= is_news || self.aliases.contains(entry);
                 self.answered.insert(entry.to_owned(), seen);
             }
             // A dead node must not keep dead records alive.
-            None => self.answered.get_mut(entry).into_iter().for_each(|seen| seen.addresses.clear()),
+            None => self.has_changed |= self.answered.get_mut(entry).is_some_and(|seen| !std::mem::take(&mut seen.addresses).is_empty()),
         }
+    }
+
+    /// Whether an entry has reported other records than this node sees.
+    pub fn has_other_records(&self, entry: &str, seen: &SeenRecords) -> bool {
+        self.answered.get(entry).is_some_and(|theirs| !theirs.addresses.is_empty() && theirs.addresses != seen.addresses)
     }
 
     /// The records that this node reports to others; none unless the list is open.
@@ -50,6 +73,7 @@ impl JoinEntries {
 
     /// The current entries, given the records that this node [sees](Self::seen).
     pub fn current(&mut self, seen: &SeenRecords) -> (Vec<String>, Option<OpenList>) {
+        self.has_changed = false;
         if !self.is_open {
             return (self.configured.clone(), None);
         }
@@ -60,7 +84,9 @@ impl JoinEntries {
         let is_alias = |entry: &String| {
             !self.answered.contains_key(entry) && self.answered.values().chain([seen]).any(|seen| seen.own.contains(entry))
         };
-        let optional = entries.iter().enumerate().filter(|(_, entry)| is_alias(entry)).map(|(at, _)| at).collect();
+        self.aliases = entries.iter().filter(|entry| is_alias(entry)).cloned().collect();
+        self.entries.clone_from(&entries);
+        let optional = entries.iter().enumerate().filter(|(_, entry)| self.aliases.contains(*entry)).map(|(at, _)| at).collect();
         (entries, Some(OpenList { optional, is_auto: self.is_auto }))
     }
 }

@@ -67,6 +67,9 @@ pub const HELLO_TICKS: u64 = 2;
 /// Ticks after which a node that does not answer no longer counts as ready.
 pub const FRESH_TICKS: u64 = 15;
 
+/// The number of entries for each step of a list's [stretch](PaxosNode::stretch).
+const ENTRIES_PER_STEP: usize = 8;
+
 /// An action for the driver to execute. See the [module docs](self) for the contract.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
@@ -213,8 +216,13 @@ impl PaxosNode {
         (&self.me.node, &self.state, self.own, self.round, &self.proposal, self.serves, self.clusters.essence(), self.may_bootstrap())
     }
 
+    /// The factor by which timeouts grow with the length of the list. At least 1.
+    pub(crate) fn stretch(&self) -> u64 {
+        self.list.entries.len().div_ceil(ENTRIES_PER_STEP).max(1) as u64
+    }
+
     fn is_fresh(&self, entry: &EntryAnswer) -> bool {
-        self.now.saturating_sub(entry.last) <= FRESH_TICKS
+        self.now.saturating_sub(entry.last) <= FRESH_TICKS * self.stretch()
     }
 
     fn unbound(&mut self) -> Option<&mut Unbound> {

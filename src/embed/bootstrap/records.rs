@@ -26,6 +26,9 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(10);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(10);
 
+/// The number of records for which the search interval grows by its own length.
+const RECORDS_PER_STEP: usize = 20;
+
 /// The records of each name, keyed by its entry, `name:port`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Records(BTreeMap<String, Name>);
@@ -152,8 +155,10 @@ pub(super) async fn follow(entries: &BTreeSet<String>, records: &watch::Sender<R
     let follow_name = |name: String| async move {
         loop {
             let answer = look_up(&name).await;
+            // The cost of a lookup grows with its answer, and so does the number of nodes that make it.
+            let steps = answer.as_ref().map_or(0, |addresses| addresses.len().min(JOIN_MAX) / RECORDS_PER_STEP) as u32;
             records.send_modify(|records| records.note(Instant::now(), &name, answer));
-            sleep(if is_searching() { SEARCH_INTERVAL } else { INTERVAL }).await;
+            sleep(if is_searching() { SEARCH_INTERVAL * (1 + steps) } else { INTERVAL }).await;
         }
     };
     join_all(entries.iter().filter(|entry| is_name(entry)).cloned().map(follow_name)).await;

@@ -3,8 +3,8 @@
 use super::paxos::{EntryStatus, PaxosNode};
 
 /// Describes which of the listed nodes are missing, and why, for the log, the health page, and the error of a start that timed out.
-/// `errors` has the last error of each entry.
-pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String {
+/// `errors` has the last error of each entry, and `greeted` says whether this node asks it.
+pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &[bool]) -> String {
     if let Some(conflict) = conflict(paxos) {
         return conflict;
     }
@@ -18,7 +18,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     let mut missing = Vec::new();
     for (at, ((entry, status), error)) in list.entries.iter().zip(paxos.standings()).zip(errors).enumerate() {
         missing.push(match status {
-            EntryStatus::Silent if paxos.is_optional(at) => continue,
+            EntryStatus::Silent if paxos.is_optional(at) || !greeted[at] => continue,
             EntryStatus::Own | EntryStatus::Ready(_) => {
                 ready += 1;
                 continue;
@@ -43,6 +43,11 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
         });
     }
     let mut text = format!("{ready} of {} nodes are ready to bootstrap a cluster", paxos.needed());
+    let greets_all = !greeted.contains(&false);
+    if !greets_all {
+        let proposer = list.entries.iter().zip(errors).find(|(_, error)| error.is_none()).map_or("", |(entry, _)| entry);
+        text = format!("waiting for {proposer}, which reports all missing nodes, to bootstrap a cluster of {} nodes", paxos.needed());
+    }
     let eligible = (0..list.entries.len()).filter(|at| paxos.is_eligible(*at)).count();
     if paxos.is_forbidden() {
         text = "no node of an existing cluster has answered, and this node may not bootstrap one (KV_BOOTSTRAP is false, or it has left a cluster)".into();
@@ -59,7 +64,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>]) -> String 
     let at = &paxos.me().peer_url;
     if paxos.is_twice() {
         text += "; two entries of JOIN lead to this node, so it does not propose a cluster";
-    } else if paxos.is_listed() == Some(false) {
+    } else if greets_all && paxos.is_listed() == Some(false) {
         text += &format!("; this node itself, {at}, was not reached at any entry of JOIN: it can join a cluster, but not bootstrap one");
     }
     text

@@ -94,7 +94,7 @@ impl PaxosNode {
     fn yield_to(&mut self, ballot: Ballot) {
         self.round = self.round.max(ballot.round);
         if ballot.by != self.me.node {
-            self.quiet_until = self.quiet_until.max(self.now + ATTEMPT_TICKS / 2 + self.jitter(ATTEMPT_TICKS / 2));
+            self.quiet_until = self.quiet_until.max(self.now + ATTEMPT_TICKS * self.stretch() / 2 + self.jitter(ATTEMPT_TICKS / 2));
         }
     }
 }

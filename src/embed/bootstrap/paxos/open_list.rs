@@ -39,6 +39,10 @@ impl PaxosNode {
         self.proposal = None;
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
     /// Whether an entry takes no part in a quorum.
     pub(crate) fn is_optional(&self, at: usize) -> bool {
         let is_alias = |open: &OpenList| open.optional.contains(&at) || self.own_again.contains(&at);

@@ -32,7 +32,7 @@ enum Phase {
 impl PaxosNode {
     /// Proposes when it is this node's turn, and abandons a proposal that has timed out.
     pub(super) fn tick_proposer(&mut self) -> Vec<Effect> {
-        let limit = ATTEMPT_TICKS << self.failed_proposals.min(4);
+        let limit = (ATTEMPT_TICKS * self.stretch()) << self.failed_proposals.min(4);
         if self.proposal.as_ref().is_some_and(|proposal| self.now.saturating_sub(proposal.began) > limit) {
             self.give_up();
         }
@@ -44,7 +44,7 @@ impl PaxosNode {
             return Vec::new();
         };
         let since = *self.ready_since.get_or_insert(self.now);
-        if self.now >= since + rank * RANK_TICKS && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
+        if self.now >= since + rank * RANK_TICKS * self.stretch() && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
     }
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
