@@ -9,7 +9,7 @@
 //! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
 //! | `records`, `entries` | the DNS records of the names in the list, and the acceptors that follow from them |
 //! | `greetings` | which entries of a long list a waiting node asks, and how often |
-//! | `node_dir`, `locked_dir`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
+//! | `node_dir`, `locked_dir`, `aside`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
 //!
@@ -63,6 +63,7 @@
 //! so the node keeps the old list until it is bound, and logs that it does so.
 
 pub(crate) mod admin;
+mod aside;
 pub(crate) mod client;
 pub(crate) mod driver;
 mod entries;

@@ -448,6 +448,7 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
         }
         Departure::Outdated => {
             tracing::error!("this node's directory is older than its server: it sets its data aside, and becomes a client");
+            node.record.update_file(|file| file.outdated_member = node.server.id()).await?;
             node.driver.demote().await
         }
         Departure::Superseded(cluster) => {

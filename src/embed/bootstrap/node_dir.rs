@@ -12,15 +12,11 @@
 //! # Invariants
 //! - The node's files are written only to the directory that it has [locked](LockedDir).
 //! - The state file is written last, so a directory that has one is complete. Server data without a state file is rejected.
-//! - Data is set aside by renaming it, and an interrupted move is completed at the next start. Only copies beyond [`ASIDE_MAX`] are
-//!   deleted.
+//! - Data is set aside by renaming it, and an interrupted move is completed at the next start. See [`aside`] for its deletion.
 
-use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
-use chrono::{DateTime, Utc};
-
+use super::aside::{self, STAGING, move_to_staging};
 use super::locked_dir::LockedDir;
 use super::paxos::{NodeId, NodeState, Role, Unbound};
 use super::record_file;
@@ -29,7 +25,7 @@ use super::wire::from_id;
 use crate::error::{Error, Result};
 use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
-use crate::storage::files::{list_with_prefix, make_dir, read_existing, remove_tree, sync_dir, write_whole};
+use crate::storage::files::{read_existing, write_whole};
 use crate::tls::{self, NodeKey};
 use crate::util::environment;
 
@@ -44,13 +40,6 @@ pub(crate) const ETCD_MARKER: &str = "external-etcd";
 
 /// The file with the node's private key.
 pub(crate) const KEY: &str = "node.key";
-
-/// The name prefix and the maximum number of directories that hold set-aside data. The oldest is deleted first.
-const ASIDE: &str = "removed-";
-const ASIDE_MAX: usize = 3;
-
-/// The directory that holds data being set aside, until the node's state no longer refers to that data.
-const STAGING: &str = "removing";
 
 /// The settings that affect a node's directory.
 #[derive(Default)]
@@ -100,8 +89,7 @@ impl NodeDir {
                 create(dir, &RecordFile::default(), options)?
             }
         };
-        options.wal_dir.as_deref().map(keep_staged).transpose()?;
-        if let Some(aside) = keep_staged(path)? {
+        if let Some(aside) = aside::keep_staged(path, options.wal_dir.as_deref(), SERVER)? {
             tracing::warn!(path = %aside.display(), "this node is no longer a server, has left its cluster, or was a copy: its data was set aside");
         }
         Ok((node, state))
@@ -137,7 +125,7 @@ impl NodeDir {
         }
         let path = self.path().join(KEY);
         let damaged = |why: String| {
-            let what = format!("{why}; restore the file, or start the node with an empty directory");
+            let what = format!("{why}; restore the file, or, if the cluster serves without this node, move its directory away");
             Error::Corrupt { path: path.clone(), offset: None, what }
         };
         let pem = read_existing(&path).map_err(|err| Error::io("read", &path, err))?.ok_or_else(|| damaged("the key is missing".into()))?;
@@ -216,6 +204,12 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
         NodeState::Bound { role: Role::Server, .. } | NodeState::Unbound(_) => false,
     };
     if has_former_server {
+        // An outdated server may have accepted writes that the cluster never got.
+        let stored = identity_in(&path.join(SERVER).join("member"));
+        if matches!(stored, Ok(Some(found)) if found.member_id == file.outdated_member) {
+            stage(dir, node, &[], options)?;
+            state_file::write(&path.join(STAGING), node, &state)?;
+        }
         stage(dir, node, &[SERVER], options)?;
     }
     Ok((node, state))
@@ -243,36 +237,17 @@ fn stage(dir: &LockedDir, node: NodeId, names: &[&str], options: &DirOptions) ->
     move_to_staging(dir.path(), names)
 }
 
-fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
-    let staging = dir.join(STAGING);
-    make_dir(&staging)?;
-    for entry in entries.iter().filter(|entry| dir.join(entry).exists() && !staging.join(entry).exists()) {
-        fs::rename(dir.join(entry), staging.join(entry)).map_err(|err| Error::io("rename", dir.join(entry), err))?;
-    }
-    sync_dir(&staging).and_then(|()| sync_dir(dir))
-}
-
-/// Turns the staging directory, if there is one, into the newest copy, and deletes the copies beyond the limit. Returns the new copy.
-fn keep_staged(dir: &Path) -> Result<Option<PathBuf>> {
-    let staging = dir.join(STAGING);
-    if !staging.exists() {
-        return Ok(None);
-    }
-    let mut older: Vec<PathBuf> = list_with_prefix(dir, ASIDE)?.into_iter().map(|(_, path)| path).collect();
-    older.sort();
-    let aside = dir.join(format!("{ASIDE}{}", DateTime::<Utc>::from(SystemTime::now()).format("%Y%m%dT%H%M%S%.3fZ")));
-    fs::rename(&staging, &aside).map_err(|err| Error::io("rename", &staging, err))?;
-    sync_dir(dir)?;
-    older.iter().rev().skip(ASIDE_MAX - 1).try_for_each(|path| remove_tree(path))?;
-    Ok(Some(aside))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::time::SystemTime;
+
+    use super::super::aside::{ASIDE, ASIDE_MAX};
     use super::super::paxos::{ClusterView, Decision, node_info};
     use super::super::wire::id;
     use super::*;
     use crate::proto::node::Record;
+    use crate::storage::files::list_with_prefix;
 
     fn bound(role: Role) -> NodeState {
         let servers = vec![node_info(1)];
@@ -305,13 +280,27 @@ mod tests {
         let options = DirOptions { wal_dir: Some(logs.clone()), ..DirOptions::default() };
         for mark in ["1", "2", "3", "4", "5"] {
             leave(&path, &options, &bound(Role::Client), mark);
-            // Copies are named by the millisecond.
-            std::thread::sleep(std::time::Duration::from_millis(2));
         }
         let (dir, state) = NodeDir::open(&path, &options).unwrap();
         assert!(state == bound(Role::Client) && !dir.server().exists());
         assert_eq!(marks_aside(&path, SERVER), ["3", "4", "5"]);
         assert_eq!(marks_aside(&logs, &dir.node().to_string()), ["3", "4", "5"]);
+    }
+
+    #[test]
+    fn neither_a_clock_nor_another_history_deletes_a_copy() {
+        let root = tempfile::tempdir().unwrap();
+        let options = DirOptions::default();
+        leave(root.path(), &options, &NodeState::Removed { cluster: 7 }, "former cluster");
+        let future = root.path().join(format!("{ASIDE}29990101T000000.000Z")).join(SERVER);
+        fs::create_dir_all(&future).unwrap();
+        fs::write(future.join("mark"), "0").unwrap();
+
+        for mark in ["1", "2", "3"] {
+            leave(root.path(), &options, &bound(Role::Client), mark);
+        }
+        NodeDir::open(root.path(), &options).unwrap();
+        assert_eq!(marks_aside(root.path(), SERVER), ["1", "2", "3", "former cluster"]);
     }
 
     #[test]

@@ -1,0 +1,72 @@
+//! The copies of data that a node has set aside, in `removed-<time>/`.
+//!
+//! # Invariants
+//! - A copy is deleted only when a quorum of the same cluster has replaced this node's server several times since.
+//! - A copy with a state file may be the last of its history, and is left to the operator. So is one whose identity cannot be read.
+//! - The names of the copies sort in the order of their creation, whatever the clock shows.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use chrono::{DateTime, NaiveDateTime, TimeDelta, Utc};
+
+use super::state_file;
+use crate::error::{Error, Result};
+use crate::storage::dir::identity_in;
+use crate::storage::files::{list_with_prefix, make_dir, remove_tree, sync_dir};
+
+pub(super) const ASIDE: &str = "removed-";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
+
+/// Maximum copies of replaced servers of one cluster. The oldest is deleted first.
+pub(super) const ASIDE_MAX: usize = 3;
+
+/// The directory that holds data being set aside, until the node's state no longer refers to that data.
+pub(super) const STAGING: &str = "removing";
+
+pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
+    let staging = dir.join(STAGING);
+    make_dir(&staging)?;
+    for entry in entries.iter().filter(|entry| dir.join(entry).exists() && !staging.join(entry).exists()) {
+        fs::rename(dir.join(entry), staging.join(entry)).map_err(|err| Error::io("rename", dir.join(entry), err))?;
+    }
+    sync_dir(&staging).and_then(|()| sync_dir(dir))
+}
+
+/// Turns the staged data, if there is any, into the newest copy, and deletes the copies that it makes obsolete. Returns the new copy.
+/// `logs` holds the part of each copy that is on the log's disk, and `server` is the name of the server's data within a copy.
+pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Result<Option<PathBuf>> {
+    if !dir.join(STAGING).exists() {
+        return Ok(None);
+    }
+    let roots = || logs.into_iter().chain([dir]);
+
+    let times = list_with_prefix(dir, ASIDE)?.into_iter().filter_map(|(time, _)| NaiveDateTime::parse_from_str(&time, TIME_FORMAT).ok());
+    let mut older: Vec<NaiveDateTime> = times.collect();
+    older.sort();
+    let now = DateTime::<Utc>::from(SystemTime::now()).naive_utc();
+    let time = older.last().and_then(|last| last.checked_add_signed(TimeDelta::milliseconds(1))).map_or(now, |next| next.max(now));
+    let name = |time: &NaiveDateTime| format!("{ASIDE}{}", time.format(TIME_FORMAT));
+
+    for root in roots().filter(|root| root.join(STAGING).exists()) {
+        fs::rename(root.join(STAGING), root.join(name(&time))).map_err(|err| Error::io("rename", root.join(STAGING), err))?;
+        sync_dir(root)?;
+    }
+
+    let cluster_of = |time: &NaiveDateTime| replacing_cluster(&dir.join(name(time)), server);
+    if let Some(cluster) = cluster_of(&time) {
+        for obsolete in older.iter().rev().filter(|time| cluster_of(time) == Some(cluster)).skip(ASIDE_MAX - 1) {
+            roots().try_for_each(|root| remove_tree(&root.join(name(obsolete))))?;
+        }
+    }
+    Ok(Some(dir.join(name(&time))))
+}
+
+/// The id of the cluster that has replaced the server in a copy, or 0 if that server never ran. `None` if the copy must be kept.
+fn replacing_cluster(copy: &Path, server: &str) -> Option<u64> {
+    if copy.join(state_file::FILE).exists() {
+        return None;
+    }
+    Some(identity_in(&copy.join(server).join("member")).ok()?.map_or(0, |identity| identity.cluster_id))
+}
