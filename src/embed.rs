@@ -40,6 +40,7 @@
 //! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
 //! | `reconcile`, `placement` | the next step towards the desired servers; the ranking of nodes as servers |
 //! | [`membership`], [`admin`] | operators' requests |
+//! | `irreversible` | every step that cannot be undone, and the evidence that it needs |
 //! | `health`, `backups` | the health report and metrics; backups, and restoring a cluster from one |
 //!
 //! # Invariants
@@ -82,6 +83,7 @@ mod cluster;
 pub mod config;
 mod exchange;
 mod health;
+mod irreversible;
 mod lifecycle;
 pub mod membership;
 mod node;

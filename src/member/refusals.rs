@@ -63,8 +63,9 @@ impl Refusals {
         } else if has_cause(id, OTHER_DATA, reason) && self.is_decisive(by) {
             // Stop immediately, because this member could otherwise vote, or be elected by members that lack the same entries.
             ctx.fail(Error::Failed(format!(
-                "member {id:x} {OTHER_DATA}, so it lacks entries that it acknowledged: remove it (etcdctl member remove {id:x}), and add \
-                 it again (etcdctl member add) with an empty data directory. Keep the present one until the cluster serves without it"
+                "member {id:x} {OTHER_DATA}, or the other members have. Keep this directory: it may hold the only copy. If the others \
+                 serve the right data, remove the member (etcdctl member remove {id:x}), and add it again (etcdctl member add) with another, \
+                 empty data directory"
             )));
         } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() {
             // The process that a leader talks to is the original, even if a restarted peer has met the copy first.

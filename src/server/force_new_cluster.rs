@@ -66,7 +66,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         old = %format_args!("{old:x}"),
         new = %format_args!("{:x}", identity.cluster_id),
         left = others.len(),
-        "force-new-cluster: this member is the only one of a new cluster. Remove the data of the others before they join it"
+        "force-new-cluster: this member is the only one of a new cluster. Move the others' data away before they join it"
     );
     Ok(true)
 }

@@ -78,7 +78,7 @@ fn node_problem(found: &NodeWarning) -> Problem {
             warning(id, "A setting is not read as it was meant", detail, "Write the value as it is in use, or move the data.")
         }
         NodeWarning::DuplicateNode(_) => {
-            let action = "Stop the copy, and start it with an empty data directory (docs/embedding.md).";
+            let action = "Stop the copy, and move its data directory away. Keep it if both have accepted writes (docs/embedding.md).";
             warning(id, "Two processes have the id of one node", detail, action)
         }
         NodeWarning::ClockOffset(_) => {

@@ -76,8 +76,8 @@ pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result
 /// that counts, so the message does not say which to replace.
 fn other_data_message(id: u64, name: &str) -> String {
     format!(
-        "member {id:x} ({name:?}) {OTHER_DATA}: it has lost its data, or only one of the two members was restored from a backup. \
-         Keep both directories, and replace the member that is not part of the serving majority (etcdctl member remove, member add)"
+        "member {id:x} ({name:?}) {OTHER_DATA}: one of the two members has lost its data, or was restored without the other. \
+         Keep both directories: either may hold the only copy, even against a majority. Compare them with `quorate inspect` first"
     )
 }
 
@@ -122,6 +122,7 @@ mod tests {
         let refusal = incarnations(Some("98"), Some("77")).unwrap_err();
         assert!(refusal.contains("member b (\"other\") has come back"), "{refusal}");
         assert!(!refusal.contains("delete"), "{refusal}");
+        assert!(!refusal.contains("remove"), "{refusal}");
         let refusal = incarnations(Some("99"), Some("76")).unwrap_err();
         assert!(refusal.contains("member a (\"ours\") has come back"), "{refusal}");
         assert!(incarnations(Some("x"), None).is_err());

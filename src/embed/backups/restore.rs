@@ -143,7 +143,7 @@ fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
     let former = state_file::read(data_dir).ok().flatten().and_then(|(_, state)| raft_cluster_id(&state.known()?.decision));
     let lost: Vec<u64> = former.into_iter().chain([restored.from_cluster_id]).filter(|id| *id != 0).collect();
     if lost.is_empty() {
-        let hint = "restore in the directory of one of its nodes, or start the other nodes with empty directories";
+        let hint = "restore in the directory of one of its nodes, or move the other nodes' directories away";
         return Err(Error::Config(format!("--rejoin is set, but a snapshot in etcd's format does not name the lost cluster; {hint}")));
     }
     Ok(lost)

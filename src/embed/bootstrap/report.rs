@@ -82,7 +82,7 @@ pub(super) fn conflict(paxos: &PaxosNode) -> Option<String> {
     let each: Vec<_> = clusters.iter().map(|(cluster, places)| format!("{cluster:032x} {}", source(places))).collect();
     Some(format!(
         "nodes of different clusters have answered at the entries of JOIN: {}. This node joins none of them: keep the entries of only \
-         one cluster in JOIN, or have the other clusters' nodes join it with empty directories, and restart this node",
+         one cluster in JOIN, or have the other clusters' nodes join it by moving their directories away, and restart this node",
         each.join("; ")
     ))
 }

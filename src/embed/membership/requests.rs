@@ -222,7 +222,7 @@ pub(in crate::embed) fn eligible(node: &NodeContext, address: &str, answer: Peer
         Ok(NodeResponse::Removed { .. }) => refuse(
             NOT_A_CLIENT,
             format_args!(
-                "was a server, and was removed; remove its data directory, and start it as a client first, with other servers in JOIN"
+                "was a server, and was removed; move its data directory away, and start it as a client first, with other servers in JOIN"
             ),
         ),
         Ok(NodeResponse::Unbound { .. }) => {

@@ -41,7 +41,7 @@ impl ForeignClusterLog {
             tracing::warn!(
                 %address, ours = %format_args!("{ours:032x}"), theirs = %format_args!("{cluster:032x}"),
                 "a node of another cluster responds at one of this cluster's addresses; no action was taken: remove the address from JOIN, \
-                 or let the node join this cluster without its data directory"
+                 or let the node join this cluster by moving its data directory away, which may hold the only copy of its data"
             );
         }
     }

@@ -1,0 +1,33 @@
+//! The steps that cannot be undone, of nodes and of standalone members, and the evidence that each needs. This module has no code.
+//!
+//! An empty, old or unreadable directory proves nothing, because its disk may be late, rolled back or copied. So a step needs the word of a
+//! quorum, of the listed nodes, or of an operator. On less than that a node only waits or refuses, and says why. A new step gets a row here.
+//!
+//! | step | evidence | module |
+//! |---|---|---|
+//! | write a node's identity, key or record | it goes to the directory that was locked and read | `bootstrap::locked_dir` |
+//! | write a member's identity, or mark it as removed | the path still leads to its lock | `storage::dir` |
+//! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none of them knows of a cluster, or has left one | `bootstrap` |
+//! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
+//! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |
+//! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
+//! | remove a voter | a quorum commits it, for an operator, after `KV_REPLACE_AFTER` under one leader, or for a successor on its machine | `reconcile` |
+//! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |
+//! | set data aside as replaced | the same | `exchange` |
+//! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |
+//! | set data aside as a copy, and take a new id | another run of the node has just answered, to this node or to a server with a leader | `cluster::identity` |
+//! | set data aside for a restored cluster | the operator's `--rejoin` names this cluster | `exchange::foreign` |
+//! | set a damaged state aside | the log or a peer can replace it | `server::recovery` |
+//! | delete a node's old copy | a quorum of the same cluster has replaced the node's server three times since | `bootstrap::aside` |
+//! | turn read-only for good | an older cluster has a quorum; `quorate node resume` ends it | `exchange::foreign` |
+//! | restore, force a new cluster, ban a node | an operator | `backup`, `server::force_new_cluster`, `membership` |
+//!
+//! # Advice
+//! A message never tells the operator to delete data. It says to move a directory away or to use another one, and names the condition
+//! under which that is safe. A majority is no such condition: two members that have lost their disks are one too.
+//!
+//! # Caveats
+//! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a
+//!   standalone member (as in etcd), and at the restart of a sole server.
+//! - A majority of the servers that is rolled back together is a quorum, and its word counts.
+//! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.
