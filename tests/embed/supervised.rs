@@ -10,6 +10,7 @@
 
 mod chaos;
 mod copies;
+mod directories;
 mod fleet;
 mod life;
 mod loopback;

@@ -19,7 +19,8 @@ mod fleet;
 
 use std::sync::Arc;
 
-use quorate::sim::{Cluster, Fault};
+use quorate::sim::{Cluster, Fault, Image};
+use rand::seq::SliceRandom;
 use tokio::task::LocalSet;
 
 use self::fleet::{Fleet, Violation};
@@ -75,6 +76,11 @@ async fn play(cluster: Arc<Cluster>, seed: u64, record_events: bool) -> Report {
     }
     let mut fleet = Fleet::new(cluster.clone(), seed);
     let outcome = survive(&mut fleet).await;
+    report(fleet, outcome)
+}
+
+fn report(fleet: Fleet, outcome: Result<(), Violation>) -> Report {
+    let cluster = fleet.cluster.clone();
     let violations = fleet.forks().into_iter().chain(outcome.err()).chain(cluster.failures()).collect();
     Report { violations, trace: cluster.trace(), lines: cluster.lines(), counts: fleet.into_counts() }
 }
@@ -104,5 +110,32 @@ fn each_invariant_fails_without_its_guard() {
         let (seed, violation) = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
         assert_eq!(run(seed, None, false).violations, Vec::<String>::new(), "seed {seed} without {fault:?}");
         println!("{fault:?}: found by seed {seed}: {}", violation.lines().next().unwrap_or_default());
+    }
+}
+
+/// The nodes of a large pool wait for the last one, which has a random place among the records.
+#[test]
+fn cost_of_a_bootstrap_is_linear_in_the_fleet() {
+    let events = |machines: usize, seed: u64| {
+        let bootstrap = async |cluster: Arc<Cluster>| {
+            let mut fleet = Fleet::new(cluster.clone(), seed);
+            fleet.config.server_count = Some(3);
+            let mut order: Vec<usize> = (0..machines).map(|_| fleet.add(&Image::default())).collect();
+            order.shuffle(&mut fleet.rng);
+            order[1..].iter().for_each(|machine| fleet.start(*machine));
+            fleet.pause(20_000..20_001).await;
+            let trace = cluster.trace();
+
+            fleet.start(order[0]);
+            let outcome = fleet.until_redundant().await;
+            Report { trace, ..report(fleet, outcome) }
+        };
+        let report = simulate(seed, None, async |cluster| LocalSet::new().run_until(bootstrap(cluster)).await);
+        assert_eq!(report.violations, Vec::<String>::new(), "{machines} machines, seed {seed}");
+        report.trace.1
+    };
+    for seed in 1..=3 {
+        let [small, large] = [20, 80].map(|machines| events(machines, seed));
+        assert!(large < 5 * small, "seed {seed}: {small} events with 20 machines, and {large} with 80");
     }
 }

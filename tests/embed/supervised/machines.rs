@@ -6,7 +6,9 @@ use std::time::Duration;
 use harness::nodes::{get, put};
 use harness::{binary, eventually};
 
-use crate::supervised::fleet::{Observer, command, fleet, has_warning, until_health, until_settled, until_writable, wait_until_redundant};
+use crate::supervised::fleet::{
+    Observer, command, fleet, has_warning, list, until_health, until_settled, until_writable, wait_until_redundant,
+};
 use crate::supervised::loopback::TIMEOUT;
 
 /// The nodes start one by one, as their records appear. Later only the youngest machine has a record.
@@ -58,6 +60,50 @@ async fn reinstalled_and_rolled_back_servers_take_their_place_again() {
     fleet.kill(&[1]);
     put(observer.node.client(), "other", "without n1").await;
     assert_eq!(get(observer.node.client(), "key").await.as_deref(), Some("value"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn rolling_reinstallation_can_follow_readiness() {
+    let mut fleet = fleet(3, 3);
+    // This priority keeps the leadership, and with it the count of successions, at n2.
+    fleet.set(2, "KV_LEADER_PRIORITY", "9");
+    let all = fleet.all();
+    fleet.start(&all);
+    let before = until_settled(&fleet, &all).await;
+
+    for server in [0, 1] {
+        fleet.wipe(&[server]);
+        fleet.start(&[server]);
+        let is_ready = async || fleet.get(server, "/readyz").await.filter(|response| response.status == 200).ok_or("it is not");
+        eventually("the successor is ready", TIMEOUT, is_ready).await;
+    }
+    assert_eq!(until_writable(&fleet, &all).await, before[0]["cluster"]);
+    let metrics = fleet.get(2, "/metrics").await.unwrap().body;
+    let successions = metrics.lines().find_map(|line| line.strip_prefix("quorate_node_successions_total ")).unwrap();
+    assert_ne!(successions, "0");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn surplus_servers_leave_when_drained_or_dead() {
+    let mut fleet = fleet(5, 5);
+    let all = fleet.all();
+    fleet.set_all("KV_SERVERS", "5");
+    fleet.set_all("KV_REPLACE_AFTER", "30s");
+    fleet.start(&all);
+    wait_until_redundant(&fleet);
+    fleet.kill(&all);
+    fleet.set_all("KV_SERVERS", "3");
+    fleet.start(&all);
+    wait_until_redundant(&fleet);
+
+    let leader = list(&fleet).iter().position(|node| node["role"] == "leader").unwrap();
+    fleet.command(&["drain", &format!("n{leader}")]).unwrap();
+    wait_until_redundant(&fleet);
+    fleet.kill(&[(leader + 1) % all.len()]);
+    wait_until_redundant(&fleet);
+    assert_eq!(list(&fleet).iter().filter(|node| node["role"] != "client").count(), 3);
 }
 
 /// In the end no address of `JOIN` exists any more.

@@ -78,7 +78,7 @@ pub struct Fleet {
     pub machines: Vec<Machine>,
     /// A server of an abandoned cluster, which is switched off.
     pub leftover: Option<Machine>,
-    config: EmbedConfig,
+    pub config: EmbedConfig,
     has_zones: bool,
     has_names: bool,
     /// The serial number of the machine on which each node first ran.
