@@ -3,7 +3,7 @@
 use quorate::sim::Image;
 use rand::prelude::*;
 
-use super::faults::cut;
+use super::faults::{cut, roll_back};
 use super::fleet::{Fleet, Violation};
 
 pub async fn begin(fleet: &mut Fleet) -> Result<(), Violation> {
@@ -53,5 +53,11 @@ async fn grow_from_one_server(fleet: &mut Fleet) -> Result<(), Violation> {
     let nodes: Vec<_> = fleet.machines.iter().filter_map(|machine| fleet.cluster.node(machine.host)).collect();
     nodes[0].grow(&nodes[1..3]).await.map_err(|err| format!("convergence: failed to grow: {err}"))?;
     drop(nodes);
-    fleet.until_desired().await
+    fleet.until_desired().await?;
+
+    // Later on, few of this machine's images are from its time as the only server.
+    if fleet.rng.random() {
+        roll_back(fleet, 0).await;
+    }
+    Ok(())
 }

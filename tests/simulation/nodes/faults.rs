@@ -80,10 +80,7 @@ pub async fn inject(fleet: &mut Fleet) -> Result<(), Violation> {
             fleet.pause(8000..10_000).await;
             copies.into_iter().for_each(|copy| fleet.give_own_address(copy));
         }
-        Event::RollBack => {
-            let image = fleet.machines[machine].images.choose(&mut fleet.rng).cloned().unwrap_or_default();
-            overwrite(fleet, machine, &image).await;
-        }
+        Event::RollBack => roll_back(fleet, machine).await,
         Event::Reinstall => overwrite(fleet, machine, &Image::default()).await,
         Event::Move => {
             fleet.stop(machine);
@@ -127,6 +124,11 @@ pub async fn inject(fleet: &mut Fleet) -> Result<(), Violation> {
         }
     }
     Ok(())
+}
+
+pub async fn roll_back(fleet: &mut Fleet, machine: usize) {
+    let image = fleet.machines[machine].images.choose(&mut fleet.rng).cloned().unwrap_or_default();
+    overwrite(fleet, machine, &image).await;
 }
 
 async fn block_inbound(fleet: &mut Fleet, machine: usize) -> Result<(), Violation> {
