@@ -215,7 +215,7 @@ impl Admin {
         let mut redundant_since = None;
         loop {
             let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await;
-            match listed.map_or_else(|err| Some(err.to_string()), |listed| listed.nodes.iter().find_map(pending)) {
+            match listed.map_or_else(|err| Some(err.to_string()), |listed| first_pending(&listed.nodes)) {
                 None if redundant_since.get_or_insert_with(Instant::now).elapsed() >= REDUNDANCY_HOLD => return Ok(()),
                 None => {}
                 Some(pending) if began.elapsed() >= timeout => {
@@ -291,6 +291,14 @@ impl Admin {
     }
 }
 
+/// The work that remains, as far as a server's list shows it.
+fn first_pending(nodes: &[ListedNode]) -> Option<String> {
+    if !nodes.iter().any(|listed| listed.is_member) {
+        return Some("a server does not know the members yet".into());
+    }
+    nodes.iter().find_map(pending)
+}
+
 /// The work that remains, as far as a listed node shows it.
 fn pending(listed: &ListedNode) -> Option<String> {
     let name = &listed.who.as_ref().filter(|_| listed.is_member)?.name;
@@ -323,4 +331,14 @@ async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Reque
         (_, None) => (reason::NOT_READY.into(), "its release does not support the request".into()),
     };
     Err(if reason.is_empty() { Error::OutcomeUnknown(what) } else { Error::Ineligible { reason, what } })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn list_without_members_is_not_redundant() {
+        assert!(first_pending(&[ListedNode::default()]).is_some());
+    }
 }
