@@ -140,7 +140,7 @@ pub(super) async fn observe(
     }
     if let Some(view) = view
         && view.as_of > ours.as_of
-        && should_learn(node, view).await
+        && should_learn(node, &ours, view).await
     {
         node.driver.learn(view.clone()).await;
     }
@@ -148,20 +148,18 @@ pub(super) async fn observe(
 }
 
 /// Whether this node adopts a newer view. A server with a leader takes its view from the Raft membership, unless that is outdated.
-async fn should_learn(node: &NodeContext, view: &ClusterView) -> bool {
-    if !node.server.has_leader() {
-        return true;
-    }
-    if !is_outdated_by(node, view) {
-        return false;
-    }
-
-    // The view may be that of a running copy of this server, which has grown a cluster of its own.
+async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView) -> bool {
     let own = Run { who: node.me(), session: node.driver.session };
-    match previous_url(None, view, own.who) {
-        Some(url) => twin_at(node, url, own).await.is_none(),
-        None => true,
+    let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
+
+    // A view that has a sole server elsewhere is that of a copy, which has grown a cluster of its own, unless this server has just moved.
+    if is_sole && let Some(url) = previous_url(None, view, own.who) {
+        let has_moved = previous_url(None, ours, own.who).is_some();
+        if !has_moved || twin_at(node, url, own).await.is_some() {
+            return false;
+        }
     }
+    !node.server.has_leader() || is_outdated_by(node, view)
 }
 
 /// Whether a view shows that this node's running member has outdated data.

@@ -35,6 +35,7 @@ use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
 use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::member::is_outdated;
 use crate::embed::cluster::succession::Succession;
 use crate::error::{Error, Result};
 use crate::member::wall_clock_ms;
@@ -96,6 +97,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
         late: late.clone(),
         security,
         has_moved: false,
+        may_succeed: true,
         health_port: None,
         endpoint: None,
         last_dir: None,
@@ -145,6 +147,8 @@ struct Supervisor<'a> {
     detects_address: bool,
     /// Whether the node has followed a change of its address.
     has_moved: bool,
+    /// Whether the node has just started, or has just lost its directory or its server's data.
+    may_succeed: bool,
     health_port: Option<Serving>,
     /// The local endpoint, and the key that it presents.
     endpoint: Option<(ProxyPorts, Option<KeyUse>)>,
@@ -242,8 +246,11 @@ impl Supervisor<'_> {
             end = self.join_and_serve(&mut parts) => end,
             never = watch_directory => match never {},
         };
+        self.may_succeed |= self.started.is_some() || *parts.node.departure.borrow() == Some(Departure::Outdated);
+
         // The failures and verdicts of this role do not apply to another directory.
         if !self.control.stop.is_cancelled() && parts.leave_if_displaced(&mut self.config) {
+            self.may_succeed = true;
             let can_start_over = is_supervised || self.started.is_some();
             end = Ok(if can_start_over { RoleEnd::Changed } else { RoleEnd::Failed(vanished(&self.config.data_dir)) });
         }
@@ -289,7 +296,7 @@ impl Supervisor<'_> {
         if keep_finished_move(&mut self.config, &mut self.security, node.known().as_ref()) {
             return Ok(RoleEnd::Changed);
         }
-        if self.control.is_supervised && self.started.is_some() {
+        if self.control.is_supervised && std::mem::take(&mut self.may_succeed) {
             let succession = Succession::due(&node, &config);
             outputs.report.set(|facts| facts.succession = succession);
         }
@@ -315,14 +322,10 @@ impl Supervisor<'_> {
         let mut backoff = RETRY_BACKOFF;
         let mut failure = self.start_server(parts).await.err();
         loop {
-            if let Some(err) = &failure {
-                node.server.note_failure(err);
-                if node.server.is_outdated() {
-                    outputs.withdraw_server();
-                    parts.close_server(&self.config).await?;
-                    // The next poll shows whether the other servers can do without this one.
-                    control.stop.run_until_cancelled(timeout(VERDICT_WAIT, node.departure.subscribe().wait_for(Option::is_some))).await;
-                }
+            if failure.as_ref().is_some_and(is_outdated) {
+                outputs.withdraw_server();
+                parts.close_server(&self.config).await?;
+                self.wait_for_verdict(node).await;
             }
             match failure.take() {
                 failure if matches!(failure, Some(Error::Removed)) || node.departure.borrow().is_some() => match self.depart(node).await {
@@ -384,6 +387,20 @@ impl Supervisor<'_> {
         }
     }
 
+    /// Waits to hear whether the other servers can do without this node's outdated one. A later answer does not count, because an operator
+    /// may have put the data back by then. An unsupervised node departs only once it was replaced.
+    async fn wait_for_verdict(&self, node: &NodeContext) {
+        let mut departure = node.departure.subscribe();
+        node.server.set_outdated(self.control.is_supervised);
+        self.control.stop.run_until_cancelled(timeout(VERDICT_WAIT, departure.wait_for(Option::is_some))).await;
+        node.server.set_outdated(false);
+
+        let is_replaced = *departure.borrow() == Some(Departure::Replaced);
+        if is_replaced {
+            node.depart(Departure::Outdated);
+        }
+    }
+
     /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or when a departure is
     /// recorded.
     async fn start_server(&mut self, parts: &mut NodeParts) -> Result<()> {
@@ -417,7 +434,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
-            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !node.server.is_outdated(),
+            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !is_outdated(err),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
         self.control.is_supervised && has_others && !(is_mistake && self.started.is_some())

@@ -2,8 +2,6 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use super::member::is_outdated;
-use crate::error::Error;
 use crate::member::Member;
 use crate::proto::node::Assessment;
 use crate::util::sync::lock;
@@ -76,12 +74,12 @@ impl LocalServer {
         lock(&self.0).desired_servers = Some(servers);
     }
 
-    /// Whether the member has failed because the node's directory is too old for it.
+    /// Whether the member has just failed because the node's directory is too old for it.
     pub fn is_outdated(&self) -> bool {
         lock(&self.0).is_outdated
     }
 
-    pub fn note_failure(&self, failure: &Error) {
-        lock(&self.0).is_outdated = is_outdated(failure);
+    pub fn set_outdated(&self, is_outdated: bool) {
+        lock(&self.0).is_outdated = is_outdated;
     }
 }

@@ -128,8 +128,12 @@ impl NodeParts {
         }
     }
 
-    /// Returns whether the directory's path leads elsewhere, and if so, prepares `config` for a start from there.
+    /// Returns whether the directory's path leads elsewhere, and prepares `config` for the next start.
     pub fn leave_if_displaced(&self, config: &mut EmbedConfig) -> bool {
+        // An empty mount point, or a path that has vanished with its disk, is no reason for a new cluster.
+        if self.has_joined && self.dir.locked.check_in_place().is_err() {
+            config.bootstrap = false;
+        }
         if !self.dir.locked.is_displaced() {
             return false;
         }
@@ -137,8 +141,6 @@ impl NodeParts {
             path = %self.dir.path().display(),
             "the data directory was mounted, unmounted or replaced while in use: the node starts over with the directory that is there now"
         );
-        // The other directory may be an empty mount point, which is no reason for a new cluster.
-        config.bootstrap &= !self.has_joined;
         true
     }
 

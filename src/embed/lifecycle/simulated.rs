@@ -21,6 +21,7 @@ use crate::config::Config;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{MembershipChange, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::member::is_outdated;
 use crate::embed::cluster::warnings;
 use crate::embed::config::EmbedConfig;
 use crate::embed::membership::commands;
@@ -180,11 +181,12 @@ async fn run_server(parts: &mut NodeParts, config: &EmbedConfig, prober: &NodePr
         machine.stop_server();
         parts.server = None;
         parts.node.server.clear_member();
-        parts.node.server.note_failure(&failure);
+        parts.node.server.set_outdated(is_outdated(&failure));
         if matches!(failure, Error::Removed) {
             return parts.node.depart(Departure::Replaced);
         }
         sleep(backoff.next_delay_at(Instant::now())).await;
+        parts.node.server.set_outdated(false);
     }
     pending().await
 }

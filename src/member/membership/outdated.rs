@@ -28,7 +28,7 @@ impl OtherVotersAt {
         }
         Err(Error::Failed(format!(
             "member {id:x} was the only server, but {OUTDATED}, which has other servers: the machine may have been rolled back. Start the \
-             other servers; if they are lost, keep this directory, and see docs/recovery.md"
+             other servers; if they are lost, restore a backup, or the output of `quorate inspect --save`"
         )))
     }
 }
