@@ -61,8 +61,8 @@ impl Claims {
     pub fn read_only_reason(&self, now: Instant, dismissed: &[bytes::Bytes]) -> Option<String> {
         let claim = self.current(now).into_iter().find(|claim| !dismissed.contains(&claim.cluster))?;
         Some(format!(
-            "a server of the older cluster {:032x} has the same JOIN list, and no quorum. If it has the data that counts, recover from it \
-             (docs/recovery.md); otherwise stop it, or run `quorate node resume`",
+            "a server of the older cluster {:032x} has the same JOIN list, and no quorum. If it has the data that counts, stop this \
+             cluster's nodes, and recover from it (docs/recovery.md); otherwise stop that server, or run `quorate node resume`",
             wire::from_id(&claim.cluster)?
         ))
     }

@@ -261,7 +261,7 @@ impl NodeContext {
             tls_pending: self.plain_text_nodes().unwrap_or_default(),
             origin,
             older_clusters,
-            has_quorum: self.server.has_quorum(),
+            has_quorum: Some(self.server.has_quorum()),
             claims: self.claims.current(Instant::now()),
             slowdown_steps: self.slowdown().steps,
             ..self.profile.clone()

@@ -9,6 +9,13 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::record::unite;
 use crate::proto::node::Report;
 
+/// The assessment of a server of release 0.1.3 that has no quorum.
+const RELEASED_NO_QUORUM: &str = "this server reaches no quorum";
+
+fn has_quorum(server: &Report) -> bool {
+    server.has_quorum.unwrap_or_else(|| server.assessment.as_ref().is_some_and(|assessment| assessment.pending != RELEASED_NO_QUORUM))
+}
+
 /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
 /// older cluster with the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
 pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &Report) {
@@ -22,7 +29,7 @@ pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster
         return;
     }
 
-    if !theirs.has_quorum {
+    if !has_quorum(theirs) {
         node.claims.renew(Instant::now(), cluster);
         apply_claims(node).await;
     } else if !node.record.get(|own| own.older_clusters.contains(&wire::id(cluster))) {
