@@ -91,7 +91,7 @@ pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
     handed_over.inspect_err(|_| node.is_drained.store(was_drained, Ordering::Relaxed))
 }
 
-/// Removes this node's member if the other voters that are up are as many as desired. Returns whether they are.
+/// Removes this node's member if the other voters that are up are as many as desired, and at least three. Returns whether they are.
 async fn leave_if_surplus(node: &NodeContext) -> Result<bool> {
     let (Some(member), Some(desired)) = (node.member(), node.server.desired_servers()) else { return Ok(false) };
     let own = node.server.id();
@@ -100,7 +100,7 @@ async fn leave_if_surplus(node: &NodeContext) -> Result<bool> {
     let others = members.iter().filter(|(id, listed)| **id != own && listed.votes && is_up(**id)).count();
     let is_changing =
         members.values().any(|listed| listed.is_being_promoted() || listed.member.replaces.iter().any(|id| members.contains_key(id)));
-    if others < desired || is_changing {
+    if others < desired.max(3) || is_changing {
         return Ok(false);
     }
 

@@ -7,8 +7,8 @@
 //! |---|---|
 //! | no quorum | none |
 //! | a promotion is in progress | inform the promoted nodes |
-//! | there are more servers than desired, and one has been silent for `replace_after` or has lost its data | remove it |
 //! | a client runs on the machine of a silent server | promote it in that server's place, at once |
+//! | there are more servers than desired, and one has been silent for `replace_after` or is the fourth and has lost its data | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
 //! | servers have been missing for `replace_after` | promote the best clients, up to the next odd number |
 //! | a server is silent or unfit | none |
@@ -209,6 +209,7 @@ impl<'a> Planner<'a> {
             return plan;
         }
         match silent {
+            Some(silent) if voters % 2 == 1 && self.successor(silent).is_some() => self.replace(silent),
             Some(silent) if voters > self.desired.servers => self.remove_surplus(silent),
             // A change must leave an odd number of voters.
             Some(silent) if voters % 2 == 1 => self.replace(silent),

@@ -9,6 +9,7 @@ use super::state::{Desired, Observed, ObservedClient, ObservedServer, Outcome, P
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::NodeResponse;
 use crate::embed::cluster::context::NodeContext;
+use crate::embed::cluster::target;
 use crate::embed::config::EmbedConfig;
 use crate::embed::membership::promote::inform;
 use crate::embed::membership::requests::{eligible, find_client, promotion};
@@ -95,13 +96,15 @@ impl ServerCluster<'_> {
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
+        let stored = self.node.record.server_target();
+        let changed = setting.after_change(stored, auto, founders, voters, as_of);
         if leading.is_some() {
-            self.node.merge_server_target(setting.after_change(self.node.record.server_target(), auto, founders, voters, as_of)).await;
+            self.node.merge_server_target(changed).await;
         }
-        let servers = setting.desired(self.node.record.server_target(), auto);
-        self.node.server.set_desired_servers(servers);
+        let servers = setting.desired(target::newer(stored, changed), auto);
         // The way down to one server passes through two, of which neither may fail. Only an operator takes it.
         let servers = if voters > 1 { servers.max(3) } else { servers };
+        self.node.server.set_desired_servers(servers);
         (Desired { servers, replace_after: self.config.replace_after }, observed)
     }
 

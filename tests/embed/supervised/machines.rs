@@ -66,8 +66,6 @@ async fn reinstalled_and_rolled_back_servers_take_their_place_again() {
 #[ignore = "needs root"]
 async fn rolling_reinstallation_can_follow_readiness() {
     let mut fleet = fleet(3, 3);
-    // This priority keeps the leadership, and with it the count of successions, at n2.
-    fleet.set(2, "KV_LEADER_PRIORITY", "9");
     let all = fleet.all();
     fleet.start(&all);
     let before = until_settled(&fleet, &all).await;
@@ -79,9 +77,13 @@ async fn rolling_reinstallation_can_follow_readiness() {
         eventually("the successor is ready", TIMEOUT, is_ready).await;
     }
     assert_eq!(until_writable(&fleet, &all).await, before[0]["cluster"]);
-    let metrics = fleet.get(2, "/metrics").await.unwrap().body;
-    let successions = metrics.lines().find_map(|line| line.strip_prefix("quorate_node_successions_total ")).unwrap();
-    assert_ne!(successions, "0");
+    let mut successions = 0;
+    for node in all {
+        let metrics = fleet.get(node, "/metrics").await.unwrap().body;
+        let count = metrics.lines().find_map(|line| line.strip_prefix("quorate_node_successions_total ")).unwrap();
+        successions += count.parse::<u64>().unwrap();
+    }
+    assert_ne!(successions, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,8 +104,9 @@ async fn surplus_servers_leave_when_drained_or_dead() {
     fleet.command(&["drain", &format!("n{leader}")]).unwrap();
     wait_until_redundant(&fleet);
     fleet.kill(&[(leader + 1) % all.len()]);
+    let servers = || list(&fleet).iter().filter(|node| node["role"] != "client").count();
+    eventually("three servers remain", TIMEOUT, async || (servers() == 3).then_some(()).ok_or("they do not")).await;
     wait_until_redundant(&fleet);
-    assert_eq!(list(&fleet).iter().filter(|node| node["role"] != "client").count(), 3);
 }
 
 /// In the end no address of `JOIN` exists any more.
