@@ -135,7 +135,8 @@ fn cost_of_a_bootstrap_is_linear_in_the_fleet() {
         report.trace.1
     };
     for seed in 1..=3 {
-        let [small, large] = [20, 80].map(|machines| events(machines, seed));
-        assert!(large < 5 * small, "seed {seed}: {small} events with 20 machines, and {large} with 80");
+        // A bootstrap would not wait for a node beyond the 64 records that are used.
+        let [small, large] = [20, 60].map(|machines| events(machines, seed));
+        assert!(large < 4 * small, "seed {seed}: {small} events with 20 machines, and {large} with 60");
     }
 }

@@ -203,6 +203,8 @@ async fn boot_leftover(fleet: &mut Fleet) -> Result<(), Violation> {
     fleet.cluster.end_node(leftover.host, End::PowerLoss);
     fleet.until_live("after a server of an abandoned cluster is gone").await?;
 
+    // The claim expires on each server a moment apart.
+    fleet.pause(5000..6000).await;
     let server = fleet.cluster.node(fleet.machines[fleet.servers()[0]].host).unwrap();
     if !server.warnings().iter().any(|warning| warning.contains("older cluster")) {
         return Err("convergence: no warning of the older cluster remains".into());
