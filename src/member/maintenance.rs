@@ -39,6 +39,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// may have raised the alarm while usage was already below this percentage.
 const DISARM_PERCENT: u64 = 90;
 
+/// An alarm is not disarmed automatically before it has stood this long, so that the client that was refused can still list and disarm it.
+const ALARM_TIME_MIN: Duration = Duration::from_secs(5);
+
 /// The quota cost of a put in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
 
@@ -84,11 +87,17 @@ impl Maintenance {
 
     /// As the leader, disarms quota alarms once space is available again.
     pub async fn disarm_alarms(self: Arc<Self>) {
+        let mut changed = Instant::now();
         loop {
-            while !self.ctx.machine.has_alarm(AlarmType::Nospace) {
-                self.ctx.machine.alarms_changed.notified().await;
+            tokio::select! {
+                biased;
+                () = self.ctx.machine.alarms_changed.notified() => changed = Instant::now(),
+                () = sleep(POLL_INTERVAL), if self.ctx.machine.has_alarm(AlarmType::Nospace) => {}
             }
-            sleep(POLL_INTERVAL).await;
+            if changed.elapsed() < ALARM_TIME_MIN {
+                continue;
+            }
+
             let has_room = |quota| self.ctx.store().history().live_bytes() <= quota / 100 * DISARM_PERCENT;
             if !self.ctx.leadership.is_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
                 continue;

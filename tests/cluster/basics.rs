@@ -223,6 +223,7 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     let leader = servers[0].client().last_status().leader;
     let follower = servers.iter().find(|server| server.member_id() != leader).unwrap().client();
     let mut written = 0;
+    let before_alarm = std::time::Instant::now();
     loop {
         match follower.put(format!("large {written}"), vec![b'x'; 100_000]).await {
             Ok(_) => written += 1,
@@ -246,6 +247,7 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     })
     .await;
     until("the alarm is disarmed", async || follower.last_alarms().is_empty()).await;
+    assert!(before_alarm.elapsed().as_secs() >= 5, "a client had no time to disarm the alarm");
     for server in &servers {
         put(&server.client(), "again", "1").await;
     }
