@@ -50,6 +50,8 @@ struct Requests {
     stop: bool,
     wake: bool,
     poll: bool,
+    /// The free space that the log asks for.
+    log_bytes: Option<u64>,
     defragment: Vec<oneshot::Sender<Result<()>>>,
 }
 
@@ -60,6 +62,10 @@ struct Control {
     requests: Mutex<Requests>,
     woken: Condvar,
     full: AtomicBool,
+    /// The [appended bytes](crate::storage::history::History::appended_bytes) that use up the room that was last measured, and whether
+    /// they were reached. Clients can write much more during one turn than a nearly full disk holds.
+    appended_max: AtomicU64,
+    is_room_used_up: AtomicBool,
     rewriting: AtomicBool,
     /// Incremented before and after each turn, so it is odd during a turn.
     turns: AtomicU64,
@@ -116,6 +122,8 @@ impl BackgroundWriter {
             requests: Mutex::default(),
             woken: Condvar::new(),
             full: AtomicBool::new(false),
+            appended_max: AtomicU64::new(u64::MAX),
+            is_room_used_up: AtomicBool::new(false),
             rewriting: AtomicBool::new(false),
             turns: AtomicU64::new(0),
             compactions: MillisecondLatency::of_compactions(),
@@ -135,20 +143,29 @@ impl BackgroundWriter {
         Ok(BackgroundWriter { shared, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Whether the disk was full at the last write, or has no room for the storage's reserve.
+    /// Whether the disk was full at the last write, or has no room for more changes beside the storage's reserve.
     pub fn is_full(&self) -> bool {
-        self.shared.full.load(Ordering::Relaxed)
+        self.shared.full.load(Ordering::Relaxed) || self.shared.is_room_used_up.load(Ordering::Relaxed)
+    }
+
+    /// Makes the next turn give up reserved space, if the disk then has `bytes` free for the log.
+    pub fn make_room_for_log(&self, bytes: u64) {
+        lock(&self.shared.requests).log_bytes = Some(bytes);
     }
 
     /// Admits a write of `bytes` to the log, or returns the time that it has to wait at the present rate. A member that `is_following`
     /// tolerates more unwritten bytes.
     pub fn admit(&self, bytes: u64, is_following: bool) -> Result<(), Duration> {
+        if self.shared.current.get().history().appended_bytes() >= self.shared.appended_max.load(Ordering::Relaxed) {
+            self.shared.is_room_used_up.store(true, Ordering::Relaxed);
+        }
+
         let mut controller = self.shared.controller();
         controller.set_following(is_following);
         let admitted = controller.admit((self.shared.clock)(), bytes);
         let is_write_due = controller.debt(Debt::Unwritten) >= WRITE_BYTES;
         drop(controller);
-        if is_write_due && self.works_at().is_none() && !self.is_full() {
+        if is_write_due && self.works_at().is_none() && !self.shared.full.load(Ordering::Relaxed) {
             self.poll();
         }
         admitted

@@ -39,7 +39,7 @@ use bytes::Bytes;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::{EncodedKv, KeyValue, KeyValueRef};
 pub(crate) use crate::storage::history::Saved;
-use crate::storage::history::{History, HistoryOptions, Reader};
+use crate::storage::history::{History, HistoryOptions, Reader, deletion_cost};
 use crate::storage::{Backend, Record, Revision};
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::sort_yielding;
@@ -154,6 +154,8 @@ struct StoreState {
     revision: i64,
     /// The revision of the last requested compaction; reads below it are refused. It is -1 before the first compaction, as in etcd.
     compacted: i64,
+    /// The sum of the [`deletion_cost`] of all live keys.
+    deletion_bytes: u64,
 }
 
 /// Progress of the background compaction.
@@ -236,6 +238,7 @@ impl Store {
         let path = backend.path();
         let mut index: Tree<KeyIndex> = Tree::new();
         let mut revision = FIRST_REVISION;
+        let mut deletion_bytes = 0;
         let (history, saved) = History::open(backend, options, &mut |rev, record| {
             let damaged = |what: String| Error::Corrupt {
                 path: path.clone(),
@@ -253,7 +256,7 @@ impl Store {
                 )));
             }
             let meta = (!record.tombstone).then_some(meta);
-            index.update(kv.key, |entry| write_entry(entry, rev, meta));
+            write_key(&mut index, &mut deletion_bytes, kv.key, rev, meta);
             revision = rev.main;
             Ok(())
         })?;
@@ -264,7 +267,7 @@ impl Store {
         };
         leased_keys(&index).for_each(|(key, lease)| attached(lease, key));
         let store = Store {
-            state: RwLock::new(StoreState { index, revision: revision.max(compacted), compacted }),
+            state: RwLock::new(StoreState { index, revision: revision.max(compacted), compacted, deletion_bytes }),
             history,
             restored: compacted,
             pins: Pins::default(),
@@ -295,6 +298,11 @@ impl Store {
     /// The number of live keys.
     pub fn keys(&self) -> usize {
         read(&self.state).index.live()
+    }
+
+    /// The disk space that deleting all keys would take before a compaction frees any.
+    pub fn deletion_bytes(&self) -> u64 {
+        read(&self.state).deletion_bytes
     }
 
     /// Counts the index entries in a range, including those of deleted keys, up to `max`.
@@ -520,6 +528,19 @@ fn leased_keys(index: &Tree<KeyIndex>) -> impl Iterator<Item = (Bytes, i64)> {
     live.filter(|(_, lease)| *lease != 0).map(|(key, lease)| (key.to_vec().into(), lease))
 }
 
+/// Adds a write to the index, and updates the cost of deleting all live keys.
+fn write_key(index: &mut Tree<KeyIndex>, deletion_bytes: &mut u64, key: &[u8], revision: Revision, meta: Option<Meta>) {
+    let was_live = index.update(key, |entry| {
+        let was_live = entry.as_ref().is_some_and(|entry| entry.current().is_some());
+        (write_entry(entry, revision, meta).0, was_live)
+    });
+    match (was_live, meta.is_some()) {
+        (false, true) => *deletion_bytes += deletion_cost(key.len()),
+        (true, false) => *deletion_bytes = deletion_bytes.saturating_sub(deletion_cost(key.len())),
+        _ => {}
+    }
+}
+
 /// Adds a write to the entry of a key, or creates the entry.
 pub(crate) fn write_entry(entry: Option<&mut KeyIndex>, revision: Revision, meta: Option<Meta>) -> (Edit<KeyIndex>, ()) {
     match entry {
@@ -619,7 +640,8 @@ impl Writer<'_> {
     fn record(&mut self, key: &Bytes, revision: Revision, meta: Option<Meta>, record: Record) {
         let LockedState::Exclusive(state) = &mut self.state else { unreachable!("write in a read-only request") };
         self.store.history.append(revision, record);
-        state.index.update(key, |entry| write_entry(entry, revision, meta));
+        let StoreState { index, deletion_bytes, .. } = &mut **state;
+        write_key(index, deletion_bytes, key, revision, meta);
         self.sub += 1;
     }
 

@@ -188,7 +188,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The waste in the files, and the room on the disk. As cheap as [`disk_bytes`](Backend::disk_bytes).
     fn space(&self) -> Space {
-        Space { database_bytes: 0, rewritten_bytes: 0, reclaimable_bytes: 0, free_bytes: u64::MAX, is_low: false }
+        Space::UNLIMITED
     }
 
     /// Frees some of the space of deleted values, copying at most about `max_bytes`. Returns whether there may be more to free. Unlike a
@@ -199,6 +199,13 @@ pub trait Backend: Send + Sync + 'static {
     fn reclaim(&self, _max_bytes: usize) -> Result<bool> {
         Ok(false)
     }
+
+    /// Sets the space that deleting all of the caller's data would take before any of it is freed. The next [`reclaim`](Backend::reclaim)
+    /// adds that much to the reserve.
+    fn reserve_for_deletion(&self, _bytes: u64) {}
+
+    /// Gives back reserved space, other than that for deletion, if the disk then has `free_bytes` for the Raft log.
+    fn lend_reserve(&self, _free_bytes: u64) {}
 
     /// Checks that the open files are still those that a restart would find.
     ///

@@ -289,3 +289,17 @@ fn blocking_read_is_revoked_when_space_runs_out() {
     assert!(written > 32, "revoked after {written} MiB");
     wait_for("the compaction", || store.history().live_bytes() < 1 << 20);
 }
+
+#[test]
+fn blocking_read_is_revoked_on_a_full_disk_without_further_writes() {
+    let disk = Arc::new(Mem::new());
+    let store = open(&disk);
+    write(&store, 1);
+    let pin = store.pin(0).unwrap().revocable();
+    write(&store, 10);
+    compact(&store);
+    disk.set_capacity(Some(0));
+
+    let _background = start(&store, &ReportedFailure::default(), real_clock());
+    wait_for("the revocation", || pin.validate(Ok(())).is_err());
+}

@@ -10,13 +10,13 @@
 //! compaction is [complete](super::BackgroundWriter::compacted) once all its dead-record marks are written to the storage.
 //!
 //! # When the disk is full
-//! The storage first spends its reserve. Then writes fail, and the changes stay in memory. In both cases the member sees
-//! [`is_full`](super::BackgroundWriter::is_full), and refuses requests that need space while still serving those that free it. Space is
-//! still reclaimed, and every [`FULL_RETRY`] the storage is reopened and the write is retried. Any other failure is fatal: the member
-//! stops.
+//! The disk counts as [full](super::BackgroundWriter::is_full) while the changes in memory still fit, and the reserve has room for
+//! deleting every key. The member then refuses requests that need space, and serves those that free it. Reads that block a compaction are
+//! aborted. If a write fails nevertheless, its changes stay in memory. Space is still reclaimed, and every [`FULL_RETRY`] the storage is
+//! reopened and the write is retried. Any other failure is fatal: the member stops.
 //!
 //! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
-//! be written. The failed batch (at most a few MiB) cannot be changed, because its number and digest are published and a part of it may be
+//! be written. The failed batch cannot be changed, because its number and digest are published and a part of it may be
 //! in the storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
 //!
 //! # When a rewrite fails
@@ -36,7 +36,8 @@ use super::{Control, Requests, WriterEvents};
 use crate::error::{Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::Store;
-use crate::storage::Backend;
+use crate::storage::history::{RECORD_OVERHEAD, deletion_cost};
+use crate::storage::{Backend, Space};
 use crate::util::environment::scaled;
 use crate::util::sync::lock;
 use crate::util::throttle::{IdleDetector, SHARE_MAX, throttled, yield_if_throttled};
@@ -60,6 +61,12 @@ pub(super) const SYNC_BYTES: u64 = 8 << 20;
 
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
+
+/// A full disk accepts puts again once it has this much room, so that the state does not change with every write.
+const RESUME_BYTES: u64 = 2 << 20;
+
+/// The size of the blocks that one turn repacks on a full disk. It needs twice as much free or reserved space.
+const FULL_COLLECT_BYTES: usize = 512 << 10;
 
 /// The time after which a round of a task starts no further step.
 const ROUND_TIME: Duration = Duration::from_millis(20);
@@ -90,6 +97,10 @@ pub(super) struct Worker {
     dirty: bool,
     /// Whether the last write found the disk full.
     is_refused: bool,
+    /// Whether the last turn has left waste to reclaim.
+    is_reclaiming: bool,
+    /// The space that the storage reserves for deleting all keys.
+    deletion_bytes: u64,
     /// Callers that wait for the current rewrite.
     waiting: Vec<oneshot::Sender<Result<()>>>,
     /// The start time of the current rewrite, if one is in progress.
@@ -113,7 +124,7 @@ pub(super) struct Worker {
 impl Worker {
     pub fn new(shared: Arc<Control>, events: Box<dyn WriterEvents>, counters: Arc<Counters>) -> Worker {
         let store = shared.current.get();
-        Worker {
+        let mut worker = Worker {
             backend: store.history().backend().clone(),
             store,
             events,
@@ -122,6 +133,8 @@ impl Worker {
             counters,
             dirty: false,
             is_refused: false,
+            is_reclaiming: false,
+            deletion_bytes: 0,
             waiting: Vec::new(),
             rewrite_began: None,
             compaction_began: None,
@@ -131,7 +144,11 @@ impl Worker {
             activity: IdleDetector::default(),
             written: Duration::ZERO,
             synced_bytes: 0,
-        }
+        };
+        // The log has yet to be replayed, and may hold a large delete.
+        worker.size_reserve();
+        worker.report_room(&worker.backend.space());
+        worker
     }
 
     pub fn run(mut self) {
@@ -189,7 +206,7 @@ impl Worker {
 
     /// Does the work that is due. Returns the pause before the next turn, or `None` after the last turn.
     fn turn(&mut self, requests: Requests, step_bytes: usize) -> Option<Duration> {
-        let Requests { stop, wake, defragment, poll: _ } = requests;
+        let Requests { stop, wake, defragment, log_bytes, poll: _ } = requests;
         if stop && self.shared.skip_last_write.load(Ordering::Relaxed) {
             return None;
         }
@@ -205,11 +222,15 @@ impl Worker {
         if stop {
             return None;
         }
-        if !self.is_refused {
-            busy |= self.attempt(|worker| worker.store.history().collect(step_bytes));
+
+        self.size_reserve();
+        if let Some(bytes) = log_bytes {
+            self.backend.lend_reserve(bytes);
         }
+        busy |= self.attempt(|worker| worker.collect(step_bytes));
         yield_if_throttled();
-        busy |= self.attempt(|worker| worker.reclaim(step_bytes));
+        self.is_reclaiming = self.attempt(|worker| worker.reclaim(step_bytes));
+        busy |= self.is_reclaiming;
         busy |= self.attempt(|worker| worker.rewrite(step_bytes));
         self.report();
         yield_if_throttled();
@@ -278,6 +299,7 @@ impl Worker {
     fn report(&mut self) {
         let history = self.store.history();
         let space = self.backend.space();
+        let is_full = self.report_room(&space);
         let requested = self.store.revisions().1;
         self.unwritten &= history.pending_dead_records() > 0 || self.is_refused;
         // A compaction is complete only when all its dead-record marks are written.
@@ -293,7 +315,8 @@ impl Worker {
         };
         let mut controller = self.shared.controller();
         controller.observe(observation);
-        let must_abort_reads = controller.must_abort_reads();
+        // On a full disk nothing is written, so the controller sees no debt.
+        let must_abort_reads = controller.must_abort_reads() || (is_full && observation.is_blocked);
         drop(controller);
         if must_abort_reads && self.store.revoke_pins(requested) {
             tracing::warn!(revision = requested, "space is running out: aborting the snapshots and ranges that block a compaction");
@@ -303,7 +326,30 @@ impl Worker {
             self.shared.compactions.observe(now.saturating_sub(self.compaction_began.take().unwrap_or(now)));
             self.events.compacted();
         }
-        self.set_full(self.is_refused || space.is_low, &"no room for the reserve");
+    }
+
+    /// Publishes how much more may be written. Returns whether the disk is full.
+    fn report_room(&self, space: &Space) -> bool {
+        let history = self.store.history();
+        let room = space.room_bytes.saturating_sub(history.unwritten_bytes());
+        let room_min = if self.shared.full.load(Ordering::Relaxed) { RESUME_BYTES } else { RESUME_BYTES / 2 };
+        let is_full = self.is_refused || space.is_low || room < room_min;
+        self.set_full(is_full, &"only reserved space is left");
+
+        // The log may be on the same disk, and grows by as much as the state.
+        self.shared.appended_max.store(history.appended_bytes().saturating_add(room / 2), Ordering::Relaxed);
+        self.shared.is_room_used_up.store(false, Ordering::Relaxed);
+        is_full
+    }
+
+    /// Has the storage reserve space for deleting all keys. The space for a deleted key stays reserved until its tombstone is written.
+    fn size_reserve(&mut self) {
+        let for_live_keys = self.store.deletion_bytes();
+        // No tombstone costs more, relative to its size in memory, than the shortest.
+        let tombstones_max = self.store.history().unwritten_bytes().div_ceil(RECORD_OVERHEAD);
+        let most = if self.is_refused { u64::MAX } else { for_live_keys + tombstones_max * deletion_cost(0) };
+        self.deletion_bytes = self.deletion_bytes.clamp(for_live_keys, most);
+        self.backend.reserve_for_deletion(self.deletion_bytes);
     }
 
     fn set_full(&self, is_full: bool, cause: &dyn std::fmt::Display) {
@@ -387,6 +433,21 @@ impl Worker {
             yield_if_throttled();
         }
         Ok(true)
+    }
+
+    /// Repacks blocks that are mostly dead. That takes space until the old blocks are reclaimed, so on a full disk it must not get ahead
+    /// of reclaiming: a refused batch would hold up all later ones.
+    fn collect(&self, step_bytes: usize) -> Result<bool> {
+        let history = self.store.history();
+        if !self.shared.full.load(Ordering::Relaxed) {
+            return history.collect(step_bytes);
+        }
+
+        let space = self.backend.space();
+        if self.is_refused || space.free_bytes.saturating_add(space.reserve_bytes) < 2 * FULL_COLLECT_BYTES as u64 {
+            return Ok(false);
+        }
+        Ok(self.is_reclaiming || history.collect(FULL_COLLECT_BYTES)?)
     }
 
     /// Runs a round of freeing the space of deleted values.

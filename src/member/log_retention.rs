@@ -44,6 +44,10 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         if is_disk_full {
             ctx.wal.drop_spares();
         }
+        // Deletes and compactions need room in the log too. The space comes back when the current segment is purged.
+        if let Some(bytes) = ctx.wal.urgently_needed_bytes() {
+            background.make_room_for_log(bytes);
+        }
         tokio::select! {
             biased;
             changed = durable.changed() => if changed.is_err() { return },

@@ -255,6 +255,10 @@ impl SnapshotReceiver {
             }
             self.ctx.next_tick(RELEASE_INTERVAL).await;
             let unused = self.ctx.machine.take_unused();
+            if self.ctx.machine.has_retired() && self.fitness.is_disk_full() {
+                let machine = self.ctx.machine.clone();
+                let _ = self.ctx.blocking(move || machine.close_retired()).await;
+            }
             let is_idle = |incoming: &mut IncomingSnapshot| {
                 matches!(incoming.progress, Progress::Receiving { .. }) && incoming.last_chunk.elapsed() >= IDLE_TIMEOUT
             };

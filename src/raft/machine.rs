@@ -249,11 +249,17 @@ impl StateMachine {
         lock(&self.retired).extract_if(.., |retired| Arc::strong_count(&retired.store) == 1).collect()
     }
 
-    /// Closes the files of all stores, including those that still have readers.
-    pub fn close(&self) {
-        for retired in std::mem::take(&mut *lock(&self.retired)) {
+    /// Removes the files of the replaced stores, so that their remaining readers fail. Blocks on the disk.
+    pub fn close_retired(&self) {
+        let retired = std::mem::take(&mut *lock(&self.retired));
+        for retired in retired {
             retired.store.history().backend().close();
         }
+    }
+
+    /// Closes the files of all stores, including those that still have readers.
+    pub fn close(&self) {
+        self.close_retired();
         self.store().history().backend().close();
     }
 

@@ -110,6 +110,12 @@ pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 /// Maximum size of the cache of large records if the backend is in memory, where a cached record is a second copy.
 const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
 
+/// An upper bound of the disk space that deleting a key takes until a compaction has freed its records.
+pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
+    // A block of very short tombstones is too small for a value file, and sled needs five times its size.
+    if key_bytes < 10 { 160 } else { (key_bytes + key_bytes / 16 + 40) as u64 }
+}
+
 /// Internal limits. Only tests use smaller values, so that the limits are easy to reach.
 #[derive(Clone, Copy)]
 struct HistoryLimits {

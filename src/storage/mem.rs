@@ -239,7 +239,7 @@ impl MemState {
     fn space(&self) -> Space {
         let free_bytes = self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.disk_bytes()));
         let reclaimable_bytes = self.garbage.saturating_sub(waste_max(self.live_bytes, free_bytes));
-        Space { database_bytes: self.database_garbage, rewritten_bytes: 0, reclaimable_bytes, free_bytes, is_low: false }
+        Space { database_bytes: self.database_garbage, reclaimable_bytes, free_bytes, ..Space::UNLIMITED }
     }
 
     fn readable(&self) -> Result<()> {

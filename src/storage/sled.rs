@@ -48,13 +48,12 @@ use bytes::Bytes;
 
 use self::current::{CURRENT, Current, GENERATION, VALUES, directories, directory_name, read_current, write_current};
 use self::generation::{Chunk, Generation};
-use self::reserve::Reserve;
+use self::reserve::{MARGIN_BYTES, Reserve};
 use self::retained::RetainedCopy;
 use self::retired::Retired;
 use self::rewrite::Rewrite;
 use self::values::{LARGE_VALUE_BYTES, POINTER_BYTES, Pointer, ValueFiles};
 use super::files::{free_bytes, make_dir, remove_tree};
-use super::space::waste_max;
 use super::{Backend, ScanVisitor, Space, WriteBatch};
 use crate::error::{Error, Result};
 use crate::util::sync::{lock, read, write};
@@ -326,13 +325,15 @@ impl Backend for Sled {
         let database_bytes = self.database_bytes();
         let free_bytes = free_bytes(&self.dir);
         let is_low = self.shared.reserve.is_incomplete();
-        let ledger = self.values.ledger();
+        let waste_max = self.waste_max(free_bytes);
         Space {
             database_bytes,
             rewritten_bytes: self.rewritten_bytes.load(Ordering::Relaxed),
-            reclaimable_bytes: ledger.reclaimable_bytes(waste_max(ledger.live_bytes(), free_bytes)),
+            reclaimable_bytes: self.values.ledger().reclaimable_bytes(waste_max),
             free_bytes,
             is_low,
+            room_bytes: free_bytes.saturating_sub(MARGIN_BYTES),
+            reserve_bytes: self.shared.reserve.bytes(),
         }
     }
 
@@ -345,6 +346,14 @@ impl Backend for Sled {
             self.shared.reserve.adjust(file_bytes);
         }
         reclaimed
+    }
+
+    fn reserve_for_deletion(&self, bytes: u64) {
+        self.shared.reserve.set_deletion_bytes(bytes);
+    }
+
+    fn lend_reserve(&self, free_bytes: u64) {
+        self.shared.reserve.lend(free_bytes);
     }
 
     fn check_files(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use crate::util::environment::scaled;
 const WASTE_BYTES: u64 = 32 << 20;
 
 /// The same on a nearly full disk.
-const WASTE_BYTES_MIN: u64 = 1 << 20;
+pub(super) const WASTE_BYTES_MIN: u64 = 1 << 20;
 
 /// The result of [`Backend::space`](super::Backend::space). Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,6 +22,23 @@ pub struct Space {
     pub free_bytes: u64,
     /// Whether the disk is too full to keep the backend's reserve. Requests that need space should then be refused.
     pub is_low: bool,
+    /// The bytes that may still be written before the disk counts as full. A margin for writes in flight is not included.
+    pub room_bytes: u64,
+    /// The space that the backend holds back for getting out of a full disk.
+    pub reserve_bytes: u64,
+}
+
+impl Space {
+    /// The space of a backend without waste or limits.
+    pub(super) const UNLIMITED: Space = Space {
+        database_bytes: 0,
+        rewritten_bytes: 0,
+        reclaimable_bytes: 0,
+        free_bytes: u64::MAX,
+        is_low: false,
+        room_bytes: u64::MAX,
+        reserve_bytes: 0,
+    };
 }
 
 /// The waste above which live values are moved to free space: half of the live bytes, and less as the disk fills up.

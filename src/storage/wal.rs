@@ -589,6 +589,13 @@ impl Wal {
         state.low.is_some() || state.is_blocked
     }
 
+    /// The free space that the smallest next segment needs, if the disk is full and the current segment may not hold another frame.
+    pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
+        let state = self.shared.lock();
+        let is_urgent = state.low.is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
+        is_urgent.then(|| state.wanted.max(self.shared.options.segment_bytes / space::MIN_SEGMENT_DIVISOR) + HEADROOM_BYTES)
+    }
+
     /// Removes the files that are kept for reuse, because their space is needed.
     pub(crate) fn drop_spares(&self) {
         self.shared.lock().drops_spares = true;

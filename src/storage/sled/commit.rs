@@ -1,18 +1,19 @@
 //! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the space of
 //! dead values, by storing live ones again.
 //!
-//! All functions require the lock `changing`.
+//! Functions that change the store require the lock `changing`.
 
 use rustix::io::Errno;
 
 use super::current::write_current;
 use super::generation::{SMALL_BATCH_BYTES, sled_batch};
+use super::reserve::MARGIN_BYTES;
 use super::values::{POINTER_BYTES, Pointer, Step, StepLimits, belongs_in_file};
 use super::{Sled, freed_bytes};
 use crate::error::{Error, Result};
 use crate::storage::WriteBatch;
 use crate::storage::files::free_bytes;
-use crate::storage::space::waste_max;
+use crate::storage::space::{WASTE_BYTES_MIN, waste_max};
 use crate::util::sync::lock;
 use crate::util::throttle::yield_if_throttled;
 
@@ -23,11 +24,12 @@ impl Sled {
     /// Applies a batch, drawing on the reserve if the disk is full.
     pub(super) fn commit(&self, batch: &WriteBatch) -> Result<()> {
         let bytes = batch.bytes();
+        let frees_space = batch.puts.iter().map(|(_, value)| value.len()).sum::<usize>() <= SMALL_BATCH_BYTES;
         let mut entries = self.prepare(batch, false);
         while entries.as_ref().is_err_and(Error::is_disk_full)
             && self.fsync
             && self.read().live().is_ok()
-            && self.shared.reserve.release(bytes, bytes <= SMALL_BATCH_BYTES)
+            && self.shared.reserve.release(bytes, frees_space)
         {
             entries = self.prepare(batch, false);
         }
@@ -86,6 +88,15 @@ impl Sled {
         self.values.append(values)
     }
 
+    /// The waste that the value files may keep. A full disk tolerates next to none, because even a small share of a large store may
+    /// exceed the reserve.
+    pub(super) fn waste_max(&self, free_bytes: u64) -> u64 {
+        if free_bytes < 2 * MARGIN_BYTES || self.shared.reserve.is_incomplete() {
+            return WASTE_BYTES_MIN;
+        }
+        waste_max(self.values.ledger().live_bytes(), free_bytes)
+    }
+
     /// Takes one step of freeing value files. Returns whether there was anything to do.
     pub(super) fn reclaim_step(&self, max_bytes: usize) -> Result<bool> {
         // The retained copy may still be restored, and its pointers must then be valid.
@@ -94,7 +105,7 @@ impl Sled {
         }
         self.read().live()?;
         let free = free_bytes(&self.dir);
-        let waste = waste_max(self.values.ledger().live_bytes(), free);
+        let waste = self.waste_max(free);
         let limits = if free < FREE_BYTES_LOW {
             StepLimits { waste, moved: max_bytes.min(SMALL_BATCH_BYTES / 2), freed: u64::MAX }
         } else {

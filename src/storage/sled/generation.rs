@@ -74,7 +74,7 @@ const CACHE_CAPACITY: u64 = 1024 * 1024;
 const PAGE_VALUES: usize = 12;
 
 /// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. A larger batch that would
-/// need this reserve fails with a disk-full error.
+/// need more than a part of it fails with a disk-full error.
 const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A batch up to this size may use the reserve. Such batches hold the deletes and counters, which a member on a full disk must write to
@@ -404,6 +404,7 @@ impl Generation {
         let allocated = meta.blocks() * 512;
         let least = bytes as u64 * WRITE_FACTOR + SEGMENT_BYTES as u64;
         let wanted = least + RESERVE_BYTES;
+        let kept = if bytes <= SMALL_BATCH_BYTES { 0 } else { RESERVE_BYTES / 4 };
         // Check the free space first, because a file system may allocate the last of its space to a request that it then refuses.
         let result = if (size + wanted).saturating_sub(allocated) > free_bytes(&db) {
             Err(Errno::NOSPC)
@@ -415,9 +416,8 @@ impl Generation {
         match result {
             // If the file system cannot reserve space, sled hits the full disk itself.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
-            // A small batch may use the space that is already reserved, if that is enough. Holes in the file make the reserve look smaller
-            // than it is, never larger.
-            Err(Errno::NOSPC | Errno::DQUOT) if bytes <= SMALL_BATCH_BYTES && allocated.saturating_sub(size) >= least => Ok(()),
+            // The space that is already reserved may be enough. Holes in the file make the reserve look smaller than it is, never larger.
+            Err(Errno::NOSPC | Errno::DQUOT) if allocated.saturating_sub(size) >= least + kept => Ok(()),
             Err(errno) => Err(Error::io("reserve space in", &db, errno.into())),
         }
     }

@@ -1,7 +1,14 @@
 //! The file `reserve`: allocated space that is given back when the disk is full, so that space can still be freed.
 //!
 //! Freeing needs space first. A compaction's deletions can only be stored after all earlier changes, and live values must be moved out of a
-//! file before it shrinks. A member refuses puts while its reserve is incomplete, so the reserve is spent on those two.
+//! file before it shrinks. The reserve therefore has two parts:
+//!
+//! | part | covers |
+//! |---|---|
+//! | deletion | a tombstone for every key, so that a delete or a lease revocation of any size can be stored |
+//! | base | the changes that are in memory when another program fills the disk, moved values, and a segment of the Raft log |
+//!
+//! A member refuses puts while its reserve is incomplete, or less than [`MARGIN_BYTES`] are free, so its own puts do not reach the reserve.
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
@@ -11,19 +18,21 @@ use std::sync::Mutex;
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
+use super::generation::SMALL_BATCH_BYTES;
 use crate::storage::files::free_bytes;
 use crate::util::sync::lock;
 
-/// The reserve is a quarter of the size of the value files, in units of `UNIT_BYTES`, up to `RESERVE_BYTES_MAX`. The maximum covers all
-/// changes that a member holds in memory.
+/// The base is a quarter of the size of the value files, in units of `UNIT_BYTES`, and within these bounds. It is never larger than the
+/// files. The maximum covers all changes that a member holds in memory.
 const UNIT_BYTES: u64 = 4 << 20;
-const RESERVE_BYTES_MAX: u64 = 64 << 20;
+const BASE_BYTES_MIN: u64 = 16 << 20;
+const BASE_BYTES_MAX: u64 = 64 << 20;
 
 /// The last part of the reserve, which only batches that free space may use.
 const FREEING_BYTES: u64 = 2 << 20;
 
-/// The reserve grows only if this much space remains free, so that the next batch does not need it back at once.
-const MARGIN_BYTES: u64 = 8 << 20;
+/// The free space that is left for writes in flight. Neither the reserve nor new puts may take it.
+pub(super) const MARGIN_BYTES: u64 = 8 << 20;
 
 pub(super) struct Reserve {
     dir: PathBuf,
@@ -32,13 +41,14 @@ pub(super) struct Reserve {
 
 struct ReserveState {
     len: u64,
+    deletion_bytes: u64,
     is_incomplete: bool,
 }
 
 impl Reserve {
     pub fn open(dir: &Path) -> Reserve {
         let len = fs::metadata(dir.join("reserve")).map_or(0, |meta| meta.len());
-        Reserve { dir: dir.to_owned(), state: Mutex::new(ReserveState { len, is_incomplete: false }) }
+        Reserve { dir: dir.to_owned(), state: Mutex::new(ReserveState { len, deletion_bytes: 0, is_incomplete: false }) }
     }
 
     /// Whether the reserve is smaller than it should be, for lack of space.
@@ -46,13 +56,23 @@ impl Reserve {
         lock(&self.state).is_incomplete
     }
 
+    pub fn bytes(&self) -> u64 {
+        lock(&self.state).len
+    }
+
+    /// Sets the size of the part for deletion. A small batch needs none, because sled has its own reserve for it.
+    pub fn set_deletion_bytes(&self, bytes: u64) {
+        lock(&self.state).deletion_bytes = bytes.saturating_sub(SMALL_BATCH_BYTES as u64).next_multiple_of(1 << 20);
+    }
+
     /// Sizes the reserve for value files of `file_bytes`. If the file system cannot allocate space in advance, there is no reserve.
     pub fn adjust(&self, file_bytes: u64) {
-        let wanted = (file_bytes / 4 / UNIT_BYTES * UNIT_BYTES).min(RESERVE_BYTES_MAX);
-        let len = lock(&self.state).len;
+        let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
+        let base = (file_bytes / 4).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX).min(file_bytes);
+        let wanted = base / UNIT_BYTES * UNIT_BYTES + deletion_bytes;
         let free = free_bytes(&self.dir);
         // Tolerate an excess while there is room, because the size of the files swings with every compaction.
-        let is_excessive = len > wanted && (len > 2 * wanted + UNIT_BYTES || free < RESERVE_BYTES_MAX);
+        let is_excessive = len > wanted && (len > 2 * wanted + UNIT_BYTES || free < BASE_BYTES_MAX);
         let resized = if len < wanted && free < wanted - len + MARGIN_BYTES {
             Err(Errno::NOSPC)
         } else if len < wanted || is_excessive {
@@ -70,6 +90,15 @@ impl Reserve {
         let is_released = rest < len && self.resize(len, rest).is_ok();
         lock(&self.state).is_incomplete |= is_released;
         is_released
+    }
+
+    /// Gives back a part of the base, if that brings the free space up to `wanted`.
+    pub fn lend(&self, wanted: u64) {
+        let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
+        let missing = wanted.saturating_sub(free_bytes(&self.dir));
+        if missing + deletion_bytes + UNIT_BYTES <= len {
+            self.release(missing as usize, false);
+        }
     }
 
     fn resize(&self, from: u64, to: u64) -> Result<(), Errno> {

@@ -23,7 +23,7 @@ const ZERO_CHUNK: u64 = 1 << 20;
 
 /// If the disk has no room for two full segments, smaller segments are created, down to the usual size divided by this number. The
 /// remaining space is left for the state, which must be written before the log can be purged.
-const MIN_SEGMENT_DIVISOR: u64 = 8;
+pub(super) const MIN_SEGMENT_DIVISOR: u64 = 8;
 
 /// Segments below this size are cheap to zero, so their preparation never waits for a spare.
 pub(super) const SPARE_WORTH_WAITING: u64 = 8 << 20;

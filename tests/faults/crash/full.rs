@@ -119,6 +119,8 @@ async fn full_disk(restarted: bool) {
     }
     let disk = small_disk(&home.path().join("disk"), DISK_BYTES).expect("mounting a tmpfs needs root");
     let mut trial = Trial::start(&home, &disk.path.join("data"), &[], &mut rng).await;
+    // Puts are refused as soon as the disk is full, so the keys to delete must exist before.
+    load_until(&mut trial, Shape { compact: false, ..LIGHT }, "before", |load| load.puts() >= 4 * PUTS).await;
     let ballast = disk.path.join("ballast");
     fill(&ballast);
     // The comparison after the load also reads all existing data.
