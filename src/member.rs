@@ -160,7 +160,7 @@ impl Member {
         let fitness = Fitness::new(ctx.clone(), background.clone(), leader.clone());
         let election = Election::new(ctx.clone(), fitness.clone());
         let pacer = WritePacer { ctx: ctx.clone(), background: background.clone() };
-        let queue = ProposalQueue::new(ctx.clone(), pacer.clone());
+        let queue = ProposalQueue::new(ctx.clone(), fitness.clone(), pacer.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
         let maintenance =
@@ -352,6 +352,7 @@ impl Member {
             (self.is_quarantined() || self.machine.is_all_corrupt(), "the CORRUPT alarm is raised"),
             (self.machine.has_alarm(AlarmType::Nospace), "the NOSPACE alarm is raised"),
             (self.is_disk_full(), "this member's disk is full"),
+            (self.fitness.is_quorum_full(), "too many members' disks are full"),
             (self.ctx.check_not_shedding().is_err(), "this member has fallen behind"),
         ];
         causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))

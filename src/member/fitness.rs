@@ -23,6 +23,7 @@ use crate::proto::peer::MembersResponse;
 use crate::proto::stream::{Condition, Problem};
 use crate::util::sync::lock;
 
+pub(super) use room::needs_space;
 use service::{Findings, Service};
 use stall::StallDetector;
 pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
@@ -30,6 +31,7 @@ pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
 mod lag;
 mod leader_view;
 mod outcome;
+mod room;
 mod service;
 mod stall;
 mod verdict;
@@ -203,7 +205,8 @@ impl Fitness {
         }
     }
 
-    fn announce(&self) {
+    /// Sends this member's condition to the others, if it has changed.
+    pub(super) fn announce(&self) {
         self.ctx.network.transport.announce(self.condition());
     }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::batcher::{BatchLimits, Batcher, answer_all};
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
+use super::fitness::{Fitness, needs_space};
 use super::leadership::can_lead;
 use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
@@ -33,14 +34,15 @@ const LOG_QUEUED_BYTES: u64 = MAX_QUEUED_BYTES / 2;
 
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
+    fitness: Arc<Fitness>,
     pacer: WritePacer,
     commands: Batcher<Command, Outcome>,
     is_handover_expected: AtomicBool,
 }
 
 impl ProposalQueue {
-    pub fn new(ctx: Arc<MemberContext>, pacer: WritePacer) -> Arc<ProposalQueue> {
-        Arc::new(ProposalQueue { ctx, pacer, commands: Batcher::new(COMMANDS), is_handover_expected: AtomicBool::new(false) })
+    pub fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>, pacer: WritePacer) -> Arc<ProposalQueue> {
+        Arc::new(ProposalQueue { ctx, fitness, pacer, commands: Batcher::new(COMMANDS), is_handover_expected: AtomicBool::new(false) })
     }
 
     /// The number of commands waiting to be proposed.
@@ -76,6 +78,15 @@ impl ProposalQueue {
             return Err(if self.has_successor() { ApplyError::NotLeader } else { ApplyError::NoSpace }.into());
         }
         Ok(self.commands.push(command, bytes, Some(reserved))?)
+    }
+
+    /// The error for commands that need space, if they would be stored in a member's reserve.
+    fn space_refusal(&self) -> Option<ApplyError> {
+        let is_quorum_full = self.fitness.is_quorum_full();
+        if (is_quorum_full || self.fitness.is_disk_full()) && self.has_successor() {
+            return Some(ApplyError::NotLeader);
+        }
+        is_quorum_full.then_some(ApplyError::NoSpace)
     }
 
     /// Whether another voter reports that it could lead a quorum without this member.
@@ -154,11 +165,20 @@ impl ProposalQueue {
 
     /// Proposes each batch of commands as one log entry.
     pub async fn run(self: Arc<Self>) {
-        while let Some((batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
+        while let Some((mut batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
             let bytes = batch.iter().map(|(_, caller)| caller.size()).sum();
             if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed)).await.is_err() {
                 return;
             }
+
+            // Check as late as possible, because the queue holds more than a nearly full disk does.
+            if let Some(refusal) = self.space_refusal() {
+                answer_all(batch.extract_if(.., |(command, _)| needs_space(command)).map(|(_, caller)| (caller, Err(refusal))));
+                if batch.is_empty() {
+                    continue;
+                }
+            }
+
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let answer = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
                 drop(in_flight);

@@ -3,19 +3,24 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use openraft::EntryPayload;
 use openraft::raft::AppendError;
 use prost::Message;
 use tokio::sync::Mutex;
 use tonic::Code;
 
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
-use super::fitness::Fitness;
+use super::fitness::{Fitness, needs_space};
 use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, TransferLeaderResponse};
-use crate::raft::{log_id_from_proto, rpc, vote_from_proto};
+use crate::raft::{decode_payload, log_id_from_proto, rpc, vote_from_proto};
 use crate::storage::wal::Room;
+
+/// The bytes of puts that a full member accepts although the others could do without it. When all disks fill up at once, it would otherwise
+/// miss the compaction because of the last few puts.
+const LATE_PUT_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct RaftService {
     ctx: Arc<MemberContext>,
@@ -23,6 +28,8 @@ pub(crate) struct RaftService {
     pacer: WritePacer,
     /// The total size of the appends that have been admitted but not yet answered. Their entries may not have reached the log yet.
     appending_bytes: AtomicUsize,
+    /// The bytes of puts that were offered since the disk became full.
+    late_put_bytes: AtomicUsize,
     /// Keeps appends in order while one of them waits for room in the log.
     admission: Mutex<()>,
 }
@@ -38,7 +45,14 @@ impl Drop for Appending<'_> {
 
 impl RaftService {
     pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>, pacer: WritePacer) -> RaftService {
-        RaftService { ctx, fitness, pacer, appending_bytes: AtomicUsize::new(0), admission: Mutex::default() }
+        RaftService {
+            ctx,
+            fitness,
+            pacer,
+            appending_bytes: AtomicUsize::new(0),
+            late_put_bytes: AtomicUsize::new(0),
+            admission: Mutex::default(),
+        }
     }
 
     /// Appends entries, and responds once they are on disk.
@@ -67,6 +81,9 @@ impl RaftService {
         if len > 0 && self.fitness.backlog().is_none() {
             self.pacer.pace(len, true).await?;
         }
+        if len > 0 {
+            self.protect_reserve(request)?;
+        }
         while !request.entries.is_empty() {
             if let Some(problem) = self.fitness.backlog() {
                 return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });
@@ -79,6 +96,29 @@ impl RaftService {
         }
         self.appending_bytes.fetch_add(len, Ordering::Relaxed);
         Ok(Appending(&self.appending_bytes, len))
+    }
+
+    /// Refuses puts if the disk is full and the cluster does not need this member to commit.
+    fn protect_reserve(&self, request: &AppendRequest) -> Result<()> {
+        if !self.fitness.is_disk_full() {
+            self.late_put_bytes.store(0, Ordering::Relaxed);
+            return Ok(());
+        }
+        // The leader keeps proposing puts until it knows.
+        self.fitness.announce();
+
+        for entry in &request.entries {
+            let Ok(EntryPayload::Normal(proposal)) = decode_payload(entry.payload.clone()) else { continue };
+            let bytes: usize = proposal.commands().iter().filter(|command| needs_space(command)).map(Message::encoded_len).sum();
+            let late_bytes = self.late_put_bytes.load(Ordering::Relaxed).saturating_add(bytes);
+            self.late_put_bytes.store(late_bytes, Ordering::Relaxed);
+
+            let is_committed = entry.id.map(|id| id.index) <= request.committed.map(|id| id.index);
+            if bytes > 0 && late_bytes > LATE_PUT_BYTES_MAX && self.fitness.may_refuse_puts(is_committed) {
+                return Err(ApplyError::NoSpace.into());
+            }
+        }
+        Ok(())
     }
 
     async fn pass_to_raft(&self, request: AppendRequest) -> Result<AppendResponse> {

@@ -1,0 +1,70 @@
+//! Decides whether commands that need space may enter a log, so that full members keep their reserves for those that free it.
+//!
+//! ```text
+//! a quorum has room      the leader proposes puts; a full follower refuses them, and falls behind
+//! no quorum has room     the leader refuses puts; a full follower accepts those that are already in the leader's log
+//! ```
+//!
+//! # Invariants
+//! - A follower never refuses entries for the sake of its reserve while the cluster needs it to commit. A delete may follow them.
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::super::leadership::is_quorum;
+use super::Fitness;
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::internal::Command;
+use crate::proto::internal::command::Op;
+use crate::proto::stream::{Condition, Problem};
+
+/// Whether a command is refused for lack of space.
+pub(in crate::member) fn needs_space(command: &Command) -> bool {
+    match &command.op {
+        Some(Op::Put(_) | Op::LeaseGrant(_)) => true,
+        Some(Op::Txn(txn)) => has_put(txn),
+        _ => false,
+    }
+}
+
+fn has_put(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Request::RequestPut(_)) => true,
+        Some(Request::RequestTxn(nested)) => has_put(nested),
+        _ => false,
+    })
+}
+
+fn has_room(condition: &Condition) -> bool {
+    condition.problem() != Problem::DiskFull
+}
+
+impl Fitness {
+    /// Whether the voters that this member reaches are a quorum only with one whose disk is full.
+    pub fn is_quorum_full(&self) -> bool {
+        !self.is_quorum_with(!self.is_disk_full(), has_room) && self.is_quorum_with(true, |_| true)
+    }
+
+    /// Whether this member may refuse entries that need space, because the other voters can commit without it.
+    pub(in crate::member) fn may_refuse_puts(&self, are_committed: bool) -> bool {
+        self.is_quorum_with(false, |condition| match condition.problem() {
+            Problem::None => !condition.is_lagging,
+            // That member still accepts deletes and compactions, unless it has refused these entries too.
+            Problem::DiskFull => are_committed && !condition.is_lagging,
+            _ => false,
+        })
+    }
+
+    /// The condition of another member, if it is connected.
+    pub(in crate::member) fn condition_of(&self, id: u64) -> Option<Condition> {
+        let link = self.ctx.network.transport.get(id).filter(|link| link.is_connected())?;
+        Some(link.condition().unwrap_or_else(|| self.pinged_condition(id)))
+    }
+
+    /// Whether the connected voters whose condition `counts` are a quorum, together with this member if `counts_self` is set.
+    pub(in crate::member) fn is_quorum_with(&self, counts_self: bool, counts: impl Fn(&Condition) -> bool) -> bool {
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let is_counted = |id: &u64| if *id == self.ctx.id() { counts_self } else { self.condition_of(*id).as_ref().is_some_and(&counts) };
+        is_quorum(&stored.voter_ids().filter(is_counted).collect(), stored.membership().get_joint_config())
+    }
+}
