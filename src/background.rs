@@ -41,8 +41,12 @@ pub(crate) trait WriterEvents: Send + 'static {
     fn compacted(&self);
     /// Reports that the disk has become full.
     fn full(&self);
-    /// Reports that the storage has failed permanently.
+    /// Reports that the storage has failed permanently, or with `Corrupt`, that damage keeps it from being written.
     fn failed(&self, err: Error);
+    /// Whether the store has been given up, and awaits its replacement.
+    fn is_halted(&self) -> bool {
+        false
+    }
 }
 
 #[derive(Default)]
@@ -66,6 +70,8 @@ struct Control {
     /// they were reached. Clients can write much more during one turn than a nearly full disk holds.
     appended_max: AtomicU64,
     is_room_used_up: AtomicBool,
+    /// Whether the last turn has left work that it could continue at once.
+    is_busy: AtomicBool,
     rewriting: AtomicBool,
     /// Incremented before and after each turn, so it is odd during a turn.
     turns: AtomicU64,
@@ -124,6 +130,7 @@ impl BackgroundWriter {
             full: AtomicBool::new(false),
             appended_max: AtomicU64::new(u64::MAX),
             is_room_used_up: AtomicBool::new(false),
+            is_busy: AtomicBool::new(false),
             rewriting: AtomicBool::new(false),
             turns: AtomicU64::new(0),
             compactions: MillisecondLatency::of_compactions(),
@@ -146,6 +153,11 @@ impl BackgroundWriter {
     /// Whether the disk was full at the last write, or has no room for more changes beside the storage's reserve.
     pub fn is_full(&self) -> bool {
         self.shared.full.load(Ordering::Relaxed) || self.shared.is_room_used_up.load(Ordering::Relaxed)
+    }
+
+    /// Whether the disk is full, and there is nothing left to free.
+    pub fn is_stuck(&self) -> bool {
+        self.is_full() && !self.shared.is_busy.load(Ordering::Relaxed)
     }
 
     /// Makes the next turn give up reserved space, if the disk then has `bytes` free for the log.

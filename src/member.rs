@@ -30,6 +30,7 @@
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
+//! | [`repair`] | replacing a damaged state with that of a peer |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,6 +68,7 @@ use proposer::Proposer;
 use raft_service::RaftService;
 use read_index::ReadIndex;
 use refusals::Refusals;
+use repair::StateRepair;
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_server::SnapshotServer;
 use transfer::LeadershipTransfer;
@@ -105,6 +107,7 @@ mod proposer;
 mod raft_service;
 mod read_index;
 mod refusals;
+mod repair;
 mod request_size;
 mod requests;
 mod snapshot_receiver;
@@ -139,6 +142,7 @@ pub(crate) struct Member {
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub snapshot_server: Arc<SnapshotServer>,
     refusals: Refusals,
+    repair: Arc<StateRepair>,
     catch_ups: CatchUpQueue,
     held_answers: Arc<Semaphore>,
 }
@@ -165,6 +169,8 @@ impl Member {
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
         let maintenance =
             Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
+        let snapshot_receiver = SnapshotReceiver::new(ctx.clone(), fitness.clone());
+        let repair = StateRepair { ctx: ctx.clone(), fitness: fitness.clone(), background, receiver: snapshot_receiver.clone() };
         let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
         ctx.spawn(read_catch_ups);
         let member = Arc::new(Member {
@@ -184,7 +190,8 @@ impl Member {
             users: Users::new(ctx.clone(), proposer.clone(), reads.clone()),
             corruption: CorruptionChecker::new(ctx.clone(), proposer.clone()),
             raft_service: RaftService::new(ctx.clone(), fitness.clone(), pacer.clone()),
-            snapshot_receiver: SnapshotReceiver::new(ctx.clone(), fitness.clone()),
+            snapshot_receiver,
+            repair: Arc::new(repair),
             snapshot_server: SnapshotServer::new(ctx.clone()),
             refusals: Refusals::new(ctx.clone()),
             catch_ups,
@@ -224,6 +231,11 @@ impl Member {
         ctx.spawn(self.fitness.clone().monitor());
         ctx.spawn(self.maintenance.clone().poll_writer());
         ctx.spawn(log_retention::purge_log(ctx.clone(), self.pacer.background.clone(), durable));
+        if let Some(member_dir) = &self.options.member_dir
+            && !self.store().history().backend().is_in_memory()
+        {
+            ctx.spawn(self.repair.clone().run(member_dir.clone()));
+        }
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());
         }
@@ -447,6 +459,12 @@ impl WriterEvents for StorageEvents {
     }
 
     fn failed(&self, err: Error) {
-        Health::fail(&self.health, err);
+        if !matches!(err, Error::Corrupt { .. }) || !self.machine.is_replaceable() {
+            Health::fail(&self.health, err);
+        }
+    }
+
+    fn is_halted(&self) -> bool {
+        self.machine.is_halted()
     }
 }

@@ -285,8 +285,9 @@ impl Transport {
     /// Sets the condition that this member reports to the other members.
     pub fn announce(&self, condition: Condition) {
         self.local.condition.send_if_modified(|before| {
-            // A new commit alone waits for the next regular ping.
+            // A new commit or size alone waits for the next regular ping.
             before.committed = condition.committed;
+            before.state_bytes = condition.state_bytes;
             std::mem::replace(before, condition) != *before
         });
     }

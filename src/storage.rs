@@ -7,6 +7,7 @@
 //! | `history` | the revisions, packed into blocks on a [`Backend`] |
 //! | `sled`, `mem` | the backends: on disk, and in memory with fault injection for tests |
 //! | [`keys`], `space` | the keys of the backend; its use of the disk |
+//! | `damage` | recognising and recording damage |
 //! | `dir`, `files` | the data directory; durable file operations |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
@@ -42,6 +43,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 
+pub(crate) mod damage;
 pub mod dir;
 pub(crate) mod files;
 pub mod history;
@@ -210,7 +212,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Checks that the open files are still those that a restart would find.
     ///
     /// # Errors
-    /// `Failed` if they were deleted, replaced or unmounted.
+    /// `Corrupt` if one was deleted or replaced; `Failed` if their whole directory was deleted, replaced or unmounted.
     fn check_files(&self) -> Result<()> {
         Ok(())
     }
@@ -249,6 +251,15 @@ pub trait Backend: Send + Sync + 'static {
     /// `Io`; the old store then remains current, although a restart may find the replacement active.
     fn activate(&self) -> Result<()> {
         Err(Error::Failed("this storage cannot replace another".into()))
+    }
+
+    /// Closes the store and removes its files and its reserve, to make room for a replacement. Until that is activated, a restart finds an
+    /// empty store.
+    ///
+    /// # Errors
+    /// `Io`; `Failed` when this kind of store cannot be discarded.
+    fn discard(&self) -> Result<()> {
+        Err(Error::Failed("this storage cannot be discarded".into()))
     }
 
     /// Starts copying the live data into new files to reclaim the space of deleted values. Does nothing if a rewrite is in progress.

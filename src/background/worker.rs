@@ -13,17 +13,20 @@
 //! The disk counts as [full](super::BackgroundWriter::is_full) while the changes in memory still fit, and the reserve has room for
 //! deleting every key. The member then refuses requests that need space, and serves those that free it. Reads that block a compaction are
 //! aborted. If a write fails nevertheless, its changes stay in memory. Space is still reclaimed, and every [`FULL_RETRY`] the storage is
-//! reopened and the write is retried. Any other failure is fatal: the member stops.
+//! reopened and the write is retried.
 //!
 //! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
 //! be written. The failed batch cannot be changed, because its number and digest are published and a part of it may be
 //! in the storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
 //!
+//! # When the storage is damaged
+//! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
+//! damaged data continue, and a failed write is retried as on a full disk. Any other failure is fatal: the member stops.
+//!
 //! # When a rewrite fails
 //! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
-//! space or of file descriptors. The caller of `defragment` gets the error, and no automatic rewrite starts for [`REWRITE_PAUSE`]. The
-//! exception is corruption found while copying, which is fatal here as everywhere else. If the live files themselves have failed, the next
-//! write reports the failure.
+//! space or of file descriptors. The caller of `defragment` gets the error, and no automatic rewrite starts for [`REWRITE_PAUSE`].
+//! If the live files themselves have failed, the next write reports the failure.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -97,6 +100,8 @@ pub(super) struct Worker {
     dirty: bool,
     /// Whether the last write found the disk full.
     is_refused: bool,
+    /// Whether the last write has failed because of damage.
+    is_unwritable: bool,
     /// Whether the last turn has left waste to reclaim.
     is_reclaiming: bool,
     /// The space that the storage reserves for deleting all keys.
@@ -133,6 +138,7 @@ impl Worker {
             counters,
             dirty: false,
             is_refused: false,
+            is_unwritable: false,
             is_reclaiming: false,
             deletion_bytes: 0,
             waiting: Vec::new(),
@@ -213,6 +219,11 @@ impl Worker {
         self.switch_store();
         let rewrite_requested = !defragment.is_empty();
         self.waiting.extend(defragment);
+        if self.events.is_halted() {
+            self.end_rewrite(&Err(Error::behind()));
+            return (!stop).then_some(FULL_RETRY);
+        }
+
         let mut busy = !stop && self.attempt(Worker::compact);
         if stop || rewrite_requested || self.is_sync_due() {
             self.attempt(|worker| worker.write(true, stop));
@@ -232,6 +243,7 @@ impl Worker {
         self.is_reclaiming = self.attempt(|worker| worker.reclaim(step_bytes));
         busy |= self.is_reclaiming;
         busy |= self.attempt(|worker| worker.rewrite(step_bytes));
+        self.shared.is_busy.store(busy, Ordering::Relaxed);
         self.report();
         yield_if_throttled();
         Some(if busy || (!self.failed && self.is_write_due(false)) {
@@ -265,14 +277,14 @@ impl Worker {
         // The log can grow without changing the state much, as with transactions whose compares fail.
         let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
         let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
-        if self.is_refused { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
+        if self.is_refused || self.is_unwritable { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
     }
 
     /// Dead-record marks are written at once, because the next round of compaction waits for that write.
     fn is_write_due(&self, is_requested: bool) -> bool {
         let history = self.store.history();
         let elapsed = self.now().saturating_sub(self.written);
-        if self.is_refused {
+        if self.is_refused || self.is_unwritable {
             return elapsed >= FULL_RETRY;
         }
         is_requested || elapsed >= WRITE_INTERVAL || history.pending_dead_records() > 0 || history.unwritten_bytes() >= WRITE_BYTES
@@ -290,6 +302,7 @@ impl Worker {
         self.shared.controller().reset();
         self.dirty = false;
         self.is_refused = false;
+        self.is_unwritable = false;
         self.unwritten = false;
         self.synced_bytes = 0;
         self.paused_until = Duration::ZERO;
@@ -365,6 +378,17 @@ impl Worker {
 
     /// Writes the applied changes, and syncs if `sync` is set. If the last write found the disk full, the storage is reopened first.
     fn write(&mut self, sync: bool, is_last: bool) -> Result<bool> {
+        let outcome = self.try_write(sync, is_last);
+        self.is_unwritable = false;
+        if let Err(err @ Error::Corrupt { .. }) = &outcome {
+            self.is_unwritable = true;
+            self.dirty = true;
+            self.events.failed(err.clone());
+        }
+        outcome.map(|()| false)
+    }
+
+    fn try_write(&mut self, sync: bool, is_last: bool) -> Result<()> {
         let began = self.now();
         self.written = began;
         if self.is_refused {
@@ -392,18 +416,20 @@ impl Worker {
         if has_written || syncs {
             self.counters.backend_commit.observe(self.now().saturating_sub(began));
         }
-        Ok(false)
+        Ok(())
     }
 
-    /// Handles a failure: a full disk is temporary, everything else is fatal.
+    /// Handles a failure: a full disk is temporary, damage is repaired, and everything else is fatal.
     fn handle_failure(&mut self, err: Error) {
-        if !self.shared.current.is(&self.store) {
-            tracing::info!(error = %err, "the storage failed after a snapshot had replaced it");
+        if self.events.is_halted() || !self.shared.current.is(&self.store) {
+            tracing::info!(error = %err, "the storage failed after it was given up");
             return;
         }
         if err.is_disk_full() {
             self.is_refused = true;
             self.set_full(true, &err);
+        } else if matches!(err, Error::Corrupt { .. }) {
+            self.store.history().damage().report(&err);
         } else if !std::mem::replace(&mut self.failed, true) {
             tracing::error!(error = %err, "the storage has failed");
             self.events.failed(err.clone());

@@ -308,6 +308,7 @@ impl Mirror {
         let (value, revision) = match &*read(&shared.source) {
             Source::Copy(copy) => read_store(copy.replica.store())?,
             Source::Member(member) if member.is_quarantined() => return Err(ApplyError::Corrupt.into()),
+            Source::Member(member) if member.machine.is_halted() => return Err(Error::behind()),
             Source::Member(member) if !matches!(*member.health().borrow(), Health::Running) => return Err(Error::Stopped),
             Source::Member(member) => {
                 let (value, revision) = read_store(&member.store())?;

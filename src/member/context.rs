@@ -274,8 +274,16 @@ impl MemberContext {
         self.quarantined.load(Ordering::Relaxed)
     }
 
-    /// Rejects reads if this member's state is corrupt.
+    /// Whether this member's state is wrong or out of date, so that it must not answer as the leader.
+    pub fn is_state_unreliable(&self) -> bool {
+        self.is_quarantined() || self.machine.is_paused()
+    }
+
+    /// Rejects reads if this member's state is corrupt, or halted until it is replaced.
     pub fn check_not_quarantined(&self) -> Result<()> {
+        if self.machine.is_halted() {
+            return Err(Error::behind());
+        }
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 

@@ -197,6 +197,8 @@ impl CorruptionChecker {
                 tracing::warn!(limit = ?INITIAL_TIMEOUT, "hashing timed out: the state was not compared with the other members'");
                 return Ok(());
             }
+            // The damage was recorded, and the running member repairs it.
+            Ok(Err(Error::Corrupt { .. })) => return Ok(()),
             own => own??,
         };
         let Comparison { verdict, hashes, .. } = self.compare(own, false, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
@@ -386,6 +388,9 @@ impl CorruptionChecker {
                 return skipped(format!("it has applied only revision {}", self.ctx.store().revision()));
             }
             self.ctx.pause(REVISION_POLL_INTERVAL).await?;
+        }
+        if self.ctx.machine.is_halted() {
+            return skipped("it is replacing its state".into());
         }
         let hash = if request.of_compaction {
             match self.ctx.store().compaction_hashes().into_iter().find(|hash| hash.hashed == revision) {

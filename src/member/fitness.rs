@@ -49,6 +49,9 @@ const EXTENSION_TIMEOUTS_MAX: u32 = 10;
 /// A follower that responds but acknowledges no entry for this many election timeouts counts as not replicating.
 const REPLICATION_TIMEOUTS: u32 = 5;
 
+/// The estimated disk space of a lease, which the bytes in use do not include.
+const LEASE_BYTES: u64 = 256;
+
 /// Tracks this member's fitness to lead, and the known problems of all members.
 pub(crate) struct Fitness {
     ctx: Arc<MemberContext>,
@@ -105,6 +108,11 @@ impl Fitness {
         self.background.is_full() || self.ctx.wal.space_low()
     }
 
+    /// Whether any stored data is known to be damaged.
+    pub fn is_damaged(&self) -> bool {
+        self.ctx.store().history().damage().first().is_some()
+    }
+
     /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
     pub fn problem(&self) -> Problem {
         let Disks { log, state } = *lock(&self.disks);
@@ -115,11 +123,13 @@ impl Fitness {
         let problems = [
             (self.is_stopping.load(Ordering::Relaxed), Problem::Stopping),
             (self.ctx.is_quarantined(), Problem::Corrupt),
+            (self.ctx.machine.is_paused(), Problem::Rebuilding),
             (self.lost_entries.is_catching_up(), Problem::LostEntries),
             (self.is_disk_full(), Problem::DiskFull),
             (log.recent() >= timeout, Problem::LogStalled),
             (state.recent() >= state_limit, Problem::StateStalled),
             (self.service.overdue_entry().is_some_and(has_entry), Problem::ApplyBacklog),
+            (self.is_damaged(), Problem::Damaged),
         ];
         problems.into_iter().find_map(|(holds, problem)| holds.then_some(problem)).unwrap_or(Problem::None)
     }
@@ -129,6 +139,8 @@ impl Fitness {
         let Disks { log, state } = *lock(&self.disks);
         let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
         match self.problem() {
+            Problem::Rebuilding => Some(Problem::Rebuilding),
+            _ if self.is_damaged() => Some(Problem::Damaged),
             problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
             _ if log.current() >= limit => Some(Problem::LogStalled),
             _ if state.current() >= limit => Some(Problem::StateStalled),
@@ -195,7 +207,11 @@ impl Fitness {
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
         let not_replicating =
             lock(&self.problems).iter().filter_map(is_not_replicating).filter(|_| self.ctx.leadership.is_leader()).collect();
+        let store = self.ctx.store();
+        let history = store.history();
+        let lease_bytes = lock(&self.ctx.machine.lessor).len() as u64 * LEASE_BYTES;
         Condition {
+            state_bytes: if history.backend().is_in_memory() { 0 } else { (history.live_bytes() + lease_bytes).max(1) },
             not_replicating,
             problem: problem.into(),
             log_delay_ms: log.recent().as_millis() as u64,
@@ -346,7 +362,7 @@ impl Fitness {
 
 /// Whether a leader can count on a follower with this problem. One that has lost entries only needs a leader that can send them.
 fn completes_quorum(problem: Problem) -> bool {
-    matches!(problem, Problem::None | Problem::LostEntries)
+    matches!(problem, Problem::None | Problem::LostEntries | Problem::Damaged)
 }
 
 /// The problem that a member's clients see, whichever member causes it.

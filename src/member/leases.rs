@@ -260,7 +260,7 @@ impl LeaseKeeper {
     /// Renews leases of another member's clients.
     pub async fn serve_renewals(&self, request: RenewRequest) -> Result<RenewResponse> {
         let asked = Instant::now();
-        if self.ctx.is_quarantined() || !self.confirm(asked).await {
+        if self.ctx.is_state_unreliable() || !self.confirm(asked).await {
             return Ok(RenewResponse { not_leader: true, ..RenewResponse::default() });
         }
         if request.ids.is_empty() {
@@ -276,7 +276,7 @@ impl LeaseKeeper {
 
     pub async fn serve_time_to_live(&self, request: TimeToLiveRequest) -> Result<TimeToLiveResponse> {
         let asked = Instant::now();
-        let leads = !self.ctx.is_quarantined() && self.confirm(asked).await;
+        let leads = !self.ctx.is_state_unreliable() && self.confirm(asked).await;
         let remaining = self.remaining_here(request.id, asked).filter(|_| leads);
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
     }
@@ -321,7 +321,7 @@ impl LeaseKeeper {
             } else if tokio::time::timeout(wait, machine.leases_changed.notified()).await.is_ok() {
                 continue;
             }
-            if self.ctx.is_quarantined() {
+            if self.ctx.is_state_unreliable() {
                 // This member's leases may be corrupt too.
                 tokio::time::sleep(QUARANTINE_POLL_INTERVAL).await;
                 continue;

@@ -35,9 +35,14 @@ pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
 /// Purges the log whenever the `durable` index of the state changes.
 pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, mut durable: watch::Receiver<u64>) {
     loop {
-        let index = *durable.borrow_and_update();
+        let mut index = *durable.borrow_and_update();
+        // A fetched state may be ahead of the log, and is not synced again while the log catches up.
+        let is_detached = !ctx.machine.follows_raft();
+        if is_detached {
+            index = ctx.machine.purgeable().log_id.map_or(0, |id| id.index);
+        }
         let is_disk_full = background.is_full() || ctx.wal.space_low();
-        let is_polling = is_disk_full || ctx.machine.transfers.need_log();
+        let is_polling = is_disk_full || is_detached || ctx.machine.transfers.need_log();
         if index > 0 {
             purge(&ctx, index, if is_disk_full { 0 } else { retained_bytes_max(&background) }).await;
         }

@@ -38,12 +38,16 @@ use crate::raft::machine::PreparedState;
 use crate::raft::transfer::SnapshotFile;
 use crate::raft::transfer::build::StateBuilder;
 use crate::raft::{LogId, Vote, log_id_from_proto, vote_from_proto, vote_to_proto};
+use crate::util::sync::lock;
 
 /// How long an install request waits before responding with `pending`.
 const INSTALL_WAIT: Duration = Duration::from_millis(100);
 
 /// How long a snapshot waits for its next chunk before it is dropped. A sender that continues after that must start over.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A leader that has been silent about a snapshot for this long is not expected to send one.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How often unused snapshots and stores are released.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,6 +57,10 @@ pub(crate) struct SnapshotReceiver {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
     incoming: Mutex<Option<IncomingSnapshot>>,
+    /// When the leader last sent a chunk, or asked whether it may.
+    offered: std::sync::Mutex<Option<Instant>>,
+    /// Held while this member fetches a state by itself. The disk need not have room for the leader's snapshot as well.
+    pub(super) fetching: Mutex<()>,
 }
 
 struct IncomingSnapshot {
@@ -83,7 +91,7 @@ impl IncomingSnapshot {
 
 impl SnapshotReceiver {
     pub(super) fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>) -> Arc<SnapshotReceiver> {
-        Arc::new(SnapshotReceiver { ctx, fitness, incoming: Mutex::new(None) })
+        Arc::new(SnapshotReceiver { ctx, fitness, incoming: Mutex::new(None), offered: Default::default(), fetching: Mutex::default() })
     }
 
     /// Whether a snapshot is being installed.
@@ -91,16 +99,27 @@ impl SnapshotReceiver {
         self.incoming.try_lock().is_ok_and(|incoming| incoming.as_ref().is_some_and(IncomingSnapshot::is_installing))
     }
 
+    /// Whether the leader is sending a snapshot, or waits to send one.
+    pub(super) fn is_offered(&self) -> bool {
+        self.is_installing() || lock(&self.offered).is_some_and(|at| at.elapsed() < OFFER_TIMEOUT)
+    }
+
     /// Stores a chunk of a snapshot.
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { have: 0, refused: reason });
+        *lock(&self.offered) = Some(Instant::now());
+        if self.fetching.try_lock().is_err() {
+            return refused(Problem::Rebuilding.description().into());
+        }
         if let Some(problem @ (Problem::LogStalled | Problem::StateStalled)) = self.fitness.serious_problem() {
             return refused(problem.description().into());
         }
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
-        if self.ctx.wal.space_low() && !is_installing {
+        // A halted state is not written, so the room on its disk is not measured.
+        let is_full = if self.ctx.machine.is_halted() { self.ctx.wal.space_low() } else { self.fitness.is_disk_full() };
+        if is_full && !is_installing {
             // Leave the remaining space to the log. The leader waits until more space is free, and starts over.
             if let Some(old) = slot.take() {
                 self.ctx.blocking(move || drop(old)).await?;
@@ -232,7 +251,7 @@ impl SnapshotReceiver {
     }
 
     /// Builds a store from the file, in steps.
-    async fn prepare(&self, path: PathBuf, last: LogId) -> Result<PreparedState> {
+    pub(super) async fn prepare(&self, path: PathBuf, last: LogId) -> Result<PreparedState> {
         let machine = self.ctx.machine.clone();
         let cluster = self.ctx.identity.cluster_id;
         let mut builder = self.ctx.blocking(move || StateBuilder::begin(&path, &machine, cluster, last)).await??;

@@ -66,7 +66,8 @@ impl SnapshotServer {
         }
         let Ok(mut slot) = self.served.try_lock() else { return refused("it is busy producing a snapshot chunk") };
         if request.offset == 0 && slot.as_ref().is_none_or(|served| served.id != request.id) {
-            if slot.as_ref().is_some_and(|served| !served.snapshot.end && served.last_request.elapsed() < IDLE_TIMEOUT) {
+            let is_running = |served: &ServedSnapshot| !served.snapshot.end && !served.snapshot.is_given_up();
+            if slot.as_ref().is_some_and(|served| is_running(served) && served.last_request.elapsed() < IDLE_TIMEOUT) {
                 return refused("another snapshot is being fetched from it");
             }
             *slot = None;

@@ -94,7 +94,7 @@ counters! {
     corruption_compared = "quorate_corruption_compared", "Corruption checks that compared another member's state with this member's";
     corruption_skipped = "quorate_corruption_skipped", "Corruption checks that could not compare another member's state";
     corruption_mismatches = "quorate_corruption_mismatches", "Corruption checks that found different states";
-    state_rebuilds = "quorate_state_rebuilds", "Damaged state databases quarantined and rebuilt at startup";
+    state_rebuilds = "quorate_state_rebuilds", "States that were rebuilt because they were damaged or missing, or filled the disk";
 }
 
 /// Declares [`Gauges`].
@@ -184,6 +184,7 @@ pub(crate) struct WriteGauges {
     pub nospace: bool,
     pub corrupt: bool,
     pub disk_full: bool,
+    pub damaged: bool,
     /// The kind, size and limit of each debt of the background writer.
     pub debts: Vec<(&'static str, u64, u64)>,
     /// The bytes a second that writes are limited to, if any.
@@ -204,6 +205,7 @@ pub(super) fn encode_write_gauges(page: &mut Page<'_>, gauges: &WriteGauges) -> 
     page.gauge("quorate_alarm_nospace", "Whether a NOSPACE alarm is raised in the cluster", i64::from(gauges.nospace))?;
     page.gauge("quorate_alarm_corrupt", "Whether a CORRUPT alarm is raised in the cluster", i64::from(gauges.corrupt))?;
     page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(gauges.disk_full))?;
+    page.gauge("quorate_disk_damaged", "Whether some of this member's stored data is known to be damaged", i64::from(gauges.damaged))?;
     page.gauge("quorate_state_disk_bytes", "Size of the state's files, in bytes", gauges.disk_bytes)?;
     page.gauge("etcd_debugging_auth_revision", "The current revision of auth store", gauges.auth_revision)?;
     let help = "Bucketed histogram of db compaction total duration";

@@ -17,6 +17,8 @@ impl Problem {
             Problem::NotReplicating => "not_replicating",
             Problem::Behind => "behind",
             Problem::RequestsFailing => "requests_failing",
+            Problem::Damaged => "damaged",
+            Problem::Rebuilding => "rebuilding",
         }
     }
 
@@ -34,6 +36,8 @@ impl Problem {
             Problem::NotReplicating => "it answers the leader but takes no entries",
             Problem::Behind => "it has fallen behind the other members",
             Problem::RequestsFailing => "the leader does not serve its requests",
+            Problem::Damaged => "some of its stored data is damaged",
+            Problem::Rebuilding => "it is replacing its state with that of another member",
         }
     }
 
@@ -44,6 +48,6 @@ impl Problem {
 
     /// Whether a member with this problem may still be the leader if no other member takes over.
     pub(crate) fn may_lead(self) -> bool {
-        !matches!(self, Problem::LostEntries | Problem::Corrupt | Problem::Stopping)
+        !matches!(self, Problem::LostEntries | Problem::Corrupt | Problem::Stopping | Problem::Rebuilding)
     }
 }

@@ -13,8 +13,8 @@
 //!
 //! # Invariants
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
-//!   record, is a fault and stops the member, which would otherwise diverge. The one exception to determinism is a lease grant proposed by
-//!   an earlier release: see [`TTL_IS_FINAL`].
+//!   record, is a fault: the member replaces its state or stops, because it would otherwise diverge. The one exception to determinism is a
+//!   lease grant proposed by an earlier release: see [`TTL_IS_FINAL`].
 //! - The store calls neither watchers nor the lessor. Both are updated here, after the commit and before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
@@ -43,7 +43,6 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::{self, command};
 use crate::proto::peer::Nothing;
-use crate::util::environment;
 use crate::util::sync::{lock, read, write};
 
 use super::machine::snapshots::SnapshotStart;
@@ -120,6 +119,31 @@ impl StateMachine {
             }
         }
         Ok(outcomes)
+    }
+
+    /// Takes a committed entry from Raft. If the state cannot apply it now, the outcomes of its commands are unknown.
+    fn receive(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
+        if self.follows_raft() {
+            match self.apply_entry(entry, wants_outcomes) {
+                Ok(outcomes) => return Ok(outcomes),
+                Err(error) => self.halt_at(entry.log_id.index, error)?,
+            }
+        }
+
+        self.pass(entry);
+        let commands = if let EntryPayload::Normal(proposal) = &entry.payload { proposal.commands().len() } else { 0 };
+        Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands])
+    }
+
+    /// Applies an entry that has passed while the state was paused, if it is the next one.
+    ///
+    /// # Errors
+    /// A fault that stops the member.
+    pub(crate) fn apply_passed(&self, entry: &RaftEntry) -> Result<()> {
+        if self.is_halted() || entry.log_id.index != self.applied_log_id().map_or(0, |id| id.index + 1) {
+            return Ok(());
+        }
+        self.apply_entry(entry, false).map(drop).or_else(|error| self.halt_at(entry.log_id.index, error))
     }
 
     /// Applies a command from a foreign log, offline. All such commands share `log_id`.
@@ -418,7 +442,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Applier {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> std::io::Result<Snapshot> {
-        let Position { log_id, membership } = self.machine.durable();
+        let Position { log_id, membership } = self.machine.purgeable();
         let log_id = log_id.ok_or_else(|| std::io::Error::other("nothing has been applied and synced yet"))?;
         let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership: membership };
         Ok(Snapshot { meta, snapshot: SnapshotHandle::Durable })
@@ -440,7 +464,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let outcomes = self.machine.apply_entry(&entry, responder.is_some()).map_err(to_io)?;
+            let outcomes = self.machine.receive(&entry, responder.is_some()).map_err(to_io)?;
             if let Some(responder) = responder {
                 responder.send(outcomes);
             }
@@ -456,20 +480,27 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let SnapshotHandle::Incoming(prepared) = handle else {
             return Err(std::io::Error::other(format!("a snapshot up to {:?} has no content", meta.last_log_id)));
         };
-        let backend = prepared.store().history().backend().clone();
-        environment::spawn_blocking(&tokio::runtime::Handle::current(), move || backend.activate()).await?.map_err(to_io)?;
         let revision = prepared.store().revision();
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        self.machine.replace(*prepared);
-        self.machine.counters.snapshots_received.inc();
-        tracing::info!(revision, index, "the state was replaced with a snapshot from the leader");
+        // The member may have fetched a newer state by itself.
+        let is_installed = self.machine.install(*prepared, true).await.map_err(to_io)?;
+        self.machine.set_raft_position(Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() });
+        if is_installed {
+            self.machine.resume();
+            self.machine.counters.snapshots_received.inc();
+            tracing::info!(revision, index, "the state was replaced with a snapshot from the leader");
+        }
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> std::io::Result<Option<Snapshot>> {
         let Position { log_id: Some(log_id), membership } = self.machine.applied() else { return Ok(None) };
-        let start = self.machine.begin_snapshot().map_err(to_io)?;
         let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership: membership };
+        if self.machine.is_halted() {
+            // An error would stop Raft. A snapshot without content only fails the transfer.
+            return Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Durable }));
+        }
+        let start = self.machine.begin_snapshot().map_err(to_io)?;
         Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Outgoing(Box::new(start)) }))
     }
 }

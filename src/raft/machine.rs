@@ -6,7 +6,7 @@
 //! # Replacing the state
 //! A member that lags too far is sent a snapshot. It is [built into a new state](super::transfer::build) next to the current one, and
 //! [replaces](StateMachine::replace) it between two entries: store, leases, alarms, membership and position change together. A multi-step
-//! reader keeps the old store and its files alive until it is done.
+//! reader keeps the old store and its files alive until it is done. A member that replaces its state by itself closes the [`gate`] first.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use crate::auth::store::AuthStore;
 use crate::auth::tokens::SimpleTokens;
-use crate::error::{ApplyError, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::lease::{Lease, Lessor};
 use crate::metrics::Counters;
 use crate::mvcc::watch::WatchHub;
@@ -33,8 +33,10 @@ use super::alarms::Alarms;
 use super::members::Members;
 use super::{LogId, SnapshotMeta, StoredMembership, log_id_from_proto, stored_membership_from_proto, stored_membership_to_proto};
 
+mod gate;
 pub(crate) mod snapshots;
 
+use gate::Gate;
 use snapshots::{SnapshotStart, SnapshotTransfers};
 
 /// Metadata keys. They are stored on disk and must not change.
@@ -84,6 +86,7 @@ pub(crate) struct StateMachine {
     installed: Option<LogId>,
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
+    gate: Gate,
     pub transfers: Arc<SnapshotTransfers>,
 }
 
@@ -173,6 +176,7 @@ impl StateMachine {
             exposed: Mutex::default(),
             installed,
             retired: Mutex::default(),
+            gate: Gate::default(),
             transfers,
         })
     }
@@ -266,8 +270,11 @@ impl StateMachine {
     /// Begins a snapshot of the present state, with all of the history since the last compaction. Must be called between two entries.
     ///
     /// # Errors
-    /// Fails only on an internal fault.
+    /// `Unavailable` if the state is halted.
     pub fn begin_snapshot(&self) -> Result<SnapshotStart> {
+        if self.is_halted() {
+            return Err(Error::behind());
+        }
         let store = self.store();
         let compacted = store.revisions().1;
         let floor = store.pin(compacted.max(1))?.revocable();

@@ -3,7 +3,7 @@
 //! | case | initiator | messages | installed by |
 //! |---|---|---|---|
 //! | a member needs entries that were purged | the leader [sends](send) | `PutSnapshot`, `InstallSnapshot` | the running Raft |
-//! | a member has lost its state | that member [fetches](fetch), from any other | `GetSnapshot` | startup, before Raft runs |
+//! | a member's state is lost or unusable | that member [fetches](fetch), from any other | `GetSnapshot` | that member, without Raft |
 //!
 //! Both cases use chunks with a checksum. The leader keeps several in flight. A fetching member cannot know the offsets of later chunks, so
 //! it is sent larger ones instead. Both adapt to the link, so that a chunk is answered within [`CHUNK_LATENCY`].

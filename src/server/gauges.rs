@@ -81,6 +81,7 @@ pub(super) fn write_gauges(member: &Arc<Member>) -> Arc<dyn Fn() -> WriteGauges 
             nospace,
             corrupt,
             disk_full: member.is_disk_full(),
+            damaged: member.fitness.is_damaged(),
             debts,
             write_rate,
             write_delay,

@@ -175,6 +175,9 @@ impl Status {
             let action = match cause {
                 Cause::DiskFull => "Free up space on its disk; it recovers automatically.",
                 Cause::LogStalled | Cause::StateStalled => "Check its disk, and the other programs that use it.",
+                Cause::Damaged | Cause::Rebuilding => {
+                    "It repairs itself if another server has intact data. Read its log and docs/recovery.md."
+                }
                 Cause::LostEntries => "It catches up automatically. Do not restore a single member from a copy of its files.",
                 _ => "Read its log, and check its disk, CPU and network.",
             };

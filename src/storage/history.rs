@@ -70,6 +70,7 @@ use self::large::LargeRecords;
 use self::map::BlockMap;
 pub use self::read::{LazyRecord, Reader};
 use self::tail::Tail;
+use super::damage::Damage;
 use super::{Backend, Record, Revision, WriteBatch};
 use crate::error::{Error, Result};
 use crate::util::sync::{lock, read};
@@ -234,6 +235,7 @@ pub struct History {
     live_bytes: AtomicU64,
     written_bytes: AtomicU64,
     appended_bytes: AtomicU64,
+    damage: Damage,
 }
 
 /// The state of `write_out`, `sync` and `collect`.
@@ -330,6 +332,7 @@ impl History {
             live_bytes: AtomicU64::new(totals.live_bytes),
             written_bytes: AtomicU64::new(0),
             appended_bytes: AtomicU64::new(0),
+            damage: Damage::default(),
         };
         Ok((history, saved))
     }
@@ -410,14 +413,22 @@ impl History {
         (lock(&self.writer).sparse.len() * block::BLOCK_BYTES / 2) as u64
     }
 
-    /// The error for damaged content.
-    pub(crate) fn damaged(&self, what: String) -> Error {
-        open::corrupt(&*self.backend, what)
+    /// The damage that any reader or writer has found.
+    pub(crate) fn damage(&self) -> &Damage {
+        &self.damage
     }
 
-    /// The error for a record that is in the index but not in the history.
+    /// Records damaged content, and returns its error.
+    pub(crate) fn damaged(&self, what: String) -> Error {
+        let error = open::corrupt(&*self.backend, what);
+        self.damage.report(&error);
+        error
+    }
+
+    /// The error for a record that is in the index but not in the history. It is not recorded as damage, because a read whose pin was
+    /// revoked gets it too.
     pub(crate) fn missing(&self, revision: Revision) -> Error {
-        self.damaged(format!("the record of revision {}.{} is missing or unreadable", revision.main, revision.sub))
+        open::corrupt(&*self.backend, format!("the record of revision {}.{} is missing or unreadable", revision.main, revision.sub))
     }
 
     /// Whether the background writer is falling behind: the tail holds more than [`TAIL_BYTES_HIGH`]. Dead-record marks do not count:

@@ -36,10 +36,11 @@
 //! effect, as 0.34.7 never reads it. `sled/tests/measure.rs` prints the speed and size of this backend.
 //!
 //! # Caveats
-//! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted. A missing `CURRENT` while a
-//!   generation exists is corruption.
+//! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted, or that the store was
+//!   [discarded](Backend::discard). A missing `CURRENT` while a generation exists is corruption.
 //! - A state of version 1 is opened as it is. New large values go to value files, and the first rewrite moves the others there.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -53,7 +54,8 @@ use self::retained::RetainedCopy;
 use self::retired::Retired;
 use self::rewrite::Rewrite;
 use self::values::{LARGE_VALUE_BYTES, POINTER_BYTES, Pointer, ValueFiles};
-use super::files::{free_bytes, make_dir, remove_tree};
+use super::damage::damaged;
+use super::files::{check_in_place, free_bytes, make_dir, remove_tree};
 use super::{Backend, ScanVisitor, Space, WriteBatch};
 use crate::error::{Error, Result};
 use crate::util::sync::{lock, read, write};
@@ -114,6 +116,8 @@ pub struct Sled {
 
 /// The state that the stores of one directory share.
 struct SharedDirectory {
+    /// The directory itself, to notice that it was deleted or unmounted.
+    handle: File,
     next_generation: AtomicU64,
     /// The id of the store whose generation `CURRENT` names. It is `None` after a write of `CURRENT` has failed with an unknown outcome,
     /// and from then on nothing is written or removed. The lock is held while `CURRENT` is written.
@@ -163,6 +167,7 @@ impl Sled {
     /// As [`open`](Self::open).
     pub fn open_with(dir: &Path, fsync: bool) -> Result<Sled> {
         make_dir(dir)?;
+        let handle = File::open(dir).map_err(|err| Error::io("open", dir, err))?;
         let current = match read_current(dir)? {
             Some(current) => current,
             None => {
@@ -187,6 +192,7 @@ impl Sled {
             Generation::open_current(dir, current.generation, fsync)?
         };
         let shared = Arc::new(SharedDirectory {
+            handle,
             next_generation: AtomicU64::new(live.number + 1),
             current: Mutex::new(Some(live.number)),
             reserve: Reserve::open(dir),
@@ -236,6 +242,25 @@ impl Sled {
     /// The content of `CURRENT` that names a generation of this store.
     fn current(&self, generation: u64) -> Current {
         Current { generation, values: Some(self.values_number) }
+    }
+
+    /// Makes `CURRENT` name the store `id`, unless it does already.
+    fn set_current(&self, id: u64, content: Current) -> Result<()> {
+        let mut current = lock(&self.shared.current);
+        if *current == Some(id) {
+            return Ok(());
+        }
+
+        // The file may be the damaged part of the old store.
+        let before = read_current(&self.dir).ok();
+        if let Err(error) = write_current(&self.dir, content) {
+            if !read_current(&self.dir).is_ok_and(|now| Some(now) == before) {
+                *current = None;
+            }
+            return Err(error);
+        }
+        *current = Some(id);
+        Ok(())
     }
 
     /// Finds the live values of the value files, and estimates the size of the database without waste.
@@ -357,8 +382,12 @@ impl Backend for Sled {
     }
 
     fn check_files(&self) -> Result<()> {
-        self.read().live.as_ref().map_or(Ok(()), Generation::check_file)?;
-        self.values.check_files()
+        check_in_place(&self.shared.handle, &self.dir)?;
+        let checked = self.read().live.as_ref().map_or(Ok(()), Generation::check_file);
+        checked.and_then(|()| self.values.check_files()).map_err(|err| match err {
+            Error::Failed(what) => damaged(&self.dir, what),
+            err => err,
+        })
     }
 
     fn reopen(&self) -> Result<()> {
@@ -402,6 +431,7 @@ impl Backend for Sled {
     }
 
     fn create_replacement(&self) -> Result<Arc<dyn Backend>> {
+        check_in_place(&self.shared.handle, &self.dir)?;
         let live = Generation::create(&self.dir, self.shared.new_generation(), self.fsync)?;
         let values_number = live.number;
         Ok(Arc::new(Sled::new(&self.dir, self.fsync, live, values_number, None, self.shared.clone())))
@@ -415,18 +445,17 @@ impl Backend for Sled {
             self.rewritten_bytes.store(live.disk_bytes(), Ordering::Relaxed);
             live.number
         };
-        let mut current = lock(&self.shared.current);
-        if *current == Some(self.id) {
-            return Ok(());
+        self.set_current(self.id, self.current(number))
+    }
+
+    fn discard(&self) -> Result<()> {
+        {
+            let _changing = lock(&self.changing);
+            // Writing `CURRENT` needs space too.
+            self.shared.reserve.release(self.shared.reserve.bytes() as usize, true);
+            self.set_current(0, Current { generation: 0, values: None })?;
         }
-        let before = read_current(&self.dir)?;
-        if let Err(error) = write_current(&self.dir, self.current(number)) {
-            if !read_current(&self.dir).is_ok_and(|now| now == before) {
-                *current = None;
-            }
-            return Err(error);
-        }
-        *current = Some(self.id);
+        self.close();
         Ok(())
     }
 

@@ -52,9 +52,10 @@ impl Fitness {
         let timeout = self.ctx.options.election_timeout;
         let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
         let is_blocked = !can_commit || has_stalled || own.problem() == Problem::DiskFull;
+        let is_unimpaired = has_good_links && own.problem() != Problem::Damaged;
         let may_guess = has_quorum
             && tenure >= GUESS_TIMEOUTS * timeout
-            && (is_blocked || (is_dispensable && self.may_guess_for_links(now.current_term, tenure, has_good_links)));
+            && (is_blocked || (is_dispensable && self.may_guess_while_serving(now.current_term, tenure, is_unimpaired)));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, membership, may_guess));
             Follower { id: voter, matched: self.known_log(&now, voter), condition }
@@ -83,16 +84,16 @@ impl Fitness {
         }
     }
 
-    /// Whether a leader that can still serve requests may hand over because its links are poor, guessing that a follower's are better.
-    fn may_guess_for_links(&self, term: u64, tenure: Duration, has_good_links: bool) -> bool {
+    /// Whether a leader that can still serve requests may hand over because of poor links or damage, guessing that a follower has neither.
+    fn may_guess_while_serving(&self, term: u64, tenure: Duration, is_unimpaired: bool) -> bool {
         let mut guesses = lock(&self.link_guesses);
         let (last_term, count) = *guesses;
-        if has_good_links {
+        if is_unimpaired {
             *guesses = (0, 0);
         } else if last_term != term && tenure >= (GUESS_TIMEOUTS << count.min(GUESS_DOUBLINGS_MAX)) * self.ctx.options.election_timeout {
             *guesses = (term, count.saturating_add(1));
         }
-        !has_good_links && guesses.0 == term
+        !is_unimpaired && guesses.0 == term
     }
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! # Invariants
-//! - A member that misses no commit keeps its clients, whatever its other problems.
+//! - A member that misses no commit keeps its clients, unless it is replacing its state.
 //! - Requests are not held against a leader that this member does not hear, because elections handle that case.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -141,7 +141,8 @@ impl Service {
 
         let is_behind = state.lag.lag() >= ctx.request_timeout();
         drop(state);
-        ctx.set_shedding(is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding));
+        let sheds = is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding);
+        ctx.set_shedding(sheds || ctx.machine.is_paused());
         applied < known || activities.iter().any(|activity| activity.is_waiting)
     }
 }

@@ -106,8 +106,10 @@ impl LeaderView {
             Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
             Problem::ApplyBacklog => self.can_replace(follower),
+            // This member still stores entries, so it counts towards the successor's quorum.
+            Problem::Damaged => can_lead(&follower.condition, None, &self.voter_sets),
             // This member must not lead, so any follower that may lead is an improvement.
-            Problem::Corrupt | Problem::Stopping | Problem::LostEntries => true,
+            Problem::Corrupt | Problem::Stopping | Problem::LostEntries | Problem::Rebuilding => true,
         });
         if successor.is_some() {
             return Some(Verdict { reason: Reason::Unfit(problem), successor });

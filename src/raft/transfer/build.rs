@@ -303,6 +303,38 @@ pub(in crate::raft) mod tests {
         assert_eq!(again.installed(), Some(last));
     }
 
+    /// The fetched state may be older than the paused one, behind Raft, level with it, or ahead of it.
+    #[tokio::test]
+    async fn each_entry_is_applied_once_wherever_a_fetched_state_ends() {
+        let entry = |index| RaftEntry { log_id: log_id(2, index), payload: commands([put("key".into(), 0)]) };
+        let commit = async |machine: &Arc<StateMachine>, indexes: std::ops::RangeInclusive<u64>| {
+            let entries = futures_util::stream::iter(indexes.map(|index| Ok((entry(index), None))));
+            Applier { machine: machine.clone() }.apply(entries).await.unwrap();
+        };
+        for fetched in [1, 3, 4, 6] {
+            let [from, to] = [tempdir(), tempdir()];
+            let sender = open(from.path());
+            let receiver = open(to.path());
+            commit(&sender, 1..=fetched).await;
+            commit(&receiver, 1..=2).await;
+            receiver.pause();
+            commit(&receiver, 3..=4).await;
+            assert_eq!(receiver.applied_log_id(), Some(log_id(2, 2)));
+
+            let file = from.path().join("snapshot");
+            let prepared = built(&receiver, &file, written(&sender, &file)).unwrap();
+            assert_eq!(receiver.install(prepared, false).await.unwrap(), fetched >= 2);
+            assert!(receiver.purgeable().log_id <= Some(log_id(2, fetched.min(4))));
+            assert_eq!(receiver.resume(), fetched >= 4);
+            (3..=4).for_each(|index| receiver.apply_passed(&entry(index)).unwrap());
+            assert!(receiver.resume());
+
+            commit(&receiver, 5..=7).await;
+            commit(&sender, fetched + 1..=7).await;
+            assert_eq!(seen(&receiver), seen(&sender));
+        }
+    }
+
     /// Wherever a stream is truncated or modified, the error names the file and the state is unchanged.
     #[test]
     fn damaged_snapshot_is_rejected_without_changes() {

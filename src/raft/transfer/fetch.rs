@@ -1,8 +1,10 @@
-//! Fetches a snapshot from another member when this member has lost its state, before Raft starts.
+//! Fetches a snapshot from another member when this member needs a new state.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::time::sleep;
 use tonic::Code;
 
@@ -20,17 +22,14 @@ const ATTEMPTS: u32 = 5;
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Why a snapshot was not fetched.
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
     /// This member cannot store the snapshot, so trying another source would not help.
-    Local(Error),
+    #[error(transparent)]
+    Local(#[from] Error),
     /// The other member is down or has no suitable snapshot. The text says why.
+    #[error("{0}")]
     Remote(String),
-}
-
-impl From<Error> for FetchError {
-    fn from(err: Error) -> Self {
-        FetchError::Local(err)
-    }
 }
 
 impl MemberClient {
@@ -43,9 +42,27 @@ impl MemberClient {
         member_dir: &Path,
         least: u64,
         given_up: &(dyn Fn() -> bool + Sync),
-    ) -> Result<(SnapshotFile, LogId), FetchError> {
+    ) -> Result<(Arc<SnapshotFile>, LogId), FetchError> {
+        let file = Arc::new(SnapshotFile::create(member_dir, environment::random())?);
+        let last = self.fetch_chunks(Some(&file), least, given_up).await?;
+        Ok((file, last))
+    }
+
+    /// Fetches a snapshot without storing it, which proves that the member can read all of its state.
+    ///
+    /// # Errors
+    /// See [`FetchError`].
+    pub async fn verify_snapshot(&self, least: u64) -> Result<(), FetchError> {
+        self.fetch_chunks(None, least, &|| false).await.map(drop)
+    }
+
+    async fn fetch_chunks(
+        &self,
+        file: Option<&Arc<SnapshotFile>>,
+        least: u64,
+        given_up: &(dyn Fn() -> bool + Sync),
+    ) -> Result<LogId, FetchError> {
         let id = environment::random();
-        let file = SnapshotFile::create(member_dir, id)?;
         let mut offset = 0;
         let mut failures = 0;
         loop {
@@ -66,11 +83,15 @@ impl MemberClient {
                     if offset == 0 {
                         tracing::info!(from = %format_args!("{:x}", self.id()), entry = last.index, "fetching the state of another member");
                     }
-                    file.write(offset, &chunk.bytes)?;
+                    if let Some(file) = file.cloned() {
+                        let bytes = chunk.bytes.clone();
+                        let written = environment::spawn_blocking(&Handle::current(), move || file.write(offset, &bytes));
+                        written.await.map_err(Error::failed)??;
+                    }
                     self.network.transport.counters().snapshot_received_bytes.add(chunk.bytes.len() as u64);
                     (offset, failures) = (offset + chunk.bytes.len() as u64, 0);
                     if chunk.end {
-                        return Ok((file, last));
+                        return Ok(last);
                     }
                     continue;
                 }

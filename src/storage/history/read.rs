@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::block::{self, Block, BlockEntry, LargeRecord, StoredRecord};
 use super::map::{BlockMeta, BlockSlot};
 use super::{History, successor};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision};
 use crate::util::sync::{lock, read, write};
@@ -262,7 +262,7 @@ impl History {
         let to = Key::Block(successor(*last)).encode();
         let mut found = Vec::with_capacity(wanted.len());
         let mut wanted = wanted.into_iter().map(|(first, meta)| (Key::Block(first).encode(), first, meta)).peekable();
-        self.backend.scan(&from, &to, &mut |key, value| {
+        let scanned = self.backend.scan(&from, &to, &mut |key, value| {
             while wanted.next_if(|(wanted, ..)| wanted[..] < *key).is_some() {}
             if let Some((_, first, meta)) = wanted.next_if(|(wanted, ..)| wanted[..] == *key)
                 && let Ok((block, crc)) = Block::read(first, Bytes::copy_from_slice(value))
@@ -271,7 +271,12 @@ impl History {
                 found.push(ReadAheadBlock { first, id: meta.id, block });
             }
             Ok(true)
-        })?;
+        });
+        match scanned {
+            // The caller may not need the damaged block.
+            Err(error @ Error::Corrupt { .. }) => self.damage.report(&error),
+            scanned => scanned?,
+        }
         Ok(found)
     }
 
@@ -308,7 +313,7 @@ impl History {
 
     /// Looks up a key on the backend and then in the unsynced batches, and returns the first value that passes `check`.
     fn stored<T>(&self, key: &[u8], mut check: impl FnMut(Bytes) -> Option<T>) -> Result<Option<T>> {
-        let on_backend = self.backend.get(key);
+        let on_backend = self.backend.get(key).inspect_err(|error| self.damage.report(error));
         if let Ok(Some(value)) = &on_backend
             && let Some(found) = check(value.clone())
         {

@@ -10,6 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
+use crate::storage::damage::retry_read;
 use crate::storage::files::{list_with_prefix, read_existing, write_whole};
 
 pub(super) const CURRENT: &str = "CURRENT";
@@ -51,7 +52,7 @@ fn encode(current: Current) -> String {
 /// Reads `CURRENT`. Returns `None` if there is no such file.
 pub(super) fn read_current(dir: &Path) -> Result<Option<Current>> {
     let path = dir.join(CURRENT);
-    let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
+    let Some(bytes) = retry_read(|| read_existing(&path).map_err(|err| Error::io("read", &path, err)))? else { return Ok(None) };
     let corrupt = |what: &str| Error::Corrupt { path: path.clone(), offset: None, what: what.to_owned() };
     let text = std::str::from_utf8(&bytes).map_err(|_| corrupt("invalid UTF-8"))?;
     let (head, crc) = text.trim_end().rsplit_once(" crc32c=").ok_or_else(|| corrupt("the checksum is missing"))?;

@@ -60,7 +60,8 @@ use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
 use super::retired::Retired;
 use crate::error::{Error, Result};
-use crate::storage::files::{check_in_place, disable_copy_on_write, free_bytes, make_dir, remove_tree, sync_dir};
+use crate::storage::damage::{damaged, retry_read};
+use crate::storage::files::{check_in_place, disable_copy_on_write, free_bytes, list_with_prefix, make_dir, remove_tree, sync_dir};
 use crate::util::throttle::yield_if_throttled;
 
 /// Size of sled's log segments. A page larger than a quarter of a segment goes to a blob file; see the module docs.
@@ -173,6 +174,10 @@ impl Generation {
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
         let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;
+        // sled's own errors do not tell a failed read from a failed write.
+        for file in small_files(&path) {
+            retry_read(|| fs::read(&file).map_err(|err| Error::io("read", &file, err)))?;
+        }
         let copy = RetainedCopy::make_if_suspect(&path, SEGMENT_BYTES)?;
         match Generation::open(dir, number, fsync) {
             Ok(generation) => Ok((generation, copy)),
@@ -285,7 +290,7 @@ impl Generation {
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let handle = self.handle()?;
-        let value = guarded(&self.path, "read", || handle.tree.get(key))?.filter(|value| !value.is_empty());
+        let value = retry_read(|| guarded(&self.path, "read", || handle.tree.get(key)))?.filter(|value| !value.is_empty());
         self.trim(key, value.as_ref().map_or(256, |value| value.len()) * PAGE_VALUES);
         // Copy the value, because sled's own buffer would hold the page's memory for as long as the caller's cache holds the value.
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
@@ -294,6 +299,10 @@ impl Generation {
     /// Returns the first entries of `[start, end)`, limited by `max_entries` and `max_bytes`; the last entry may exceed the limit.
     /// Placeholders count as [`PLACEHOLDER_COST`] bytes, because many deletions can leave long stretches that hold only placeholders.
     pub(super) fn chunk(&self, start: &[u8], end: &[u8], max_entries: usize, max_bytes: usize) -> Result<Chunk> {
+        retry_read(|| self.read_chunk(start, end, max_entries, max_bytes))
+    }
+
+    fn read_chunk(&self, start: &[u8], end: &[u8], max_entries: usize, max_bytes: usize) -> Result<Chunk> {
         let mut chunk = Chunk::default();
         if !end.is_empty() && start >= end {
             return Ok(chunk);
@@ -331,6 +340,7 @@ impl Generation {
             if guarded(&self.path, "apply to", || handle.db.context.global_error()).is_ok() {
                 let _ = fs::write(self.path.join(DAMAGED), error.to_string());
                 let _ = sync_file(&self.path.join(DAMAGED)).and_then(|()| sync_dir(&self.path));
+                return Err(self.fail(damaged(&self.path, format!("a batch was partially applied: {error}"))));
             }
             return Err(self.fail(error));
         }
@@ -461,6 +471,12 @@ impl Drop for Generation {
             });
         }
     }
+}
+
+/// The files of a generation that sled reads only when it is opened: its settings, and the summaries of its pages.
+pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
+    let files = list_with_prefix(path, "").unwrap_or_default().into_iter();
+    files.filter(|(name, _)| name == "conf" || (name.starts_with("snap.") && !name.ends_with(".generating"))).map(|(_, file)| file)
 }
 
 /// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would treat as corrupt. The previous summary, or the

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 
 use super::log_check::{LogFindings, check_log};
 use crate::error::{Error, Result};
+use crate::storage::damage::retry_read;
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
 /// A log up to this size is copied before opening even if it merely has an ambiguous end (its last message may be incomplete), which is the
@@ -38,7 +39,7 @@ impl RetainedCopy {
         let db = path.join("db");
         // A missing file is reported later, when the database is opened.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
-        let LogFindings { suspect, ambiguous_end, .. } = check_log(&db, segment)?;
+        let LogFindings { suspect, ambiguous_end, .. } = retry_read(|| check_log(&db, segment))?;
         if let Some((offset, what)) = suspect {
             // A power cut in the middle of a write leaves the same traces, but is not corruption.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");

@@ -30,6 +30,7 @@ pub(super) use self::ledger::{Step, StepLimits};
 pub(super) use self::pointer::{POINTER_BYTES, Pointer};
 use crate::error::{Error, Result};
 use crate::storage::VALUE_BYTES_MAX;
+use crate::storage::damage::retry_read;
 use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::yield_if_throttled;
@@ -76,7 +77,7 @@ impl ValueFiles {
         }
         for number in numbers {
             let path = self.path(number);
-            let file = File::options().read(true).write(true).open(&path).map_err(|err| Error::io("open", &path, err))?;
+            let file = retry_read(|| File::options().read(true).write(true).open(&path).map_err(|err| Error::io("open", &path, err)))?;
             let meta = file.metadata().map_err(|err| Error::io("read the size of", &path, err))?;
             self.add_file(number, file, meta.len());
         }
@@ -119,6 +120,10 @@ impl ValueFiles {
     /// # Errors
     /// `Corrupt`, `Io`.
     pub fn read(&self, pointer: Pointer) -> Result<Bytes> {
+        retry_read(|| self.read_once(pointer))
+    }
+
+    fn read_once(&self, pointer: Pointer) -> Result<Bytes> {
         if pointer.len as usize > VALUE_BYTES_MAX {
             return Err(self.damaged(pointer, "the value's length is invalid"));
         }

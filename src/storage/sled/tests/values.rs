@@ -169,3 +169,20 @@ fn deleted_or_replaced_files_are_noticed() {
         backend.check_files().unwrap_err();
     }
 }
+
+#[test]
+fn discarded_store_is_empty_until_a_replacement_is_activated() {
+    let dir = tempdir();
+    let backend = Sled::open(dir.path()).unwrap();
+    backend.apply(&puts(0..3, 1, 2000)).unwrap();
+    backend.discard().unwrap();
+    assert_eq!(names(dir.path()), ["CURRENT"]);
+
+    let batch = puts(5..7, 2, 2000);
+    let replacement = backend.create_replacement().unwrap();
+    replacement.apply(&batch).unwrap();
+    assert!(dump(&Sled::open(crashed(dir.path()).path()).unwrap()).unwrap().is_empty());
+    replacement.activate().unwrap();
+    drop(backend);
+    assert_eq!(dump(&Sled::open(crashed(dir.path()).path()).unwrap()).unwrap(), replay([&batch]));
+}

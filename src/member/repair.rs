@@ -1,0 +1,275 @@
+//! Replaces the state of a running member with that of a peer: if it is damaged, or if it fills the disk with data that the others have
+//! freed.
+//!
+//! ```text
+//! damaged                 hand over leadership -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
+//! full, nothing to free   read a peer's whole state as a trial -> remove the old state -> fetch, build, verify -> replay the log
+//! ```
+//!
+//! The log and the vote are never touched, so the member counts towards the quorum throughout. `raft/machine/gate.rs` describes the
+//! switch.
+//!
+//! # Invariants
+//! - A damaged state stays until its replacement is verified. Without a sound peer or without room, the member keeps serving all that it
+//!   can read, so damage on all members costs no more than the damaged data.
+//! - A state is removed first only if the other voters are a fit quorum, one of them has just read out its whole state, and that will fit.
+//! - A leader does not replace its state, because it would lose the clocks of the leases.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::time::{Instant, sleep};
+
+use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
+use super::fitness::Fitness;
+use super::snapshot_receiver::SnapshotReceiver;
+use crate::background::BackgroundWriter;
+use crate::error::{Error, Result};
+use crate::proto::stream::{Condition, Problem};
+use crate::raft::log::decode;
+use crate::raft::network::MemberClient;
+use crate::raft::transfer::fetch::FetchError;
+use crate::util::backoff::Backoff;
+
+/// How often the state is examined.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The delays after failed attempts. Each attempt may interrupt this member's clients.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+
+/// A full member waits this long for a compaction that the others have done, before it gives up its state.
+const STUCK_TIME: Duration = Duration::from_secs(4);
+
+/// The space that a new state needs besides its data and its snapshot: for its reserves, and for a segment of the log.
+const OVERHEAD_BYTES: u64 = 24 << 20;
+
+/// A state is not removed for a smaller gain than this.
+const GAIN_BYTES_MIN: u64 = 8 << 20;
+
+/// The bytes of log entries that are replayed before other tasks may run.
+const REPLAY_BYTES: usize = 1 << 20;
+
+pub(super) struct StateRepair {
+    pub ctx: Arc<MemberContext>,
+    pub fitness: Arc<Fitness>,
+    pub background: Arc<BackgroundWriter>,
+    pub receiver: Arc<SnapshotReceiver>,
+}
+
+/// A member that may supply a state.
+struct Source {
+    client: MemberClient,
+    condition: Condition,
+}
+
+/// The free space that is needed to fetch and build a state of `state_bytes`.
+fn required_bytes(state_bytes: u64) -> u64 {
+    state_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES)
+}
+
+fn is_fit(condition: &Condition) -> bool {
+    condition.problem() == Problem::None && !condition.is_lagging
+}
+
+impl StateRepair {
+    /// Whether another member is expected to have an intact and current state.
+    pub fn has_source(&self) -> bool {
+        !self.sources().is_empty()
+    }
+
+    /// Replaces the state whenever that is needed. Snapshots are stored in `member_dir`.
+    pub async fn run(self: Arc<Self>, member_dir: PathBuf) {
+        let machine = &self.ctx.machine;
+        let mut backoff = RETRY_BACKOFF;
+        let mut retry_at = Instant::now();
+        let mut stuck_since = None;
+        let mut failures = 0;
+        loop {
+            if let Err(err) = self.replay().await {
+                return self.ctx.fail(err);
+            }
+            if !machine.is_paused() {
+                self.ctx.leadership.peers().await;
+            }
+            self.ctx.next_tick(POLL_INTERVAL).await;
+
+            // Take the members in turn, because one may fail for a reason that it does not report.
+            let source = || {
+                let mut sources = self.sources();
+                Some(sources.swap_remove(usize::checked_rem(failures, sources.len())?))
+            };
+            let stuck_source = if self.background.is_stuck() { source() } else { None };
+            let smaller = match stuck_source {
+                Some(source) if self.may_discard_for(&source).await => Some(source),
+                _ => None,
+            };
+            stuck_since = smaller.as_ref().map(|_| stuck_since.unwrap_or_else(Instant::now));
+            if Instant::now() < retry_at || self.ctx.leadership.is_leader() {
+                continue;
+            }
+
+            let is_unusable = machine.is_halted() || self.ctx.store().history().damage().first().is_some();
+            let outcome = match smaller {
+                Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
+                // A snapshot from the leader repairs the state as well.
+                None if is_unusable && !self.receiver.is_offered() => match source() {
+                    Some(source) => self.replace(&source, &member_dir).await,
+                    None => Err(FetchError::Remote("no other member is known to have an intact state".into())),
+                },
+                _ => continue,
+            };
+            match outcome {
+                Ok(()) => backoff.reset(),
+                Err(error) => {
+                    let retry_in = backoff.next_delay();
+                    tracing::warn!(%error, ?retry_in, "failed to replace the state with that of another member");
+                    retry_at = Instant::now() + retry_in;
+                    failures += 1;
+                }
+            }
+        }
+    }
+
+    /// The members that are expected to have an intact and current state. The leader comes last, because it is the busiest.
+    fn sources(&self) -> Vec<Source> {
+        let machine = &self.ctx.machine;
+        if machine.is_all_corrupt() {
+            return Vec::new();
+        }
+
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let others = stored.membership().nodes().filter(|(id, _)| **id != self.ctx.id() && !machine.is_corrupt(**id));
+        let sources = others.filter_map(|(&id, member)| {
+            let condition = self.fitness.condition_of(id)?;
+            let is_sound = match condition.problem() {
+                Problem::None | Problem::DiskFull => !condition.is_lagging,
+                // Its cache may still hold the damaged data, and a halted member has no clients for a futile attempt to disturb.
+                Problem::Damaged => machine.is_halted(),
+                _ => false,
+            };
+            is_sound.then(|| Source { client: self.ctx.network.client(id, member), condition })
+        });
+        let mut sources: Vec<_> = sources.collect();
+        sources.sort_by_key(|source| source.client.id() == self.ctx.leadership.leader());
+        sources
+    }
+
+    /// Whether it is safe to remove the state, and the source's state is smaller and would then fit.
+    async fn may_discard_for(&self, source: &Source) -> bool {
+        let state_bytes = source.condition.state_bytes;
+        if state_bytes == 0 || self.ctx.machine.is_halted() || !self.fitness.is_quorum_with(false, is_fit) {
+            return false;
+        }
+
+        let backend = self.ctx.store().history().backend().clone();
+        let helps = self.ctx.blocking(move || {
+            let space = backend.space();
+            let own_bytes = backend.disk_bytes();
+            // A state that was just fetched must never qualify, however full the disk stays.
+            let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
+            is_larger && space.free_bytes.saturating_add(space.reserve_bytes + own_bytes) >= required_bytes(state_bytes)
+        });
+        helps.await.unwrap_or(false)
+    }
+
+    /// Removes the state, if the source proves that it can supply another.
+    async fn discard(&self, source: &Source) -> Result<(), FetchError> {
+        let least = self.ctx.machine.required_index();
+        self.wait_for_commit(source, least).await;
+        source.client.verify_snapshot(least).await?;
+        // The trial may have taken minutes.
+        if !self.may_discard_for(source).await || !self.background.is_stuck() || self.ctx.leadership.is_leader() {
+            return Err(FetchError::Remote("the members' conditions have changed".into()));
+        }
+
+        tracing::warn!("the disk is full of data that the other members have freed: removing the state, to fetch theirs");
+        self.pause();
+        Ok(self.ctx.machine.discard().await?)
+    }
+
+    /// Fetches the source's state, and switches to it.
+    async fn replace(&self, source: &Source, member_dir: &Path) -> Result<(), FetchError> {
+        let machine = &self.ctx.machine;
+        let _fetching = self.receiver.fetching.lock().await;
+        self.check_room(source).await?;
+
+        self.pause();
+        let least = machine.required_index();
+        self.wait_for_commit(source, least).await;
+        let (file, last) = source.client.fetch_snapshot(member_dir, least, &|| false).await?;
+        let prepared = self.receiver.prepare(file.path().to_owned(), last).await;
+        self.ctx.blocking(move || drop(file)).await?;
+        let prepared = prepared?;
+
+        // This member may have won an election that began before the pause.
+        let store = prepared.store().clone();
+        if self.ctx.leadership.is_leader() || !machine.install(prepared, false).await.inspect_err(|err| self.ctx.fail(err.clone()))? {
+            machine.retire(store);
+            return Ok(());
+        }
+        self.background.poll();
+        self.ctx.counters().state_rebuilds.inc();
+        tracing::info!(from = %format_args!("{:x}", source.client.id()), entry = last.index, "the state was replaced with another member's");
+        Ok(())
+    }
+
+    /// Checks that a second state fits, so that a futile attempt does not fill the disk.
+    async fn check_room(&self, source: &Source) -> Result<()> {
+        let store = self.ctx.store();
+        // Earlier releases do not report their size.
+        let required = required_bytes(match source.condition.state_bytes {
+            0 => store.history().live_bytes(),
+            bytes => bytes,
+        });
+        let backend = store.history().backend().clone();
+        let check = move || {
+            // The log may have taken its part of the overhead already.
+            if backend.space().free_bytes >= required - OVERHEAD_BYTES / 2 {
+                return Ok(());
+            }
+            let cause = std::io::Error::new(std::io::ErrorKind::StorageFull, format!("{required} bytes of free space are needed"));
+            Err(Error::io("build a second state beside", backend.path(), cause))
+        };
+        self.ctx.blocking(check).await?
+    }
+
+    /// Stops applying entries, and sends the clients to other members.
+    fn pause(&self) {
+        self.ctx.machine.pause();
+        self.ctx.set_shedding(true);
+        self.fitness.announce();
+    }
+
+    /// Gives the source time to reach an index, because an older snapshot is useless. A member without streams reports no progress.
+    async fn wait_for_commit(&self, source: &Source, index: u64) {
+        let deadline = Instant::now() + 2 * self.ctx.options.election_timeout;
+        while Instant::now() < deadline && self.fitness.condition_of(source.client.id()).is_some_and(|now| now.committed < index) {
+            sleep(self.ctx.options.heartbeat).await;
+        }
+    }
+
+    /// Applies the entries that were committed during a pause, and ends the pause. Returns early if the state needs another repair.
+    async fn replay(&self) -> Result<()> {
+        let machine = &self.ctx.machine;
+        while machine.is_paused() && !machine.is_halted() && !machine.resume() {
+            self.background.poll();
+            let store = self.ctx.store();
+            if store.history().is_far_behind() {
+                if self.background.is_full() || store.history().damage().first().is_some() {
+                    break;
+                }
+                sleep(BACKLOG_POLL_INTERVAL).await;
+                continue;
+            }
+
+            let [next, end] = [machine.applied_log_id(), machine.raft_position().log_id].map(|id| id.map_or(0, |id| id.index + 1));
+            let wal = self.ctx.wal.clone();
+            for entry in self.ctx.blocking(move || wal.entries(next..end, REPLAY_BYTES)).await?? {
+                machine.apply_passed(&decode(&entry)?)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! Separates the state from Raft's position in the log, so that a running member can replace its state with one from any peer.
+//!
+//! openraft installs only snapshots that are ahead of its log, and it stalls if applying does. While the gate is closed, committed entries
+//! therefore *pass* the state without effect, and the member keeps voting and storing entries. They are applied from the log later.
+//!
+//! ```text
+//! entry       20      21 22 23 24      25 26
+//! Raft        apply   pass ...         pass     apply ...
+//! state       20      paused           a peer's, at 23; 24 to 26 are replayed; the gate opens
+//! ```
+//!
+//! # Invariants
+//! - The state never moves backwards, and applies each entry at most once. If it is ahead of Raft, entries pass until Raft reaches it.
+//! - The position that openraft may purge up to is beyond neither the durable state nor Raft's own.
+//! - A halted state is neither read, written nor sent. Only its replacement opens the gate again.
+//! - The gate changes only on the thread that applies entries.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use openraft::EntryPayload;
+
+use super::{Position, PreparedState, StateMachine};
+use crate::error::{Error, Result};
+use crate::raft::{RaftEntry, StoredMembership};
+use crate::util::environment;
+use crate::util::sync::lock;
+
+#[derive(Default)]
+pub(super) struct Gate {
+    is_closed: AtomicBool,
+    is_halted: AtomicBool,
+    /// The index of the last entry that could be applied only in part.
+    failed_index: AtomicU64,
+    /// Raft's position, if it differs from the state's.
+    passed: Mutex<Option<Position>>,
+    /// Held while the state is replaced or discarded.
+    switching: tokio::sync::Mutex<()>,
+}
+
+impl StateMachine {
+    /// Whether committed entries are not being applied.
+    pub fn is_paused(&self) -> bool {
+        self.gate.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Whether the state is unusable, because it holds a part of an entry or was discarded. A halted state is also paused.
+    pub fn is_halted(&self) -> bool {
+        self.gate.is_halted.load(Ordering::SeqCst)
+    }
+
+    /// Whether the state is on a disk, and another voter could supply a new one.
+    pub fn is_replaceable(&self) -> bool {
+        !self.store().history().backend().is_in_memory() && lock(&self.applied).membership.voter_ids().count() > 1
+    }
+
+    /// Stops applying entries, until [`resume`](Self::resume) succeeds.
+    pub fn pause(&self) {
+        self.gate.is_closed.store(true, Ordering::SeqCst);
+    }
+
+    fn halt(&self) {
+        self.pause();
+        self.gate.is_halted.store(true, Ordering::SeqCst);
+    }
+
+    /// Halts the state after it has failed to apply the entry at `index`.
+    ///
+    /// # Errors
+    /// `error`, unless it is damage that a peer's state can repair.
+    pub(in crate::raft) fn halt_at(&self, index: u64, error: Error) -> Result<()> {
+        if !matches!(error, Error::Corrupt { .. }) || !self.is_replaceable() {
+            return Err(error);
+        }
+        self.halt();
+        self.gate.failed_index.store(index, Ordering::SeqCst);
+        self.store().history().damage().report(&error);
+        Ok(())
+    }
+
+    /// The index that a replacement must have reached, so that no client sees the state go back.
+    pub fn required_index(&self) -> u64 {
+        self.applied_log_id().map_or(0, |id| id.index).max(self.gate.failed_index.load(Ordering::SeqCst))
+    }
+
+    /// Whether the next entry from Raft is applied.
+    pub fn follows_raft(&self) -> bool {
+        !self.is_paused() && lock(&self.gate.passed).is_none()
+    }
+
+    /// Records that Raft has handed over an entry that was not applied.
+    pub(in crate::raft) fn pass(&self, entry: &RaftEntry) {
+        self.expose(entry.log_id);
+        let membership = match &entry.payload {
+            EntryPayload::Membership(membership) => StoredMembership::new(Some(entry.log_id), membership.clone()),
+            _ => self.raft_position().membership,
+        };
+        self.set_raft_position(Position { log_id: Some(entry.log_id), membership });
+    }
+
+    /// The position up to which Raft has handed over entries.
+    pub fn raft_position(&self) -> Position {
+        let passed = lock(&self.gate.passed).clone();
+        passed.unwrap_or_else(|| self.applied())
+    }
+
+    pub(in crate::raft) fn set_raft_position(&self, position: Position) {
+        let differs = position.log_id != self.applied_log_id();
+        *lock(&self.gate.passed) = differs.then_some(position);
+    }
+
+    /// The position up to which the log may be purged.
+    pub fn purgeable(&self) -> Position {
+        std::cmp::min_by_key(self.durable(), self.raft_position(), |position| position.log_id)
+    }
+
+    /// Opens the gate, unless the state is halted or lacks entries that have passed. Returns whether the gate is open.
+    pub fn resume(&self) -> bool {
+        let position = self.raft_position();
+        if self.is_halted() || self.applied_log_id() < position.log_id {
+            return false;
+        }
+        self.set_raft_position(position);
+        self.gate.is_closed.store(false, Ordering::SeqCst);
+        true
+    }
+
+    /// Replaces the state, on disk and in memory, unless the new one is too old. Returns whether it did. The caller then
+    /// [resumes](Self::resume). `is_from_raft` means that Raft hands over no entries meanwhile, so that the gate can stay open.
+    ///
+    /// # Errors
+    /// As [`Backend::activate`](crate::storage::Backend::activate). The member must stop.
+    pub async fn install(&self, prepared: PreparedState, is_from_raft: bool) -> Result<bool> {
+        let _switching = self.gate.switching.lock().await;
+        if prepared.meta().last_log_id.map_or(0, |id| id.index) < self.required_index() {
+            return Ok(false);
+        }
+
+        if !is_from_raft {
+            self.pause();
+        }
+        let backend = prepared.store().history().backend().clone();
+        on_blocking_thread(move || backend.activate()).await?;
+
+        let position = self.raft_position();
+        self.replace(prepared);
+        self.set_raft_position(position);
+        self.gate.is_halted.store(false, Ordering::SeqCst);
+        Ok(true)
+    }
+
+    /// Halts the state and removes its files.
+    ///
+    /// # Errors
+    /// As [`Backend::discard`](crate::storage::Backend::discard). The state stays halted.
+    pub async fn discard(&self) -> Result<()> {
+        let _switching = self.gate.switching.lock().await;
+        self.halt();
+        let backend = self.store().history().backend().clone();
+        on_blocking_thread(move || backend.discard()).await
+    }
+}
+
+async fn on_blocking_thread(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+    environment::spawn_blocking(&tokio::runtime::Handle::current(), work).await.map_err(Error::failed)?
+}

@@ -1,0 +1,97 @@
+//! Recognises damage, and records it for the member.
+//!
+//! Damage is always an [`Error::Corrupt`], whether a checksum reveals it, a file is missing, or the system cannot read the data. File
+//! systems with checksums of their own, such as Btrfs, report a flipped bit as an I/O error.
+
+use std::io;
+use std::path::Path;
+use std::sync::Mutex;
+
+use rustix::io::Errno;
+
+use crate::error::{Error, Result};
+use crate::util::sync::lock;
+
+/// An I/O error counts as damage if a read fails with it this many times in a row.
+const READ_ATTEMPTS: usize = 3;
+
+/// Whether the system reports that stored data is unreadable, as opposed to a lack of resources or permissions.
+pub(crate) fn is_unreadable(error: &io::Error) -> bool {
+    match Errno::from_io_error(error) {
+        Some(Errno::IO | Errno::BADMSG | Errno::ILSEQ) => true,
+        #[cfg(target_os = "linux")]
+        Some(Errno::NODATA | Errno::UCLEAN) => true,
+        _ => false,
+    }
+}
+
+/// Runs a read, and repeats it after an I/O error that may be damage.
+///
+/// # Errors
+/// `Corrupt` if that error lasts; otherwise those of `read`.
+pub(crate) fn retry_read<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
+    let mut attempts = 1;
+    loop {
+        match read() {
+            Err(Error::Io { path, source, .. }) if is_unreadable(&source) => {
+                if attempts == READ_ATTEMPTS {
+                    return Err(damaged(&path, format!("it cannot be read: {source}")));
+                }
+                attempts += 1;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+/// The error for a file that is damaged at an unknown offset.
+pub(super) fn damaged(path: &Path, what: impl Into<String>) -> Error {
+    Error::Corrupt { path: path.to_owned(), offset: None, what: what.into() }
+}
+
+/// The damage that is known in one state.
+#[derive(Default)]
+pub(crate) struct Damage {
+    /// The first finding, and the number of all findings so far.
+    found: Mutex<(Option<Error>, u64)>,
+}
+
+impl Damage {
+    /// Records an error if it is damage. The first finding is logged.
+    pub fn report(&self, error: &Error) {
+        if !matches!(error, Error::Corrupt { .. }) {
+            return;
+        }
+        let (first, count) = &mut *lock(&self.found);
+        *count += 1;
+        if first.is_none() {
+            tracing::error!(%error, "the state is damaged");
+            *first = Some(error.clone());
+        }
+    }
+
+    /// The first finding.
+    pub fn first(&self) -> Option<Error> {
+        lock(&self.found).0.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_failing(mut times: usize, errno: Errno) -> Result<()> {
+        retry_read(|| {
+            let Some(left) = times.checked_sub(1) else { return Ok(()) };
+            times = left;
+            Err(Error::io("read", "file", errno.into()))
+        })
+    }
+
+    #[test]
+    fn only_a_lasting_error_of_the_disk_is_damage() {
+        assert!(read_failing(READ_ATTEMPTS - 1, Errno::IO).is_ok());
+        assert!(matches!(read_failing(READ_ATTEMPTS, Errno::IO), Err(Error::Corrupt { .. })));
+        assert!(matches!(read_failing(READ_ATTEMPTS, Errno::MFILE), Err(Error::Io { .. })));
+    }
+}
