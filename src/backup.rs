@@ -113,6 +113,10 @@ use store::BackupStore;
 /// Bytes written to the store per batch. Reading from the member pauses until the batch is written.
 const WRITE_BYTES: usize = 1 << 20;
 
+/// How often a backup starts over after a remote member has broken it off. A member that has stopped, or has found damage, refuses the next
+/// request, so the client turns to its next endpoint.
+const RESTARTS_MAX: usize = 3;
+
 /// The backups in a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -464,7 +468,14 @@ impl BackupMaker {
         self.is_running.store(true, Ordering::Relaxed);
         // Reset the flag even if this future is dropped.
         let _reset = ResetOnDrop(&self.is_running);
-        let made = self.make(begun).await;
+        let mut made = self.make(begun).await;
+        for _ in 0..RESTARTS_MAX {
+            let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
+            tracing::warn!(%error, "restarting the backup");
+            made = self.make(begun).await;
+        }
+        let made = made.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
+
         let counters = self.counters.as_ref().map(|counters| &counters.backups);
         match &made {
             Ok(made) => {
@@ -491,7 +502,7 @@ impl BackupMaker {
         made
     }
 
-    async fn make(&self, begun: SystemTime) -> Result<BackupInfo> {
+    async fn make(&self, begun: SystemTime) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
         let mut writer = self.blocking(move || store.create(begun)).await?;
         let min_revision = format::committed_revision(&self.client).await?;
@@ -501,7 +512,7 @@ impl BackupMaker {
             let mut chunks = Vec::new();
             let mut bytes = 0;
             while more && bytes < WRITE_BYTES {
-                match source.next().await? {
+                match source.next().await.map_err(Failure::Interrupted)? {
                     Some(chunk) => {
                         bytes += chunk.len();
                         chunks.push(chunk);
@@ -515,7 +526,7 @@ impl BackupMaker {
         }
         drop(source);
         let stop = self.stop.clone();
-        self.blocking(move || writer.finish(min_revision, &stop)).await
+        Ok(self.blocking(move || writer.finish(min_revision, &stop)).await?)
     }
 
     /// Runs work that blocks on the disk. It continues if the future is dropped.
@@ -548,6 +559,19 @@ impl BackupMaker {
         if let Err(error) = removed.await {
             tracing::warn!(%error, "cannot remove old backups");
         }
+    }
+}
+
+/// Why a backup was not made.
+enum Failure {
+    /// The member failed while it was sending its data.
+    Interrupted(Error),
+    Other(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Other(error)
     }
 }
 

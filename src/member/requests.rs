@@ -293,6 +293,12 @@ impl Member {
     pub async fn start_backup(&self, newest: bool) -> Result<SnapshotStart> {
         self.ctx.check_not_quarantined()?;
         self.ctx.check_running()?;
+        // Send the client to another member. Without one, the cache may still hold the damaged data.
+        if let Some(damage) = self.store().history().damage().first()
+            && self.repair.has_source()
+        {
+            return Err(damage);
+        }
         if newest && !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         }
