@@ -1,14 +1,15 @@
-//! Replaces a damaged state: sets it aside, and fetches a snapshot from another member.
+//! Replaces a state that is found damaged at startup: fetches a snapshot from another member, and sets the old state aside.
 //!
 //! The state is the result of applying the log. If it is lost or damaged, a single member can only refuse to start, because its log does
 //! not go back far enough. A member with peers can get a state from a peer:
 //!
 //! ```text
-//! start: state damaged, log and vote intact    state -> state.damaged-1, an empty state in its place
-//! log starts at entry 1                        Raft starts and reapplies the committed entries
-//! log starts at entry 901                      a snapshot at entry 900 or later is fetched from any member, and replaces the
-//!                                              empty state; Raft then starts and continues after it
+//! log starts at entry 1      state -> state.damaged-1; Raft starts on an empty state, and reapplies the committed entries
+//! log starts at entry 901    a snapshot at entry 900 or later is fetched from any member; state -> state.damaged-1; the snapshot
+//!                            becomes the state; Raft then starts and continues after it
 //! ```
+//!
+//! Until a peer has supplied a snapshot, the damaged state stays in place: it may be the best copy that is left.
 //!
 //! # Why this is safe
 //! Raft must never forget the vote or the log, and neither is touched. Raft does not run until the state is complete, so to its peers the
@@ -121,24 +122,31 @@ pub(super) async fn replace_state(
         tracing::error!(error = %err, "the state cannot be opened");
         return Err(explain_lost_log(Error::Corrupt { path: dir.wal().to_owned(), offset: None, what }, peers, identity));
     }
-    // If the state directory had been deleted, there is nothing to set aside except the empty state that this start created.
-    match if had_state { dir.set_state_aside()? } else { None } {
-        Some(aside) => {
-            tracing::error!(error = %err, aside = %aside.display(), "the state is damaged, and was set aside; rebuilding it");
-        }
-        None => tracing::warn!("the member has no state, and its log is too short to rebuild it; fetching it from another member"),
+    if had_state {
+        tracing::error!(error = %err, "the state is damaged; rebuilding it");
+    } else {
+        tracing::warn!("the member has no state, and its log is too short to rebuild it; fetching it from another member");
     }
     opener.counters.state_rebuilds.inc();
     let Some(purged) = log.purged else {
         tracing::info!("the log is complete: rebuilding the state from it alone");
-        return Ok(());
+        return set_aside(dir, had_state);
     };
-    fetch(dir, identity, peers, opener, purged.index, given_up).await
+    fetch(dir, had_state, identity, peers, opener, purged.index, given_up).await
+}
+
+/// Sets the damaged state aside. If its directory had been deleted, there is only the empty state that this start has created.
+fn set_aside(dir: &DataDir, had_state: bool) -> Result<()> {
+    if had_state && let Some(aside) = dir.set_state_aside()? {
+        tracing::warn!(aside = %aside.display(), "the damaged state was set aside");
+    }
+    Ok(())
 }
 
 /// Fetches a state that includes at least entry `purged` from any member that has one.
 async fn fetch(
     dir: &DataDir,
+    had_state: bool,
     identity: &Identity,
     peers: &[String],
     opener: &StateOpener<'_>,
@@ -152,7 +160,7 @@ async fn fetch(
         let mut failures = Vec::new();
         for (id, member) in members(peers, identity, opener, &mut failures).await {
             let client = network.client(id, &member);
-            match fetch_from(&client, dir, identity, opener, purged, given_up).await {
+            match fetch_from(&client, dir, had_state, identity, opener, purged, given_up).await {
                 Ok(()) => return Ok(()),
                 Err(FetchError::Local(err)) => return Err(err),
                 Err(FetchError::Remote(why)) if why == REMOVED => {
@@ -193,16 +201,18 @@ async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>
     members
 }
 
-/// Fetches a snapshot from one member, and replaces the empty state with it.
+/// Fetches a snapshot from one member, and replaces the state with it.
 async fn fetch_from(
     client: &MemberClient,
     dir: &DataDir,
+    had_state: bool,
     identity: &Identity,
     opener: &StateOpener<'_>,
     purged: u64,
     given_up: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), FetchError> {
     let (file, last) = client.fetch_snapshot(dir.member(), purged, given_up).await?;
+    set_aside(dir, had_state)?;
     let cluster = identity.cluster_id;
     let state = opener.read()?;
     let history = opener.history.clone();
