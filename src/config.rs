@@ -225,6 +225,8 @@ pub struct Config {
     pub compact_hash_check: bool,
     /// The interval between the comparisons that `compact_hash_check` enables. Default: 1 min.
     pub compact_hash_check_time: Duration,
+    /// How often the member reads all of its stored data from the disk to find damage; zero disables that. Default: 24 h.
+    pub scrub_interval: Duration,
 
     /// How often an idle watch receives a progress notification, if it requested them. Default: 10 min.
     pub watch_progress_notify_interval: Duration,
@@ -299,6 +301,7 @@ impl Default for Config {
             corrupt_check_time: Duration::ZERO,
             compact_hash_check: true,
             compact_hash_check_time: Duration::from_secs(60),
+            scrub_interval: Duration::from_secs(24 * 3600),
             watch_progress_notify_interval: Duration::from_secs(10 * 60),
             warning_apply_duration: Duration::from_millis(100),
             warning_unary_request_duration: Duration::from_millis(300),

@@ -30,7 +30,7 @@
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
-//! | [`repair`] | replacing a damaged state with that of a peer |
+//! | [`scrubber`], [`repair`] | finding damage; replacing a damaged state with that of a peer |
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,6 +69,7 @@ use raft_service::RaftService;
 use read_index::ReadIndex;
 use refusals::Refusals;
 use repair::StateRepair;
+use scrubber::Scrubber;
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_server::SnapshotServer;
 use transfer::LeadershipTransfer;
@@ -110,6 +111,7 @@ mod refusals;
 mod repair;
 mod request_size;
 mod requests;
+mod scrubber;
 mod snapshot_receiver;
 mod snapshot_server;
 mod transfer;
@@ -141,6 +143,7 @@ pub(crate) struct Member {
     pub raft_service: RaftService,
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub snapshot_server: Arc<SnapshotServer>,
+    pub scrubber: Arc<Scrubber>,
     refusals: Refusals,
     repair: Arc<StateRepair>,
     catch_ups: CatchUpQueue,
@@ -170,6 +173,7 @@ impl Member {
         let maintenance =
             Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
         let snapshot_receiver = SnapshotReceiver::new(ctx.clone(), fitness.clone());
+        let scrubber = Scrubber::new(ctx.clone(), background.clone(), events.durable.clone());
         let repair = StateRepair { ctx: ctx.clone(), fitness: fitness.clone(), background, receiver: snapshot_receiver.clone() };
         let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
         ctx.spawn(read_catch_ups);
@@ -192,6 +196,7 @@ impl Member {
             raft_service: RaftService::new(ctx.clone(), fitness.clone(), pacer.clone()),
             snapshot_receiver,
             repair: Arc::new(repair),
+            scrubber,
             snapshot_server: SnapshotServer::new(ctx.clone()),
             refusals: Refusals::new(ctx.clone()),
             catch_ups,
@@ -235,6 +240,9 @@ impl Member {
             && !self.store().history().backend().is_in_memory()
         {
             ctx.spawn(self.repair.clone().run(member_dir.clone()));
+            if !self.options.scrub_interval.is_zero() {
+                ctx.spawn(self.scrubber.clone().run(self.options.scrub_interval));
+            }
         }
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());

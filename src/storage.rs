@@ -7,7 +7,7 @@
 //! | `history` | the revisions, packed into blocks on a [`Backend`] |
 //! | `sled`, `mem` | the backends: on disk, and in memory with fault injection for tests |
 //! | [`keys`], `space` | the keys of the backend; its use of the disk |
-//! | `damage` | recognising and recording damage |
+//! | `damage`, `uncached` | recognising and recording damage; reading past the page cache |
 //! | `dir`, `files` | the data directory; durable file operations |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
@@ -55,6 +55,7 @@ pub mod sled;
 mod space;
 #[cfg(test)]
 mod tests;
+mod uncached;
 pub mod wal;
 
 pub use space::Space;
@@ -139,13 +140,27 @@ impl WriteBatch {
     }
 }
 
+/// The progress of a [scrub](Backend::scrub). The default is its beginning.
+#[derive(Clone, Debug, Default)]
+pub struct ScrubCursor {
+    /// The bytes of the database's own file that were verified; `u64::MAX` once all were.
+    database_offset: u64,
+    /// The next key whose value is verified.
+    key: Vec<u8>,
+    /// The bytes that were read so far.
+    pub bytes: u64,
+    /// A defect in the database's own files. It may lie in unused space: a [rewrite](Backend::start_rewrite) either removes it, or
+    /// fails because data is affected.
+    pub suspect: Option<Error>,
+}
+
 /// Called by a scan with each key and value; returning false stops the scan.
 pub type ScanVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> Result<bool> + 'a;
 
 /// An ordered map of bytes to bytes, changed by atomic batches.
 ///
-/// `get`, `scan`, `disk_bytes` and `space` may be called from any thread at any time. The other methods are called by one thread at a
-/// time, the background writer.
+/// `get`, `scan`, `scrub`, `disk_bytes` and `space` may be called from any thread at any time. The other methods are called by one thread
+/// at a time, the background writer.
 pub trait Backend: Send + Sync + 'static {
     /// The value of a key.
     ///
@@ -215,6 +230,14 @@ pub trait Backend: Send + Sync + 'static {
     /// `Corrupt` if one was deleted or replaced; `Failed` if their whole directory was deleted, replaced or unmounted.
     fn check_files(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Reads the next few megabytes from the disk, past all caches, and verifies them. Returns whether more remains.
+    ///
+    /// # Errors
+    /// `Corrupt` if a value is damaged; `Io`.
+    fn scrub(&self, _cursor: &mut ScrubCursor) -> Result<bool> {
+        Ok(false)
     }
 
     /// Reopens the files after a disk-full error, unless the handle is still usable. Afterwards the failed batch is applied either fully or

@@ -146,6 +146,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(MONITORING, "corrupt-check-time", Time, "0s", "Time between corruption checks, in which the leader compares all members' whole history. 0: never.", config.corrupt_check_time = parse_duration),
     set!(MONITORING, "experimental-compact-hash-check-enabled", Bool, "true", "Let the leader compare the hashes that the members compute at compactions. etcd's default is false.", config.compact_hash_check = boolean),
     set!(MONITORING, "compact-hash-check-time", Time, "1m", "Time between comparisons of the compaction hashes.", config.compact_hash_check_time = parse_duration),
+    set!(MONITORING, "scrub-interval", Time, "24h", "Time between checks of all stored data for damage. 0s: never. Not an etcd flag.", config.scrub_interval = parse_duration),
     set!(MONITORING, "warning-apply-duration", Time, "100ms", "Log a warning if an entry takes longer than this to apply.", config.warning_apply_duration = parse_duration),
     set!(MONITORING, "warning-unary-request-duration", Time, "300ms", "Log a warning if a unary request takes longer than this.", config.warning_unary_request_duration = time_or_default(300)),
 

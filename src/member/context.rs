@@ -92,6 +92,8 @@ pub(crate) struct MemberOptions {
     /// How often the leader compares the members' states and their compaction hashes, respectively. Zero disables the check.
     pub corrupt_check_time: Duration,
     pub compact_hash_check_time: Duration,
+    /// How often all stored data is verified. Zero disables that.
+    pub scrub_interval: Duration,
     pub users: UserOptions,
 }
 

@@ -110,7 +110,7 @@ impl Fitness {
 
     /// Whether any stored data is known to be damaged.
     pub fn is_damaged(&self) -> bool {
-        self.ctx.store().history().damage().first().is_some()
+        self.ctx.store().history().damage().first().is_some() || self.ctx.wal.is_damaged()
     }
 
     /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.

@@ -185,6 +185,9 @@ pub(crate) struct WriteGauges {
     pub corrupt: bool,
     pub disk_full: bool,
     pub damaged: bool,
+    /// The Unix time of the last complete scrub, and the bytes that all scrubs have read.
+    pub scrubbed_at: u64,
+    pub scrubbed_bytes: u64,
     /// The kind, size and limit of each debt of the background writer.
     pub debts: Vec<(&'static str, u64, u64)>,
     /// The bytes a second that writes are limited to, if any.
@@ -206,6 +209,9 @@ pub(super) fn encode_write_gauges(page: &mut Page<'_>, gauges: &WriteGauges) -> 
     page.gauge("quorate_alarm_corrupt", "Whether a CORRUPT alarm is raised in the cluster", i64::from(gauges.corrupt))?;
     page.gauge("quorate_disk_full", "Whether this member refuses writes because its disk is full", i64::from(gauges.disk_full))?;
     page.gauge("quorate_disk_damaged", "Whether some of this member's stored data is known to be damaged", i64::from(gauges.damaged))?;
+    let help = "Unix time at which all stored data was last verified; 0 if not since startup";
+    page.gauge("quorate_scrub_completed_timestamp_seconds", help, gauges.scrubbed_at)?;
+    page.counter("quorate_scrub_read_bytes", "Bytes that were read from the disk to find damage", gauges.scrubbed_bytes)?;
     page.gauge("quorate_state_disk_bytes", "Size of the state's files, in bytes", gauges.disk_bytes)?;
     page.gauge("etcd_debugging_auth_revision", "The current revision of auth store", gauges.auth_revision)?;
     let help = "Bucketed histogram of db compaction total duration";

@@ -82,6 +82,8 @@ pub(super) fn write_gauges(member: &Arc<Member>) -> Arc<dyn Fn() -> WriteGauges 
             corrupt,
             disk_full: member.is_disk_full(),
             damaged: member.fitness.is_damaged(),
+            scrubbed_at: member.scrubber.completed_at(),
+            scrubbed_bytes: member.scrubber.bytes(),
             debts,
             write_rate,
             write_delay,

@@ -312,6 +312,7 @@ impl OpenMember {
             max_learners: config.max_learners,
             corrupt_check_time: config.corrupt_check_time,
             compact_hash_check_time: if config.compact_hash_check { config.compact_hash_check_time } else { Duration::ZERO },
+            scrub_interval: config.scrub_interval,
             users: UserOptions {
                 tokens,
                 bcrypt_cost: config.bcrypt_cost,

@@ -74,6 +74,19 @@ impl Damage {
     pub fn first(&self) -> Option<Error> {
         lock(&self.found).0.clone()
     }
+
+    /// The number of findings so far.
+    pub fn count(&self) -> u64 {
+        lock(&self.found).1
+    }
+
+    /// Forgets the damage after the whole state was verified, unless there were findings beyond the `count` from before that.
+    pub fn clear(&self, count: u64) {
+        let mut found = lock(&self.found);
+        if found.1 == count && found.0.take().is_some() {
+            tracing::info!("the state is intact again: the damaged data is readable, or no longer in use");
+        }
+    }
 }
 
 #[cfg(test)]

@@ -312,6 +312,21 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
     bytes.map(|bytes| decode_identity(&path, &bytes)).transpose()
 }
 
+/// Verifies the identity in a `member` directory as it is on the disk, and writes it again if it is damaged.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn scrub_identity(member: &Path, identity: &Identity) -> Result<()> {
+    let path = member.join(IDENTITY);
+    match super::uncached::read_all(&path).and_then(|bytes| decode_identity(&path, &bytes)) {
+        Err(error @ Error::Corrupt { .. }) => {
+            tracing::error!(%error, "the member's identity is damaged; writing it again");
+            write_whole(member, IDENTITY, encode_identity(identity).as_bytes())
+        }
+        read => read.map(drop),
+    }
+}
+
 /// Upgrades a `member` directory to this release's format, so that earlier releases refuse it.
 ///
 /// # Errors

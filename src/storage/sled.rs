@@ -56,7 +56,7 @@ use self::rewrite::Rewrite;
 use self::values::{LARGE_VALUE_BYTES, POINTER_BYTES, Pointer, ValueFiles};
 use super::damage::damaged;
 use super::files::{check_in_place, free_bytes, make_dir, remove_tree};
-use super::{Backend, ScanVisitor, Space, WriteBatch};
+use super::{Backend, ScanVisitor, ScrubCursor, Space, WriteBatch};
 use crate::error::{Error, Result};
 use crate::util::sync::{lock, read, write};
 
@@ -70,6 +70,7 @@ mod reserve;
 mod retained;
 mod retired;
 mod rewrite;
+mod scrub;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -388,6 +389,10 @@ impl Backend for Sled {
             Error::Failed(what) => damaged(&self.dir, what),
             err => err,
         })
+    }
+
+    fn scrub(&self, cursor: &mut ScrubCursor) -> Result<bool> {
+        self.scrub_step(cursor)
     }
 
     fn reopen(&self) -> Result<()> {

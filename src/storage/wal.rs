@@ -71,6 +71,7 @@ mod index;
 mod memory;
 mod read;
 mod recover;
+mod scrub;
 #[cfg(any(test, feature = "simulation"))]
 pub(crate) mod sim;
 mod space;
@@ -99,6 +100,7 @@ use std::time::Duration;
 #[cfg(feature = "testing")]
 pub(crate) use memory::MemoryDisk;
 pub(crate) use recover::is_segment_name;
+pub(crate) use scrub::LogCursor;
 
 /// The file that identifies the owning member of a log outside the data directory. It is stored next to the segments.
 pub(crate) const OWNER_NAME: &str = "owner";
@@ -607,14 +609,14 @@ impl Wal {
         self.shared.lock().segments.values().map(|segment| segment.capacity).sum()
     }
 
-    /// The index of the oldest entry in the newest segments that fit into `bytes` together. The current segment always fits.
+    /// The index of the oldest entry in the newest intact segments that fit into `bytes` together. The current segment always counts.
     pub(crate) fn first_within(&self, bytes: u64) -> u64 {
         let state = self.shared.lock();
         let mut total = 0;
         let mut newest_first = state.segments.values().rev().enumerate();
         let too_old = newest_first.find(|(age, segment)| {
             total += segment.capacity;
-            *age > 0 && total > bytes
+            *age > 0 && (total > bytes || Some(segment.sequence) <= state.damaged)
         });
         too_old.map_or(0, |(_, segment)| state.locations.first_from(segment.sequence + 1))
     }

@@ -10,7 +10,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
-use crate::storage::damage::retry_read;
+use crate::storage::damage::{damaged, retry_read};
 use crate::storage::files::{list_with_prefix, read_existing, write_whole};
 
 pub(super) const CURRENT: &str = "CURRENT";
@@ -53,16 +53,20 @@ fn encode(current: Current) -> String {
 pub(super) fn read_current(dir: &Path) -> Result<Option<Current>> {
     let path = dir.join(CURRENT);
     let Some(bytes) = retry_read(|| read_existing(&path).map_err(|err| Error::io("read", &path, err)))? else { return Ok(None) };
-    let corrupt = |what: &str| Error::Corrupt { path: path.clone(), offset: None, what: what.to_owned() };
-    let text = std::str::from_utf8(&bytes).map_err(|_| corrupt("invalid UTF-8"))?;
+    decode_current(&path, &bytes).map(Some)
+}
+
+pub(super) fn decode_current(path: &Path, bytes: &[u8]) -> Result<Current> {
+    let corrupt = |what: &str| damaged(path, what);
+    let text = std::str::from_utf8(bytes).map_err(|_| corrupt("invalid UTF-8"))?;
     let (head, crc) = text.trim_end().rsplit_once(" crc32c=").ok_or_else(|| corrupt("the checksum is missing"))?;
     if crc != format!("{:08x}", crc32c::crc32c(head.as_bytes())) {
         return Err(corrupt("the checksum does not match"));
     }
     let number = |prefix: &str| head.split(' ').find_map(|word| word.strip_prefix(prefix)?.parse().ok());
     match number(GENERATION).map(|generation| Current { generation, values: number(VALUES) }) {
-        Some(current) if encode(current) == text => Ok(Some(current)),
-        _ => Err(Error::Format { path, what: format!("{head:?} was not written by this release") }),
+        Some(current) if encode(current) == text => Ok(current),
+        _ => Err(Error::Format { path: path.to_owned(), what: format!("{head:?} was not written by this release") }),
     }
 }
 

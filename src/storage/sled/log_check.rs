@@ -119,18 +119,47 @@ enum Segment {
 /// Checks the segments at these offsets.
 fn check_segments(file: &File, offsets: &[u64], segment: usize) -> io::Result<Vec<Segment>> {
     let mut buffer = vec![0; segment];
-    let check = |at: &u64| {
-        let bytes = read_segment(file, *at, &mut buffer)?;
-        let head = bytes.get(..SEGMENT_HEADER).unwrap_or(bytes);
-        let is_whole = head.len() == SEGMENT_HEADER;
-        Ok(match segment_position(head).filter(|_| is_whole) {
-            Some(position) => Segment::Used { position, early_end: walk(bytes, segment, number(position, segment)) },
-            None if head.iter().all(|byte| *byte == 0) => Segment::Unused,
-            None if is_whole => Segment::Damaged("a segment's header does not match its checksum"),
-            None => Segment::Damaged("a segment's header is truncated"),
-        })
+    offsets.iter().map(|at| Ok(check_segment(read_segment(file, *at, &mut buffer)?, segment))).collect()
+}
+
+fn check_segment(bytes: &[u8], segment: usize) -> Segment {
+    let head = bytes.get(..SEGMENT_HEADER).unwrap_or(bytes);
+    let is_whole = head.len() == SEGMENT_HEADER;
+    match segment_position(head) {
+        Some(position) if is_whole => Segment::Used { position, early_end: walk(bytes, segment, number(position, segment)) },
+        _ if head.iter().all(|byte| *byte == 0) => Segment::Unused,
+        _ if is_whole => Segment::Damaged("a segment's header does not match its checksum"),
+        _ => Segment::Damaged("a segment's header is truncated"),
+    }
+}
+
+/// Checks the `bytes` of the segment at offset `at` of a log that is in use, and so has no torn write.
+///
+/// # Errors
+/// `Corrupt` if the segment is suspect; `Io`.
+pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment: usize) -> Result<()> {
+    let suspect =
+        |offset: usize, what: &str| Err(Error::Corrupt { path: path.to_owned(), offset: Some(at + offset as u64), what: what.into() });
+    let (position, end) = match check_segment(bytes, segment) {
+        Segment::Damaged(what) => return suspect(0, what),
+        Segment::Used { position, early_end: Some(end) } => (position, end),
+        _ => return Ok(()),
     };
-    offsets.iter().map(check).collect()
+
+    // Only the newest segment may end in its former content.
+    let number = number(position, segment);
+    let has_more =
+        unverified_message(bytes, end, number).is_some() || (end + 1..bytes.len()).any(|from| message(bytes, from, number).is_some());
+    if has_more || newest_position(path, segment).map_err(|err| Error::io("read", path, err))? > Some(position) {
+        return suspect(end, "a message does not match its checksum");
+    }
+    Ok(())
+}
+
+fn newest_position(path: &Path, segment: usize) -> io::Result<Option<i64>> {
+    let file = File::open(path)?;
+    let mut offsets = (0..file.metadata()?.len()).step_by(segment);
+    offsets.try_fold(None, |newest, at| Ok(segment_position(read_segment(&file, at, &mut [0; SEGMENT_HEADER])?).max(newest)))
 }
 
 /// Reads a segment, or as much of it as the file holds.

@@ -29,9 +29,9 @@ use self::ledger::Ledger;
 pub(super) use self::ledger::{Step, StepLimits};
 pub(super) use self::pointer::{POINTER_BYTES, Pointer};
 use crate::error::{Error, Result};
-use crate::storage::VALUE_BYTES_MAX;
 use crate::storage::damage::retry_read;
 use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::storage::{VALUE_BYTES_MAX, uncached};
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::yield_if_throttled;
 
@@ -135,6 +135,26 @@ impl ValueFiles {
             Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged(pointer, "the file is too short")),
             Err(err) => Err(Error::io("read", self.path(pointer.file), err)),
         }
+    }
+
+    /// Verifies values as they are on the disk, and returns their size.
+    ///
+    /// # Errors
+    /// `Corrupt`, `Io`.
+    pub fn verify_uncached(&self, pointers: &[Pointer]) -> Result<u64> {
+        for run in pointers.chunk_by(|before, next| before.file == next.file && before.end() == next.offset) {
+            let len = run.iter().map(|pointer| pointer.len as usize).sum();
+            let mut rest = uncached::read(&self.path(run[0].file), run[0].offset, len)?;
+            for pointer in run {
+                if rest.len() < pointer.len as usize {
+                    return Err(self.damaged(*pointer, "the file is too short"));
+                }
+                if crc32c::crc32c(&rest.split_to(pointer.len as usize)) != pointer.crc {
+                    return Err(self.damaged(*pointer, "a value does not match its checksum"));
+                }
+            }
+        }
+        Ok(pointers.iter().map(|pointer| u64::from(pointer.len)).sum())
     }
 
     /// Appends values durably, and returns their pointers. The values are waste until the pointers are recorded in the ledger.

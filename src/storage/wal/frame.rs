@@ -272,6 +272,17 @@ fn frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
     })
 }
 
+/// The sequence number and the padded length of the frame whose header begins `bytes`. A mark is not a frame.
+pub(super) fn peek_frame(bytes: &[u8], salt: u64) -> Option<(u64, usize)> {
+    let header = frame_header(bytes, salt).filter(|header| !header.mark)?;
+    Some((header.sequence, (FRAME_HEADER_LEN + header.body as usize).next_multiple_of(ALIGN)))
+}
+
+/// Whether `bytes` begin with an intact frame.
+pub(super) fn is_frame_intact(bytes: &[u8], salt: u64) -> bool {
+    frame_at(bytes, 0, salt).is_some()
+}
+
 /// The intact frame at `offset`: its header, its body, and where the next frame starts.
 fn frame_at(bytes: &[u8], offset: usize, salt: u64) -> Option<(FrameHeader, &[u8], usize)> {
     let header = frame_header(bytes.get(offset..)?, salt)?;

@@ -133,6 +133,8 @@ pub(super) struct WalState {
     pub(super) is_blocked: bool,
     /// Whether the spares are to be removed, because their space is needed.
     pub(super) drops_spares: bool,
+    /// The newest segment in which a [scrub](super::scrub) has found damage.
+    pub(super) damaged: Option<u64>,
     /// Purged segments to recycle or remove, oldest first.
     pub(super) purged: VecDeque<Segment>,
     /// Files to be reused, with their lengths.
@@ -249,6 +251,11 @@ impl WalState {
             Some(low) if ahead + bytes + floor > self.room => Err(low.clone()),
             _ => Ok(()),
         }
+    }
+
+    /// Whether the segment that is being written must be given up because of damage, and another is ready.
+    pub(super) fn should_leave_segment(&self) -> bool {
+        self.next.as_ref().is_some_and(|next| self.damaged.is_some_and(|damaged| damaged + 1 >= next.sequence))
     }
 
     /// The size of all files.

@@ -197,7 +197,10 @@ impl LogWriter {
             return Ok(());
         };
         let mut fresh = false;
-        if self.position.offset + FRAME_OVERHEAD + len > self.limit(floor) {
+        // A scrub queues a vote to leave a damaged segment, so entries need not take the lock for this check.
+        let has_vote = self.taken.iter().any(|queued| matches!(queued.request, WriteRequest::Vote(_)));
+        let is_leaving = has_vote && self.shared.lock().should_leave_segment();
+        if is_leaving || self.position.offset + FRAME_OVERHEAD + len > self.limit(floor) {
             let state = LogState { committed: None, ..self.position.written.clone() };
             let checkpoint = LogRecord::checkpoint(&state).encoded_len() + 4 + MAX_OPAQUE_BYTES;
             let need = (SEGMENT_HEADER_LEN + checkpoint) as u64 + FRAME_OVERHEAD + len + floor + MARK_BYTES;

@@ -1,0 +1,80 @@
+//! Verifies the files of a store that is in use: first sled's own, then every live value in the value files.
+//!
+//! A step blocks no writer, so a concurrent change can look like damage. A step that fails is therefore repeated while writers are
+//! excluded, and only that outcome counts.
+
+use std::path::Path;
+
+use super::current::{CURRENT, decode_current};
+use super::generation::{Chunk, SEGMENT_BYTES, small_files};
+use super::log_check::check_live_segment;
+use super::values::Pointer;
+use super::{CHUNK_BYTES, CHUNK_ENTRIES, Sled};
+use crate::error::{Error, Result};
+use crate::storage::damage::damaged;
+use crate::storage::{ScrubCursor, uncached};
+use crate::util::sync::lock;
+
+impl Sled {
+    pub(super) fn scrub_step(&self, cursor: &mut ScrubCursor) -> Result<bool> {
+        if cursor.database_offset == u64::MAX {
+            let (bytes, next) = self.confirmed(|| self.verify_values(&cursor.key))?;
+            cursor.bytes += bytes;
+            let Some(next) = next else { return Ok(false) };
+            cursor.key = next;
+            return Ok(true);
+        }
+
+        let bytes = match self.confirmed(|| self.verify_database(cursor.database_offset)) {
+            Err(error @ Error::Corrupt { .. }) => {
+                cursor.suspect = Some(error);
+                0
+            }
+            verified => verified?,
+        };
+        cursor.bytes += bytes as u64;
+        cursor.database_offset = if bytes < SEGMENT_BYTES { u64::MAX } else { cursor.database_offset + bytes as u64 };
+        Ok(true)
+    }
+
+    fn confirmed<T>(&self, verify: impl Fn() -> Result<T>) -> Result<T> {
+        verify().or_else(|_| {
+            let _changing = lock(&self.changing);
+            self.read().live()?.flush()?;
+            verify()
+        })
+    }
+
+    /// Verifies one segment of sled's log, and with the first one the small files. Returns the segment's length.
+    fn verify_database(&self, offset: u64) -> Result<usize> {
+        let generation = self.read().live()?.path.clone();
+        if offset == 0 {
+            let current = self.dir.join(CURRENT);
+            decode_current(&current, &uncached::read_all(&current)?)?;
+            // The listing would not show that the settings are missing.
+            small_files(&generation).chain([generation.join("conf")]).try_for_each(|file| verify_small_file(&file))?;
+        }
+
+        let path = generation.join("db");
+        let bytes = uncached::read(&path, offset, SEGMENT_BYTES)?;
+        check_live_segment(&path, offset, &bytes, SEGMENT_BYTES)?;
+        Ok(bytes.len())
+    }
+
+    /// Verifies the values of some keys from `start` on. Returns their size, and the key to continue from.
+    fn verify_values(&self, start: &[u8]) -> Result<(u64, Option<Vec<u8>>)> {
+        let Chunk { entries, bytes, next } = self.read().live()?.chunk(start, &[], CHUNK_ENTRIES, CHUNK_BYTES)?;
+        let pointers: Vec<Pointer> = entries.iter().filter_map(|(key, entry)| Pointer::decode(key, entry)).collect();
+        Ok((bytes as u64 + self.values.verify_uncached(&pointers)?, next))
+    }
+}
+
+/// Verifies one of the [`small_files`]. Each ends in a CRC-32, before which a summary has a length that the checksum does not cover.
+pub(super) fn verify_small_file(path: &Path) -> Result<()> {
+    let bytes = uncached::read_all(path)?;
+    let uncovered = if path.ends_with("conf") { 0 } else { 8 };
+    match bytes.split_last_chunk() {
+        Some((body, crc)) if crc32fast::hash(&body[..body.len().saturating_sub(uncovered)]) == u32::from_le_bytes(*crc) => Ok(()),
+        _ => Err(damaged(path, "the checksum does not match")),
+    }
+}

@@ -1,0 +1,87 @@
+//! Reads files from the disk itself, because the page cache may hold an intact copy of data that has rotted.
+//!
+//! Direct I/O also leaves the cache to the data that clients use. If the file system has no direct I/O, the range is evicted instead.
+
+use std::fs::File;
+use std::io;
+use std::num::NonZeroU64;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use bytes::Bytes;
+use rustix::fs::{Advice, OFlags, fadvise};
+use rustix::io::Errno;
+
+use super::damage::{damaged, retry_read};
+use crate::error::{Error, Result};
+
+/// The alignment of offsets, lengths and memory for direct I/O.
+const BLOCK: usize = 4096;
+
+/// Reads `len` bytes at `offset`, or fewer at the end of the file.
+///
+/// # Errors
+/// `Corrupt` if the file is missing or unreadable; `Io`.
+pub(super) fn read(path: &Path, offset: u64, len: usize) -> Result<Bytes> {
+    retry_read(|| {
+        let read = read_blocks(path, offset, len, true).or_else(|err| match Errno::from_io_error(&err) {
+            Some(Errno::INVAL | Errno::OPNOTSUPP) => read_blocks(path, offset, len, false),
+            _ => Err(err),
+        });
+        read.map_err(|err| match err.kind() {
+            io::ErrorKind::NotFound => damaged(path, "the file is missing"),
+            _ => Error::io("read", path, err),
+        })
+    })
+}
+
+/// Reads a whole file.
+///
+/// # Errors
+/// As [`read`].
+pub(super) fn read_all(path: &Path) -> Result<Bytes> {
+    read(path, 0, path.metadata().map_or(BLOCK, |meta| meta.len() as usize))
+}
+
+fn read_blocks(path: &Path, offset: u64, len: usize, is_direct: bool) -> io::Result<Bytes> {
+    let skipped = (offset % BLOCK as u64) as usize;
+    let start = offset - skipped as u64;
+    let padded = (skipped + len).next_multiple_of(BLOCK);
+
+    let flags = if is_direct { OFlags::DIRECT } else { OFlags::empty() };
+    let file = File::options().read(true).custom_flags(flags.bits() as i32).open(path)?;
+    if !is_direct {
+        let _ = fadvise(&file, start, NonZeroU64::new(padded as u64), Advice::DontNeed);
+    }
+
+    let mut buffer = vec![0; padded + BLOCK];
+    let aligned = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
+    let mut filled = 0;
+    // A direct read ends within a block only at the end of the file, and cannot continue from there.
+    while filled < padded && !(is_direct && filled % BLOCK > 0) {
+        match file.read_at(&mut buffer[aligned + filled..aligned + padded], start + filled as u64) {
+            Ok(0) => break,
+            Ok(read) => filled += read,
+            Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
+            Err(err) => return Err(err),
+        }
+    }
+    Ok(Bytes::from(buffer).slice(aligned + skipped.min(filled)..aligned + filled.min(skipped + len)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_range_can_be_read() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let content: Vec<u8> = (0..10_000).map(|at| (at % 251) as u8).collect();
+        std::fs::write(&file, &content).unwrap();
+        for (offset, len) in [(0, 1), (4095, 2), (4096, 4096), (9000, 5000), (10_001, 1), (20_000, 1)] {
+            let expected = &content[offset.min(10_000)..(offset + len).min(10_000)];
+            assert_eq!(read(file.path(), offset as u64, len).unwrap(), expected);
+            assert_eq!(read_blocks(file.path(), offset as u64, len, false).unwrap(), expected);
+        }
+    }
+}
