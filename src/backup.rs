@@ -46,6 +46,7 @@
 //! | `format` | the contents of a backup |
 //! | `restorable` | reads a backup or etcd's data for a restore |
 //! | `restore` | turns a backup into the data directory of a member of a new cluster |
+//! | `inspect`, `salvage` | verifies a data directory, and saves its intact data |
 //! | `check`, `export` | predicts the conversion of etcd's data directory, and reverses it |
 //!
 //! # Invariants
@@ -95,6 +96,7 @@ mod offline;
 mod restorable;
 mod restore;
 mod retention;
+mod salvage;
 mod schedule;
 mod store;
 
@@ -105,6 +107,7 @@ pub use export::{Exported, export};
 pub use inspect::{Contents, Inspection, inspect};
 pub(crate) use restore::restore_as;
 pub use restore::{Restored, restore};
+pub use salvage::Salvage;
 pub use store::{BackupInfo, LastTry, Soundness};
 
 use schedule::{Attempt, Schedule, sleep_until};

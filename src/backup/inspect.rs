@@ -3,12 +3,13 @@
 //! ```text
 //! state   intact, up to entry 300        log   301 ... 307 | damage | ...       recoverable: entry 307; later writes are lost
 //! state   damaged                        log   1 ... 310                        recoverable: entry 310, from the log alone
-//! state   damaged                        log   301 ... 310                      nothing: recover from a peer or a backup
+//! state   damaged                        log   301 ... 310                      nothing, unless a salvage is requested
 //! ```
 //!
 //! # Invariants
 //! - The directory's data is never modified. The state is copied first, because sled writes to the files it opens.
-//! - The recovered store always reflects all log entries up to some index, without gaps.
+//! - The recovered store always reflects all log entries up to some index, without gaps, unless the caller asks for a
+//!   [salvage](super::salvage).
 
 use std::fs;
 use std::io::Write;
@@ -17,10 +18,12 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::offline::{OfflineState, Replay, missing, scratch_dir};
+use super::salvage::{Salvage, salvage};
 use crate::config::InspectOptions;
 use crate::error::{Error, Result};
 use crate::raft::machine::StateMachine;
 use crate::raft::transfer::write::SnapshotWriter;
+use crate::storage::damage::is_unreadable;
 use crate::storage::dir::{Identity, identity_in};
 use crate::storage::sled::Sled;
 use crate::storage::{files, log_dir, wal};
@@ -46,6 +49,8 @@ pub struct Inspection {
     pub is_complete: bool,
     /// A description of each defect, naming the file. Empty for an intact directory.
     pub damage: Vec<String>,
+    /// The losses, if `recoverable` was [salvaged](InspectOptions::salvage) from a damaged state.
+    pub salvage: Option<Salvage>,
 }
 
 /// A summary of the store as of one log entry.
@@ -108,17 +113,30 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;
     }
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
-    let state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
+    let mut state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
     // The unreadable part of a log may hold another leader's replacements for the entries that are not committed.
-    let replayed = state.replay(&log, &wal_dir, if is_log_intact { Replay::All } else { Replay::Committed });
+    let extent = if is_log_intact { Replay::All } else { Replay::Committed };
+    let replayed = state.replay(&log, &wal_dir, extent);
     // If the state is missing or damaged, the log may begin too late to be replayed onto an empty state. That is not damage to the log.
     let is_replayed = match replayed {
         Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
         replayed => found.unless_damaged(replayed)?.is_some(),
     };
+    found.is_complete = is_log_intact && is_replayed && state.machine.applied_log_id().is_some();
+
+    let is_salvageable = found.state.is_none() && !found.is_complete && member.join("state").is_dir();
+    if options.salvage
+        && is_salvageable
+        && let Some((salvaged, report)) = found.unless_damaged(salvage(&member.join("state"), scratch.path(), &log, &wal_dir, extent))?
+        && salvaged.machine.applied_log_id() > state.machine.applied_log_id()
+    {
+        found.is_complete = report == Salvage::default();
+        found.salvage = Some(report);
+        state = salvaged;
+    }
+
     if state.machine.applied_log_id().is_some() {
         found.recoverable = Some(Contents::of(&state.machine));
-        found.is_complete = is_log_intact && is_replayed;
         if let Some(file) = &options.save {
             save(&state.machine, &found, file)?;
         }
@@ -130,7 +148,7 @@ impl Inspection {
     /// Records an error that indicates damage and returns `None`. Other errors are propagated.
     fn unless_damaged<T>(&mut self, read: Result<T>) -> Result<Option<T>> {
         let is_damage = |error: &Error| match error {
-            Error::Io { source, .. } => source.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()),
+            Error::Io { source, .. } => is_unreadable(source),
             error => matches!(error, Error::Corrupt { .. }),
         };
         match read {

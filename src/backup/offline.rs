@@ -73,6 +73,11 @@ impl OfflineState {
     /// # Errors
     /// `Corrupt` if the log does not continue from the state. The state is then left unchanged.
     pub fn replay(&self, log: &Wal, path: &Path, extent: Replay) -> Result<Option<u64>> {
+        self.replay_while(log, path, extent, |_| true)
+    }
+
+    /// As [`replay`](Self::replay), but stops at the first entry for which `is_wanted` returns false.
+    pub fn replay_while(&self, log: &Wal, path: &Path, extent: Replay, is_wanted: impl Fn(&RaftEntry) -> bool) -> Result<Option<u64>> {
         let ends = log.log_state();
         let applied = self.machine.applied_log_id();
         let next = applied.map_or(0, |id| id.index + 1);
@@ -90,7 +95,7 @@ impl OfflineState {
         for entry in entries_from(log, next) {
             let entry = entry?;
             let has_peers = || self.machine.applied().membership.membership().nodes().count() > 1;
-            if extent == Replay::Committed && entry.log_id.index > committed && has_peers() {
+            if !is_wanted(&entry) || (extent == Replay::Committed && entry.log_id.index > committed && has_peers()) {
                 return Ok(Some(entry.log_id.index));
             }
             self.machine.apply_entry(&entry, false)?;

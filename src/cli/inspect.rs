@@ -21,6 +21,7 @@ struct InspectFlags {
     data_dir: Option<PathBuf>,
     wal_dir: Option<PathBuf>,
     save: Option<PathBuf>,
+    salvage: bool,
     json: bool,
 }
 
@@ -29,6 +30,7 @@ static FLAGS: &[Flag<InspectFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory.", data_dir = path),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory. Empty: the one used at the member's last start.", wal_dir = path),
     set!("Flags", "save", ValueKind::Text, "", "Save the recoverable data to this new file, as a backup for `quorate restore`.", save = path),
+    set!("Flags", "salvage", ValueKind::Bool, "false", "Recover the intact part of a damaged state, and report which keys may be stale or missing.", salvage = boolean),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
 ];
 
@@ -43,8 +45,8 @@ pub(super) fn command() -> Command {
 pub(super) fn parse(matches: &ArgMatches) -> Result<BackupCommand> {
     let mut flags = InspectFlags::default();
     apply(matches, FLAGS, &mut flags)?;
-    let InspectFlags { data_dir, wal_dir, save, json } = flags;
+    let InspectFlags { data_dir, wal_dir, save, salvage, json } = flags;
     let data_dir = data_dir.xor(values(matches, "DIR").next().map(PathBuf::from));
     let data_dir = data_dir.ok_or_else(|| Error::Config("`quorate inspect` needs one directory: --data-dir DIR".into()))?;
-    Ok(BackupCommand::Inspect { options: InspectOptions { data_dir, wal_dir, save }, json })
+    Ok(BackupCommand::Inspect { options: InspectOptions { data_dir, wal_dir, save, salvage }, json })
 }

@@ -346,12 +346,15 @@ pub struct InspectOptions {
     pub wal_dir: Option<PathBuf>,
     /// A new file to save the recoverable data to, as a backup. If `None`, the inspection only produces a report.
     pub save: Option<PathBuf>,
+    /// Whether to recover the intact records of a damaged state, although keys may then be stale or missing. This needs space for a second
+    /// copy of the state. Default: false.
+    pub salvage: bool,
 }
 
 impl InspectOptions {
     /// Creates options that report on `data_dir` and save nothing.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
-        InspectOptions { data_dir: data_dir.into(), wal_dir: None, save: None }
+        InspectOptions { data_dir: data_dir.into(), wal_dir: None, save: None, salvage: false }
     }
 }
 

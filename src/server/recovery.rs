@@ -113,6 +113,9 @@ pub(super) async fn replace_state(
 ) -> Result<()> {
     let err = match err {
         OpenError::State(err) if !peers.is_empty() => err,
+        OpenError::State(Error::Corrupt { path, offset, what }) if had_state => {
+            return Err(Error::Corrupt { path, offset, what: format!("{what}; {}", last_resort(opener.config)) });
+        }
         OpenError::State(err) => return Err(err),
         OpenError::Other(err) => return Err(explain_lost_log(err, peers, identity)),
     };
@@ -133,6 +136,12 @@ pub(super) async fn replace_state(
         return set_aside(dir, had_state);
     };
     fetch(dir, had_state, identity, peers, opener, purged.index, given_up).await
+}
+
+/// The remedy for a damaged state that no peer can replace.
+fn last_resort(config: &Config) -> String {
+    let dir = config.effective_data_dir();
+    format!("restore a backup, or save the intact data with `quorate inspect --data-dir {} --save FILE --salvage`", dir.display())
 }
 
 /// Sets the damaged state aside. If its directory had been deleted, there is only the empty state that this start has created.
@@ -171,7 +180,11 @@ async fn fetch(
             }
         }
         if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!(tried = failures.join("; "), "failed to fetch the state from any member; trying again");
+            tracing::warn!(
+                tried = failures.join("; "),
+                "failed to fetch the state from any member; trying again. If none has an intact state, stop this member, and {}",
+                last_resort(opener.config)
+            );
             logged = Some(Instant::now());
         }
         // Check for cancellation after an attempt, so that the error can include the reasons why the attempt failed.

@@ -3,7 +3,9 @@
 //! Damage is always an [`Error::Corrupt`], whether a checksum reveals it, a file is missing, or the system cannot read the data. File
 //! systems with checksums of their own, such as Btrfs, report a flipped bit as an I/O error.
 
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Mutex;
 
@@ -42,6 +44,32 @@ pub(crate) fn retry_read<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
             outcome => return outcome,
         }
     }
+}
+
+/// Copies a file, with zeros in place of the pages that cannot be read.
+pub(super) fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
+    const PAGE: usize = 4096;
+    match std::fs::copy(from, to) {
+        Err(err) if is_unreadable(&err) => {}
+        // A copy that shares its blocks with the original is just as unreadable.
+        Ok(_) if io::copy(&mut File::open(to)?, &mut io::sink()).is_err() => {}
+        copied => return copied.map(drop),
+    }
+
+    let target = File::create(to)?;
+    let source = match File::open(from) {
+        Err(err) if is_unreadable(&err) => return Ok(()),
+        opened => opened?,
+    };
+    let len = source.metadata()?.len();
+    for at in (0..len).step_by(PAGE) {
+        let page = &mut [0; PAGE][..(len - at).min(PAGE as u64) as usize];
+        match source.read_exact_at(page, at) {
+            Err(err) if is_unreadable(&err) => {}
+            read => read.and_then(|()| target.write_all_at(page, at))?,
+        }
+    }
+    target.set_len(len)
 }
 
 /// The error for a file that is damaged at an unknown offset.

@@ -160,6 +160,12 @@ pub(crate) fn write_whole_with(dir: &Path, name: &str, fill: impl FnOnce(&mut Fi
 
 /// Copies a directory recursively and durably, replacing anything at `to`.
 pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
+    // `fs::copy` shares the data blocks if the file system supports that.
+    copy_dir_with(from, to, |from, to| fs::copy(from, to).map(drop))
+}
+
+/// As [`copy_dir`], with a function that copies one file.
+pub(super) fn copy_dir_with(from: &Path, to: &Path, copy: fn(&Path, &Path) -> io::Result<()>) -> Result<()> {
     remove_tree(to)?;
     DirBuilder::new().mode(0o700).create(to).map_err(|err| Error::io("create the directory", to, err))?;
     for entry in fs::read_dir(from).map_err(|err| Error::io("list", from, err))? {
@@ -167,10 +173,9 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
         let from = entry.path();
         let to = to.join(entry.file_name());
         if entry.file_type().map_err(|err| Error::io("read the type of", &from, err))?.is_dir() {
-            copy_dir(&from, &to)?;
+            copy_dir_with(&from, &to, copy)?;
         } else {
-            // `fs::copy` shares the data blocks if the file system supports that.
-            let copied = fs::copy(&from, &to).and_then(|_| fs::File::open(&to)?.sync_all());
+            let copied = copy(&from, &to).and_then(|()| fs::File::open(&to)?.sync_all());
             copied.map_err(|err| Error::io("copy", &from, err))?;
         }
     }

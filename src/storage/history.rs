@@ -85,6 +85,7 @@ mod map;
 mod open;
 mod read;
 mod read_ahead;
+pub(crate) mod salvage;
 mod tail;
 #[cfg(test)]
 mod tests;

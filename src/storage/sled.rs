@@ -70,10 +70,13 @@ mod reserve;
 mod retained;
 mod retired;
 mod rewrite;
+mod salvage;
 mod scrub;
 #[cfg(test)]
 mod tests;
 mod values;
+
+pub(crate) use salvage::DamagedStore;
 
 /// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite copies one chunk per
 /// batch.
@@ -167,6 +170,13 @@ impl Sled {
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_with(dir: &Path, fsync: bool) -> Result<Sled> {
+        // If loading fails, dropping the store restores the retained copy.
+        let store = Self::open_files(dir, fsync)?;
+        store.load_pointers(store.read().live()?)?;
+        Ok(store)
+    }
+
+    fn open_files(dir: &Path, fsync: bool) -> Result<Sled> {
         make_dir(dir)?;
         let handle = File::open(dir).map_err(|err| Error::io("open", dir, err))?;
         let current = match read_current(dir)? {
@@ -199,10 +209,8 @@ impl Sled {
             reserve: Reserve::open(dir),
         });
         let values_number = current.values.unwrap_or(live.number);
-        // If loading fails, dropping the store restores the retained copy.
         let store = Sled::new(dir, fsync, live, values_number, copy, shared);
         store.values.open_files()?;
-        store.load_pointers(store.read().live()?)?;
         Ok(store)
     }
 

@@ -48,7 +48,10 @@ pub fn backup(command: BackupCommand) -> ExitCode {
         }
         BackupCommand::Inspect { options, json } => backup::inspect(&options).map(|found| {
             let saved = options.save.as_deref().filter(|_| found.recoverable.is_some());
-            (if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved) }, found.damage.is_empty())
+            (
+                if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved, options.salvage) },
+                found.damage.is_empty(),
+            )
         }),
         BackupCommand::CheckImport { etcd_dir, mut options, refused, ignored, json, .. } => {
             let check = with_progress("checking", |progress| {

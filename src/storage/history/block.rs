@@ -57,7 +57,7 @@ const FORMAT: u8 = 1;
 const HEAD: usize = 4;
 /// Bytes that a record takes in a block's table.
 pub(super) const ENTRY: usize = 20;
-const CHECKSUM_BYTES: usize = 4;
+pub(super) const CHECKSUM_BYTES: usize = 4;
 /// Bytes of a block excluding its items.
 const FRAME: usize = HEAD + CHECKSUM_BYTES;
 
@@ -300,6 +300,25 @@ impl Block {
             return Err("its table of lengths does not match its size");
         }
         Ok((block, crc))
+    }
+
+    /// Reads the items of a damaged block as if it had `count` records. An item is `None` if the table leads to no bytes. The others are
+    /// intact only if they match their own checksums.
+    pub fn unverified_items(bytes: &Bytes, count: usize) -> Vec<Option<BlockItem>> {
+        let payload = HEAD + count * ENTRY;
+        if bytes.len() < payload {
+            return vec![None; count];
+        }
+
+        let block = Block { bytes: bytes.clone() };
+        let item = |index: usize| {
+            let entry = block.entry(index);
+            let start = index.checked_sub(1).map_or(0, |before| block.entry(before).end);
+            let stored = bytes.slice_ref(bytes.get(payload + start..payload + entry.end)?);
+            let large = if entry.is_large { Some(LargeRecord::decode(&stored)?) } else { None };
+            Some(BlockItem { rev: entry.rev, tombstone: entry.tombstone, stored, large, crc: entry.crc })
+        };
+        (0..count).map(item).collect()
     }
 
     /// The number of records, dead ones included.

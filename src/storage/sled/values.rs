@@ -137,6 +137,14 @@ impl ValueFiles {
         }
     }
 
+    /// Reads as much of a value as its file has, without verifying it.
+    pub fn read_unverified(&self, pointer: Pointer) -> Bytes {
+        let mut value = vec![0; VALUE_BYTES_MAX.min(pointer.len as usize)];
+        let read = self.file(pointer.file).and_then(|file| file.read_at(&mut value, pointer.offset).ok());
+        value.truncate(read.unwrap_or(0));
+        value.into()
+    }
+
     /// Verifies values as they are on the disk, and returns their size.
     ///
     /// # Errors

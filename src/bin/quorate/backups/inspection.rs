@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
-use quorate::backup::{Contents, Inspection};
+use quorate::backup::{Contents, Inspection, Salvage};
 use serde_json::{Value, json};
 
-pub fn as_text(found: &Inspection, saved: Option<&Path>) -> String {
+/// The number of keys or ranges that a line of text names. The JSON object has all.
+const LISTED_MAX: usize = 10;
+
+pub fn as_text(found: &Inspection, saved: Option<&Path>, has_tried_salvage: bool) -> String {
     let member = match (&found.name, found.member_id, found.cluster_id) {
         (Some(name), Some(id), Some(cluster)) => format!("{name}, {id:x} of cluster {cluster:x}"),
         _ => "unknown".into(),
@@ -17,8 +20,9 @@ pub fn as_text(found: &Inspection, saved: Option<&Path>) -> String {
         ("recoverable", found.recoverable.as_ref().map_or_else(|| "nothing".into(), describe)),
     ];
     lines.extend(found.damage.iter().map(|damage| ("DAMAGE", damage.clone())));
+    lines.extend(found.salvage.iter().flat_map(losses));
     lines.extend(saved.map(|file| ("saved", file.display().to_string())));
-    lines.push(("result", advice(found, saved.is_some())));
+    lines.push(("result", advice(found, saved.is_some(), has_tried_salvage)));
     super::as_columns(&lines)
 }
 
@@ -27,14 +31,47 @@ fn describe(contents: &Contents) -> String {
     format!("term {term}, index {index}, revision {revision}; keys {keys}, leases {leases}, users {users}, members {members}")
 }
 
-fn advice(found: &Inspection, is_saved: bool) -> String {
+fn losses(salvage: &Salvage) -> Vec<(&'static str, String)> {
+    let mut lines = Vec::new();
+    if !salvage.lost_revisions.is_empty() {
+        let ranges: Vec<String> = salvage.lost_revisions.iter().map(|lost| format!("{} to {}", lost.start(), lost.end())).collect();
+        lines.push(("LOST", format!("records: {}, in revisions {}", salvage.lost_records, abridged(&ranges))));
+    }
+    if salvage.lost_metadata > 0 {
+        lines.push(("LOST", format!("leases, users, roles or settings: {}; check `etcdctl auth status`", salvage.lost_metadata)));
+    }
+    for (label, keys) in [("damaged keys", &salvage.damaged_keys), ("maybe stale", &salvage.possibly_stale_keys)] {
+        if !keys.is_empty() {
+            lines.push((label, abridged(&escaped(keys))));
+        }
+    }
+    lines
+}
+
+fn escaped(keys: &[impl AsRef<[u8]>]) -> Vec<String> {
+    keys.iter().map(|key| key.as_ref().escape_ascii().to_string()).collect()
+}
+
+fn abridged(items: &[String]) -> String {
+    match items.split_at_checked(LISTED_MAX) {
+        Some((listed, rest @ [_, ..])) => format!("{}, and {} more (see --json)", listed.join(", "), rest.len()),
+        _ => items.join(", "),
+    }
+}
+
+fn advice(found: &Inspection, is_saved: bool, has_tried_salvage: bool) -> String {
     if found.damage.is_empty() {
         return "intact".into();
     }
     let Some(Contents { revision, members, .. }) = &found.recoverable else {
-        return "the data has to come from another member or from a backup".into();
+        let salvage = if has_tried_salvage { "" } else { "; failing that, --save FILE --salvage saves the intact part" };
+        return format!("the data has to come from another member or from a backup{salvage}");
     };
-    let loss = if found.is_complete {
+    let loss = if let Some(salvage) = &found.salvage {
+        let keys = if salvage.may_lack_keys { "keys may be stale or missing" } else { "no key is stale or missing" };
+        let later = if salvage.may_lack_later_writes { ", and later writes may be lost" } else { "" };
+        format!("{keys} at revision {revision}{later}")
+    } else if found.is_complete {
         "nothing is lost. Start the member; if that fails".into()
     } else {
         format!("writes after revision {revision} may be lost")
@@ -49,6 +86,18 @@ pub fn as_json(found: &Inspection, saved: Option<&Path>) -> String {
         let Contents { term, index, revision, keys, leases, users, members, .. } = contents;
         json!({ "term": term, "index": index, "revision": revision, "keys": keys, "leases": leases, "users": users, "members": members })
     };
+    let salvage = |salvage: &Salvage| -> Value {
+        let ranges: Vec<Value> = salvage.lost_revisions.iter().map(|lost| json!({ "first": lost.start(), "last": lost.end() })).collect();
+        json!({
+            "lost_records": salvage.lost_records,
+            "lost_revisions": ranges,
+            "lost_metadata": salvage.lost_metadata,
+            "damaged_keys": escaped(&salvage.damaged_keys),
+            "possibly_stale_keys": escaped(&salvage.possibly_stale_keys),
+            "may_lack_keys": salvage.may_lack_keys,
+            "may_lack_later_writes": salvage.may_lack_later_writes,
+        })
+    };
     let hex = |id: u64| format!("{id:x}");
     let report = json!({
         "name": found.name,
@@ -59,6 +108,7 @@ pub fn as_json(found: &Inspection, saved: Option<&Path>) -> String {
         "recoverable": found.recoverable.as_ref().map(contents),
         "complete": found.is_complete,
         "damage": found.damage,
+        "salvage": found.salvage.as_ref().map(salvage),
         "saved": saved.map(|file| file.display().to_string()),
     });
     format!("{report}\n")

@@ -1,0 +1,195 @@
+//! Builds a state from the intact records of a damaged one, and determines which keys the loss may affect.
+//!
+//! The key of a lost record cannot be trusted, so it may have been a put or a deletion of any key that has no later record. However, a
+//! key's versions count its puts. If the gaps in them account for all lost records, only overwritten values are lost:
+//!
+//! ```text
+//! a v1   lost   c v1   b v2      one record is lost, and b lacks v1: every key is current
+//! a v1   lost   c v1             a may be stale or deleted, and a key may be missing; c is current
+//! ```
+//!
+//! # Invariants
+//! - Every saved value was written to its key at its revision.
+//! - A history with holes is compacted, so that no read or watch silently misses a record.
+//! - A log entry is replayed only if the loss cannot change its effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::EntryPayload;
+use prost::Message;
+
+use super::offline::{OfflineState, Replay};
+use crate::error::{Error, Result};
+use crate::mvcc::META_COMPACTED;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::internal::{self, command::Op};
+use crate::proto::{KeyValueRef, leading_key};
+use crate::raft::RaftEntry;
+use crate::raft::seed::{BATCH_BYTES, UNCACHED};
+use crate::storage::history::History;
+use crate::storage::history::salvage::{DamagedHistory, Salvaged};
+use crate::storage::sled::{DamagedStore, Sled};
+use crate::storage::wal::Wal;
+use crate::storage::{Record, Revision, files};
+
+/// The losses of a salvaged state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Salvage {
+    /// The number of lost records. Each is a put or a deletion of one key.
+    pub lost_records: u64,
+    /// The revisions in which the lost records lie, in ascending order.
+    pub lost_revisions: Vec<RangeInclusive<i64>>,
+    /// The number of other lost items, such as leases, users, roles, and the setting that enables authentication.
+    pub lost_metadata: u64,
+    /// The keys that the remains of the lost records name. They are a hint: a name may be damaged too, or gone.
+    pub damaged_keys: Vec<Bytes>,
+    /// The saved keys that a lost record may have overwritten or deleted, in ascending order. All others are as of the saved revision.
+    pub possibly_stale_keys: Vec<Bytes>,
+    /// Whether a lost record may have created a key that was not saved.
+    pub may_lack_keys: bool,
+    /// Whether writes after the saved revision may be lost, because the log is damaged or its entries depend on lost records.
+    pub may_lack_later_writes: bool,
+}
+
+/// Salvages the state in `dir`, using the directory `scratch`, and replays the log onto it.
+///
+/// # Errors
+/// `Corrupt` if the damage leaves no way to find the records; `Io`.
+pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, extent: Replay) -> Result<(OfflineState, Salvage)> {
+    let built = scratch.join("salvaged");
+    let copy = scratch.join("copy");
+    let mut report = copy_intact(dir, &copy, &built)?;
+    files::remove_tree(&copy)?;
+    let state = OfflineState::open(&built)?;
+    let store = state.machine.store();
+    let stored_revision = store.revision();
+
+    let is_safe = |entry: &RaftEntry| report.lost_metadata == 0 && (!report.may_lack_keys || is_blind(entry));
+    let is_replayed = match state.replay_while(log, log_dir, extent, is_safe) {
+        Err(Error::Corrupt { .. }) => false,
+        replayed => replayed?.is_none(),
+    };
+    report.may_lack_later_writes = !is_replayed || extent != Replay::All;
+
+    // The log may have overwritten a key since.
+    let is_stored = |key: &Bytes| store.begin().current(key).is_some_and(|found| found.revision.main <= stored_revision);
+    report.possibly_stale_keys.retain(is_stored);
+    if !report.lost_revisions.is_empty() && store.revisions().1 < stored_revision {
+        store.compact(stored_revision)?;
+    }
+    Ok((state, report))
+}
+
+/// Writes the intact part of the state in `dir` as a new state in `built`.
+fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
+    let hopeless =
+        || Error::Corrupt { path: dir.to_owned(), offset: None, what: "its index is unreadable, so nothing can be salvaged".into() };
+    let store = DamagedStore::open_copy(dir, copy).map_err(|err| if matches!(err, Error::Corrupt { .. }) { hopeless() } else { err })?;
+    let damaged = DamagedHistory::open(store).ok_or_else(hopeless)?;
+    let applied = damaged.applied();
+    let newest = internal::Applied::decode(applied.clone()).map_err(|_| hopeless())?.revision;
+
+    let (history, _) = History::open(Arc::new(Sled::open_with(built, false)?), UNCACHED, &mut |_, _| Ok(()))?;
+    let mut versions = Versions::default();
+    let mut damaged_keys = BTreeSet::new();
+    let (mut metas, losses) = damaged.read(newest, &mut |found| {
+        match found {
+            Salvaged::Intact(rev, record) => {
+                versions.add(rev, &record);
+                history.append(rev, record);
+            }
+            Salvaged::Remains(bytes) => damaged_keys.extend(leading_key(&bytes).map(|key| Bytes::copy_from_slice(&key))),
+        }
+        if history.unwritten_bytes() >= BATCH_BYTES as u64 {
+            history.commit(applied.clone());
+            history.write_out()?;
+        }
+        Ok(())
+    })?;
+
+    let compacted = metas.get(META_COMPACTED).and_then(|mark| mark[..].try_into().ok()).map_or(-1, i64::from_be_bytes);
+    let are_keys_current = !losses.is_unlocated && versions.missing_after(compacted) == losses.records;
+    // The store takes its revision from its last record, or from the compaction mark.
+    if !are_keys_current {
+        metas.insert(META_COMPACTED.to_vec(), Bytes::copy_from_slice(&newest.to_be_bytes()));
+    }
+    metas.into_iter().for_each(|(name, value)| history.put_meta(&name, Some(value)));
+    history.commit(applied);
+    history.sync()?;
+    history.backend().close();
+
+    let last_loss = losses.revisions.last().map_or(newest, |lost| *lost.end());
+    Ok(Salvage {
+        lost_records: losses.records,
+        lost_revisions: losses.revisions,
+        lost_metadata: losses.metas,
+        damaged_keys: damaged_keys.into_iter().collect(),
+        possibly_stale_keys: if are_keys_current { Vec::new() } else { versions.keys_unchanged_after(last_loss) },
+        may_lack_keys: !are_keys_current,
+        may_lack_later_writes: false,
+    })
+}
+
+/// Whether an entry writes the same values at the same revisions, whatever keys the store has.
+fn is_blind(entry: &RaftEntry) -> bool {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return true };
+    let is_plain = |put: &PutRequest| !put.ignore_value && !put.ignore_lease;
+    proposal.commands().iter().all(|command| match &command.op {
+        Some(Op::Put(put)) => is_plain(put),
+        Some(Op::Txn(txn)) => {
+            txn.compare.is_empty() && txn.success.iter().all(|op| matches!(&op.request, Some(Request::RequestPut(put)) if is_plain(put)))
+        }
+        Some(Op::DeleteRange(_) | Op::LeaseRevoke(_) | Op::LeaseExpiry(_)) => false,
+        _ => true,
+    })
+}
+
+/// Follows each key's versions through the intact records.
+#[derive(Default)]
+struct Versions {
+    /// The last put of each key that has not been deleted since.
+    live: BTreeMap<Bytes, Put>,
+    /// For each gap in a key's versions: a revision that none of the missing puts precedes, and their number.
+    gaps: Vec<(i64, u64)>,
+}
+
+struct Put {
+    revision: i64,
+    created: i64,
+    version: i64,
+}
+
+impl Versions {
+    fn add(&mut self, rev: Revision, record: &Record) {
+        // Opening the new state reports a malformed record.
+        let Ok(kv) = KeyValueRef::parse(&record.bytes) else { return };
+        if record.tombstone {
+            self.live.remove(kv.key);
+            return;
+        }
+
+        let put = Put { revision: rev.main, created: kv.create_revision, version: kv.version };
+        let (from, version) = match self.live.insert(Bytes::copy_from_slice(kv.key), put) {
+            Some(before) if before.created == kv.create_revision => (before.revision, before.version),
+            _ => (kv.create_revision, 0),
+        };
+        if kv.version > version + 1 {
+            self.gaps.push((from, (kv.version - version - 1) as u64));
+        }
+    }
+
+    /// The number of overwritten puts that are missing although a compaction at `compacted` cannot have removed them.
+    fn missing_after(&self, compacted: i64) -> u64 {
+        self.gaps.iter().filter(|(from, _)| *from > compacted).map(|(_, missing)| missing).sum()
+    }
+
+    fn keys_unchanged_after(self, revision: i64) -> Vec<Bytes> {
+        self.live.into_iter().filter(|(_, put)| put.revision <= revision).map(|(key, _)| key).collect()
+    }
+}

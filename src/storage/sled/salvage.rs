@@ -1,0 +1,69 @@
+//! Reads a copy of a damaged store. Values are returned as they are found, so the caller must verify them.
+
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::Sled;
+use super::current::{Current, GENERATION, VALUES, directories, read_current, write_current};
+use super::generation::small_files;
+use super::scrub::verify_small_file;
+use super::values::Pointer;
+use crate::error::{Error, Result};
+use crate::storage::damage::copy_readable;
+use crate::storage::files::copy_dir_with;
+
+pub(crate) struct DamagedStore(Sled);
+
+impl DamagedStore {
+    /// Copies the readable part of the store in `dir` to `copy`, and opens it there.
+    ///
+    /// # Errors
+    /// `Corrupt` if sled cannot open its database; `Io`.
+    pub fn open_copy(dir: &Path, copy: &Path) -> Result<DamagedStore> {
+        copy_dir_with(dir, copy, copy_readable)?;
+
+        // `CURRENT` is not needed if there is only one store that it can have named.
+        let generations = directories(copy, GENERATION)?;
+        let values = directories(copy, VALUES)?;
+        if let ([(generation, _)], [] | [_]) = (&generations[..], &values[..])
+            && matches!(read_current(copy), Ok(None) | Err(Error::Corrupt { .. }))
+        {
+            write_current(copy, Current { generation: *generation, values: values.first().map(|(number, _)| *number) })?;
+        }
+
+        // sled rebuilds a missing summary of its pages from its log.
+        for file in generations.iter().flat_map(|(_, path)| small_files(path)) {
+            if !file.ends_with("conf") && verify_small_file(&file).is_err() {
+                std::fs::remove_file(&file).map_err(|err| Error::io("remove", &file, err))?;
+            }
+        }
+        Sled::open_files(copy, false).map(DamagedStore)
+    }
+
+    /// The first entry in `[start, end)`.
+    ///
+    /// # Errors
+    /// `Corrupt` if sled's page is damaged.
+    pub fn first(&self, start: &[u8], end: &[u8]) -> Result<Option<(Vec<u8>, Bytes)>> {
+        let mut start = Some(start.to_vec());
+        while let Some(from) = start {
+            let chunk = self.0.read().live()?.chunk(&from, end, 1, usize::MAX)?;
+            if let Some((key, entry)) = chunk.entries.first() {
+                return Ok(Some((key.to_vec(), self.value(key, entry))));
+            }
+            start = chunk.next;
+        }
+        Ok(None)
+    }
+
+    /// The value of a key; `None` if it is missing, or sled's page is damaged.
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        let entry = self.0.read().live().ok()?.get(key).ok()??;
+        Some(self.value(key, &entry))
+    }
+
+    fn value(&self, key: &[u8], entry: &[u8]) -> Bytes {
+        Pointer::decode(key, entry).map_or_else(|| Bytes::copy_from_slice(entry), |pointer| self.0.values.read_unverified(pointer))
+    }
+}
