@@ -4,6 +4,7 @@
 mod availability;
 mod checkers;
 mod crash;
+mod disks;
 mod mirrors;
 mod random;
 mod space;

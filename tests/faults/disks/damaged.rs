@@ -1,0 +1,286 @@
+//! A running member finds damage, tells of it, and repairs it from its peers. It never serves a wrong value.
+
+use std::cell::Cell;
+use std::fs::{self, File};
+use std::io::{BufReader, Read};
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::Bytes;
+use harness::pb::request_op::Request;
+use harness::pb::{MoveLeaderRequest, PutRequest, RequestOp};
+use harness::{Cluster, Member, TIMEOUT, binary, build, eventually, until};
+use rand::prelude::*;
+use rand::rngs::StdRng;
+use tonic::Code;
+
+use super::{assert_recovers, files, flip, metric, places, rebuilds, seeds, start_on, until_health_is};
+
+const KEYS: usize = 24;
+const SCRUB: &str = "--scrub-interval=1s";
+
+/// The smallest block size of the file systems.
+const BLOCK: usize = 1024;
+
+/// A key whose value is too large for the block cache, and late enough in a backup that its stream has begun.
+const LARGE: usize = 20;
+
+fn key(number: usize) -> String {
+    format!("key{number}")
+}
+
+fn mark(number: usize) -> String {
+    format!("value of key {number}.")
+}
+
+/// Even keys have values that are stored in chunks, and odd ones have values that are stored in blocks.
+fn value(number: usize) -> Bytes {
+    let mut value = mark(number).into_bytes();
+    value.resize([40_000, 2000][number % 2], number as u8);
+    value.into()
+}
+
+/// Writes the keys, and waits until they are in all members' value files.
+async fn populate(cluster: &Cluster) {
+    // The last values keep the page of any other from being written again.
+    for number in 0..KEYS + 2 {
+        eventually("a put", TIMEOUT, async || cluster[0].client().put(&key(number), value(number)).await).await;
+    }
+    for member in cluster.iter() {
+        member.until_serving().await;
+        // This returns once the state is synced.
+        member.clients().await.maintenance.defragment(harness::pb::DefragmentRequest {}).await.unwrap();
+    }
+}
+
+fn flip_value(member: &Member, number: usize) {
+    places(member, "/values-", &mark(number)).iter().for_each(|(path, at)| flip(path, *at));
+}
+
+/// Flips a bit of a value in the disk's `image`, below the file system. The page cache keeps the intact page.
+fn rot_value(member: &Member, image: &Path, number: usize) {
+    for (path, at) in places(member, "/values-", &mark(number)) {
+        let file = fs::read(path).unwrap();
+        let wanted = file.chunks(BLOCK).nth(at / BLOCK).unwrap();
+
+        let mut disk = BufReader::with_capacity(1 << 20, File::open(image).unwrap());
+        let mut block = [0; BLOCK];
+        let matches = std::iter::from_fn(|| disk.read_exact(&mut block).ok().map(|()| block == wanted));
+        let copies: Vec<usize> = matches.enumerate().filter(|(_, is_copy)| *is_copy).map(|(index, _)| index).collect();
+        assert!(!copies.is_empty(), "the value is not on the disk");
+        copies.into_iter().for_each(|index| flip(image, index * BLOCK + at % BLOCK));
+    }
+}
+
+fn evict_values(member: &Member) {
+    for path in files(member, "/values-") {
+        harness::run(Command::new("dd").arg(format!("if={}", path.display())).args(["iflag=nocache", "count=0"]));
+    }
+}
+
+async fn assert_values(member: &Member) {
+    for number in 0..KEYS {
+        let found = eventually("a read", TIMEOUT, async || member.client().get(&key(number)).await).await;
+        assert!(found == Some(value(number)), "key {number} has a wrong value");
+    }
+}
+
+async fn until_rebuilt(member: &Member) {
+    until("the state is replaced", async || rebuilds(member) > 0).await;
+}
+
+/// Waits for a complete scrub that has begun after this call.
+async fn until_scrubbed(member: &Member) {
+    let completed = || metric(member, "quorate_scrub_completed_timestamp_seconds");
+    for _ in 0..2 {
+        let before = completed();
+        until("a complete scrub", async || completed() > before).await;
+    }
+}
+
+/// Stops the member, and verifies its files.
+async fn assert_intact(member: &mut Member) {
+    assert!(member.stop().await.success());
+    let inspection = Command::new(binary()).arg("inspect").arg(member.data_dir()).output().unwrap();
+    assert!(inspection.status.success(), "{inspection:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn leader_that_cannot_apply_an_entry_hands_over_and_is_repaired() {
+    let mut cluster = Cluster::builder(binary()).start().await;
+    populate(&cluster).await;
+    let (leader, _) = cluster.roles().await;
+    flip_value(&cluster[leader], LARGE);
+
+    // The first put is applied before the second one fails.
+    let puts = [build::put("first", "1"), PutRequest { ignore_value: true, ..build::put(&key(LARGE), "") }];
+    let txn = build::txn(puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }));
+    until("the state is replaced", async || {
+        let _ = cluster[leader].clients().await.kv.txn(txn.clone()).await;
+        rebuilds(&cluster[leader]) > 0
+    })
+    .await;
+
+    assert_recovers(&cluster).await;
+    assert_values(&cluster[leader]).await;
+    assert_intact(&mut cluster[leader]).await;
+    cluster[leader].launch().await;
+    assert_recovers(&cluster).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn backup_turns_to_the_next_endpoint_and_the_member_is_repaired() {
+    let cluster = Cluster::builder(binary()).start().await;
+    populate(&cluster).await;
+    flip_value(&cluster[0], LARGE);
+
+    let endpoints = cluster.iter().map(Member::url).collect::<Vec<_>>().join(",");
+    harness::run(Command::new(binary()).args(["backup", "save", "--endpoints", &endpoints]).arg(cluster.path("backups")));
+    until_rebuilt(&cluster[0]).await;
+    assert_values(&cluster[0]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn damage_on_all_members_costs_only_the_damaged_value() {
+    let cluster = Cluster::builder(binary()).flag(SCRUB).start().await;
+    populate(&cluster).await;
+    let all: Vec<_> = cluster.iter().flat_map(|member| places(member, "/values-", &mark(LARGE))).collect();
+    all.iter().for_each(|(path, at)| flip(path, *at));
+
+    for member in cluster.iter() {
+        until("the damage is found", async || metric(member, "quorate_disk_damaged") == 1).await;
+    }
+    for member in cluster.iter() {
+        until_health_is(member, 503).await;
+        until("the read fails", async || member.client().get(&key(LARGE)).await.unwrap_err().code() == Code::DataLoss).await;
+        eventually("a put", TIMEOUT, async || member.client().put("other", "").await).await;
+        assert_eq!(eventually("a read", TIMEOUT, async || member.client().get(&key(0)).await).await, Some(value(0)));
+        assert_eq!(rebuilds(member), 0);
+    }
+
+    // One disk recovers, and the other members repair themselves from it.
+    all.iter().filter(|(path, _)| path.starts_with(cluster[0].data_dir())).for_each(|(path, at)| flip(path, *at));
+    assert_recovers(&cluster).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn sole_member_repairs_the_files_that_only_a_start_reads() {
+    let mut cluster = Cluster::builder(binary()).size(1).flag(SCRUB).start().await;
+    populate(&cluster).await;
+    let member = &mut cluster[0];
+    until_scrubbed(member).await;
+    assert!(!member.log().contains("damaged"), "a false alarm");
+
+    for parts in [&["/CURRENT", "/identity"][..], &["/conf"], &["/db", ".log"]] {
+        parts.iter().flat_map(|part| files(member, part)).for_each(|path| flip(&path, 10));
+        until_scrubbed(member).await;
+    }
+    assert_eq!(member.log().matches("rewriting it").count(), 3);
+    assert_intact(member).await;
+    member.launch().await;
+    assert_values(member).await;
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    RottenValue,
+    MissingFile,
+    TruncatedFile,
+    FlippedDatabase,
+    FlippedLog,
+}
+
+#[tokio::test]
+#[ignore = "needs root and mkfs.ext4"]
+async fn seeds_are_repaired_on_ext4() {
+    for seed in seeds(1) {
+        run("ext4", seed).await;
+    }
+}
+
+/// Btrfs has checksums of its own, and reports rot as an I/O error.
+#[tokio::test]
+#[ignore = "needs root and mkfs.btrfs"]
+async fn seeds_are_repaired_on_btrfs() {
+    for seed in seeds(1) {
+        run("btrfs", seed).await;
+    }
+}
+
+async fn run(kind: &str, seed: u64) {
+    use Fault::*;
+    let mut rng = StdRng::seed_from_u64(seed);
+    let fault = [RottenValue, MissingFile, RottenValue, TruncatedFile, RottenValue, FlippedDatabase, FlippedLog][seed as usize % 7];
+    let is_read = seed % 2 == 1;
+    let leader = rng.random_range(0..2);
+    let number = rng.random_range(0..KEYS);
+    println!("seed {seed} on {kind}: {fault:?} at m0, key {number}, read by clients: {is_read}, leader: m{leader}");
+
+    let (volumes, mut cluster) = start_on(Cluster::builder(binary()).flag(SCRUB), kind, &[256]).await;
+    populate(&cluster).await;
+    let target_id = cluster[leader].ids().await.0;
+    let transfer = async || cluster[cluster.roles().await.0].clients().await.maintenance.move_leader(MoveLeaderRequest { target_id }).await;
+    eventually("the transfer", TIMEOUT, transfer).await;
+
+    let victim = &cluster[0];
+    let is_damaged = Cell::new(false);
+    let repair = async {
+        tokio::time::sleep(Duration::from_millis(rng.random_range(0..1000))).await;
+        let (path, at) = places(victim, "/values-", &mark(number)).remove(0);
+        match fault {
+            RottenValue => rot_value(victim, &volumes[0].home.path().join("image"), number),
+            MissingFile => fs::remove_file(path).unwrap(),
+            TruncatedFile => File::options().write(true).open(path).unwrap().set_len(at as u64).unwrap(),
+            FlippedDatabase => files(victim, "/db").iter().for_each(|db| flip(db, rng.random_range(0..10_000))),
+            FlippedLog => places(victim, "01.log", &mark(number)).iter().for_each(|(path, at)| flip(path, *at)),
+        }
+        if is_read && matches!(fault, RottenValue) {
+            evict_values(victim);
+        }
+        is_damaged.set(true);
+
+        if !matches!(fault, FlippedDatabase | FlippedLog) {
+            until_rebuilt(victim).await;
+        }
+        until_scrubbed(victim).await;
+    };
+    tokio::select! {
+        () = repair => {}
+        () = load(&cluster, || is_read && is_damaged.get()) => {}
+    }
+
+    assert!(victim.log().contains("damaged"));
+    assert_recovers(&cluster).await;
+    assert_values(victim).await;
+    assert_eq!(rebuilds(&cluster[1]) + rebuilds(&cluster[2]), 0);
+    assert_intact(&mut cluster[0]).await;
+}
+
+/// Writes and compacts for ever, and checks each read that the first member answers.
+async fn load(cluster: &Cluster, reads_all_keys: impl Fn() -> bool) {
+    let victim = cluster[0].client();
+    for round in 0.. {
+        // A put whose outcome is unknown may take effect later, so each key is written once.
+        let written = format!("load{round}");
+        if let Ok(revision) = cluster[1].client().put(&written, value(2 * round + 101)).await {
+            if let Ok(found) = victim.get(&written).await {
+                assert!(found == Some(value(2 * round + 101)), "{written} is stale or wrong");
+            }
+            if round % 20 == 0 {
+                let _ = cluster[1].client().compact(revision).await;
+            }
+        }
+
+        if reads_all_keys()
+            && let Ok((found, _)) = victim.get_serializable(&key(round % KEYS)).await
+        {
+            assert!(found == Some(value(round % KEYS)), "key {} has a wrong value", round % KEYS);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
