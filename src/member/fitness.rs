@@ -140,7 +140,7 @@ impl Fitness {
         let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
         match self.problem() {
             Problem::Rebuilding => Some(Problem::Rebuilding),
-            _ if self.is_damaged() => Some(Problem::Damaged),
+            _ if self.is_damaged() && log.current().max(state.current()) < limit => Some(Problem::Damaged),
             problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
             _ if log.current() >= limit => Some(Problem::LogStalled),
             _ if state.current() >= limit => Some(Problem::StateStalled),
@@ -212,6 +212,7 @@ impl Fitness {
         let lease_bytes = lock(&self.ctx.machine.lessor).len() as u64 * LEASE_BYTES;
         Condition {
             state_bytes: if history.backend().is_in_memory() { 0 } else { (history.live_bytes() + lease_bytes).max(1) },
+            is_disk_full: self.is_disk_full(),
             not_replicating,
             problem: problem.into(),
             log_delay_ms: log.recent().as_millis() as u64,

@@ -28,7 +28,7 @@ pub(crate) struct RaftService {
     pacer: WritePacer,
     /// The total size of the appends that have been admitted but not yet answered. Their entries may not have reached the log yet.
     appending_bytes: AtomicUsize,
-    /// The bytes of puts that were offered since the disk became full.
+    /// The bytes of puts that were accepted since the disk became full.
     late_put_bytes: AtomicUsize,
     /// Keeps appends in order while one of them waits for room in the log.
     admission: Mutex<()>,
@@ -107,17 +107,18 @@ impl RaftService {
         // The leader keeps proposing puts until it knows.
         self.fitness.announce();
 
+        let mut late_bytes = self.late_put_bytes.load(Ordering::Relaxed);
         for entry in &request.entries {
             let Ok(EntryPayload::Normal(proposal)) = decode_payload(entry.payload.clone()) else { continue };
             let bytes: usize = proposal.commands().iter().filter(|command| needs_space(command)).map(Message::encoded_len).sum();
-            let late_bytes = self.late_put_bytes.load(Ordering::Relaxed).saturating_add(bytes);
-            self.late_put_bytes.store(late_bytes, Ordering::Relaxed);
+            late_bytes = late_bytes.saturating_add(bytes);
 
             let is_committed = entry.id.map(|id| id.index) <= request.committed.map(|id| id.index);
             if bytes > 0 && late_bytes > LATE_PUT_BYTES_MAX && self.fitness.may_refuse_puts(is_committed) {
                 return Err(ApplyError::NoSpace.into());
             }
         }
+        self.late_put_bytes.store(late_bytes, Ordering::Relaxed);
         Ok(())
     }
 

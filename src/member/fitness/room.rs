@@ -11,7 +11,7 @@
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::super::leadership::is_quorum;
-use super::Fitness;
+use super::{Fitness, completes_quorum};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::internal::Command;
@@ -35,23 +35,31 @@ fn has_put(txn: &TxnRequest) -> bool {
     })
 }
 
-fn has_room(condition: &Condition) -> bool {
-    condition.problem() != Problem::DiskFull
+fn is_full(condition: &Condition) -> bool {
+    condition.is_disk_full || condition.problem() == Problem::DiskFull
+}
+
+/// Whether a member can commit puts in place of a full one. The leader and the full member must agree on this.
+fn takes_puts(condition: &Condition) -> bool {
+    completes_quorum(condition.problem()) && !condition.is_lagging && !is_full(condition)
 }
 
 impl Fitness {
     /// Whether the voters that this member reaches are a quorum only with one whose disk is full.
     pub fn is_quorum_full(&self) -> bool {
-        !self.is_quorum_with(!self.is_disk_full(), has_room) && self.is_quorum_with(true, |_| true)
+        if self.is_quorum_with(!self.is_disk_full(), takes_puts) || !self.is_quorum_with(true, |_| true) {
+            return false;
+        }
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        self.is_disk_full() || stored.voter_ids().any(|id| self.condition_of(id).as_ref().is_some_and(is_full))
     }
 
     /// Whether this member may refuse entries that need space, because the other voters can commit without it.
     pub(in crate::member) fn may_refuse_puts(&self, are_committed: bool) -> bool {
         self.is_quorum_with(false, |condition| match condition.problem() {
-            Problem::None => !condition.is_lagging,
             // That member still accepts deletes and compactions, unless it has refused these entries too.
             Problem::DiskFull => are_committed && !condition.is_lagging,
-            _ => false,
+            _ => takes_puts(condition),
         })
     }
 
