@@ -10,8 +10,8 @@
 //! switch.
 //!
 //! # Invariants
-//! - A damaged state stays until its replacement is verified. Without a sound peer or without room, the member keeps serving all that it
-//!   can read, so damage on all members costs no more than the damaged data.
+//! - A damaged state that still applies entries stays until its replacement is verified, and serves all that it can read. One that has
+//!   halted serves nothing, so without room for a second state it is treated like a full one.
 //! - A state is removed first only if the other voters are a fit quorum, one of them has just read out its whole state, and that will fit.
 //! - A leader does not replace its state, because it would lose the clocks of the leases.
 
@@ -51,6 +51,11 @@ const GAIN_BYTES_MIN: u64 = 8 << 20;
 /// The bytes of log entries that are replayed before other tasks may run.
 const REPLAY_BYTES: usize = 1 << 20;
 
+const NO_SOURCE: &str = "no other member is known to have an intact state";
+
+const HALTED_ADVICE: &str = "if all members report this, restart them, in case the fault has passed; otherwise restore a backup, or use \
+    `quorate inspect --data-dir DIR --save FILE --salvage`";
+
 pub(super) struct StateRepair {
     pub ctx: Arc<MemberContext>,
     pub fitness: Arc<Fitness>,
@@ -67,6 +72,17 @@ struct Source {
 /// The free space that is needed to fetch and build a state of `state_bytes`.
 fn required_bytes(state_bytes: u64) -> u64 {
     state_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES)
+}
+
+/// Whether a new state fits into `free_bytes`. The log may have taken its part of the overhead already.
+fn fits(state_bytes: u64, free_bytes: u64) -> bool {
+    free_bytes >= required_bytes(state_bytes) - OVERHEAD_BYTES / 2
+}
+
+/// Takes the members in turn, because one may fail for a reason that it does not report.
+fn in_turn(mut sources: Vec<Source>, failures: usize) -> Option<Source> {
+    let at = failures.checked_rem(sources.len())?;
+    Some(sources.swap_remove(at))
 }
 
 fn is_fit(condition: &Condition) -> bool {
@@ -95,16 +111,7 @@ impl StateRepair {
             }
             self.ctx.next_tick(POLL_INTERVAL).await;
 
-            // Take the members in turn, because one may fail for a reason that it does not report.
-            let source = || {
-                let mut sources = self.sources();
-                Some(sources.swap_remove(usize::checked_rem(failures, sources.len())?))
-            };
-            let stuck_source = if self.background.is_stuck() { source() } else { None };
-            let smaller = match stuck_source {
-                Some(source) if self.may_discard_for(&source).await => Some(source),
-                _ => None,
-            };
+            let smaller = in_turn(self.sources_to_discard_for().await, failures);
             stuck_since = smaller.as_ref().map(|_| stuck_since.unwrap_or_else(Instant::now));
             if Instant::now() < retry_at || self.ctx.leadership.is_leader() {
                 continue;
@@ -114,9 +121,10 @@ impl StateRepair {
             let outcome = match smaller {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // A snapshot from the leader repairs the state as well.
-                None if is_unusable && !self.receiver.is_offered() => match source() {
+                None if is_unusable && !self.receiver.is_offered() => match in_turn(self.sources(), failures) {
                     Some(source) => self.replace(&source, &member_dir).await,
-                    None => Err(FetchError::Remote("no other member is known to have an intact state".into())),
+                    None if machine.is_halted() => Err(FetchError::Remote(format!("{NO_SOURCE}; {HALTED_ADVICE}"))),
+                    None => Err(FetchError::Remote(NO_SOURCE.into())),
                 },
                 _ => continue,
             };
@@ -156,20 +164,39 @@ impl StateRepair {
         sources
     }
 
-    /// Whether it is safe to remove the state, and the source's state is smaller and would then fit.
+    /// Whether the state occupies space, and can neither free it nor apply further entries.
+    fn is_stuck(&self) -> bool {
+        if self.ctx.machine.is_halted() { !self.ctx.machine.is_discarded() } else { self.background.is_stuck() }
+    }
+
+    async fn sources_to_discard_for(&self) -> Vec<Source> {
+        let mut suitable = Vec::new();
+        if self.is_stuck() {
+            for source in self.sources() {
+                if self.may_discard_for(&source).await {
+                    suitable.push(source);
+                }
+            }
+        }
+        suitable
+    }
+
+    /// Whether it is safe and necessary to remove the state, and the source's state would then fit.
     async fn may_discard_for(&self, source: &Source) -> bool {
         let state_bytes = source.condition.state_bytes;
-        if state_bytes == 0 || self.ctx.machine.is_halted() || !self.fitness.is_quorum_with(false, is_fit) {
+        if state_bytes == 0 || !self.is_stuck() || !self.fitness.is_quorum_with(false, is_fit) {
             return false;
         }
 
         let backend = self.ctx.store().history().backend().clone();
+        let is_halted = self.ctx.machine.is_halted();
         let helps = self.ctx.blocking(move || {
             let space = backend.space();
             let own_bytes = backend.disk_bytes();
             // A state that was just fetched must never qualify, however full the disk stays.
             let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
-            is_larger && space.free_bytes.saturating_add(space.reserve_bytes + own_bytes) >= required_bytes(state_bytes)
+            let is_necessary = if is_halted { !fits(state_bytes, space.free_bytes) } else { is_larger };
+            is_necessary && space.free_bytes.saturating_add(space.reserve_bytes + own_bytes) >= required_bytes(state_bytes)
         });
         helps.await.unwrap_or(false)
     }
@@ -180,11 +207,11 @@ impl StateRepair {
         self.wait_for_commit(source, least).await;
         source.client.verify_snapshot(least).await?;
         // The trial may have taken minutes.
-        if !self.may_discard_for(source).await || !self.background.is_stuck() || self.ctx.leadership.is_leader() {
+        if !self.may_discard_for(source).await || self.ctx.leadership.is_leader() {
             return Err(FetchError::Remote("the members' conditions have changed".into()));
         }
 
-        tracing::warn!("the disk is full of data that the other members have freed: removing the state, to fetch theirs");
+        tracing::warn!("the disk has no room for a second state: removing the state, to fetch another member's");
         self.pause();
         Ok(self.ctx.machine.discard().await?)
     }
@@ -219,16 +246,16 @@ impl StateRepair {
     async fn check_room(&self, source: &Source) -> Result<()> {
         let store = self.ctx.store();
         // Earlier releases do not report their size.
-        let required = required_bytes(match source.condition.state_bytes {
+        let state_bytes = match source.condition.state_bytes {
             0 => store.history().live_bytes(),
             bytes => bytes,
-        });
+        };
         let backend = store.history().backend().clone();
         let check = move || {
-            // The log may have taken its part of the overhead already.
-            if backend.space().free_bytes >= required - OVERHEAD_BYTES / 2 {
+            if fits(state_bytes, backend.space().free_bytes) {
                 return Ok(());
             }
+            let required = required_bytes(state_bytes);
             let cause = std::io::Error::new(std::io::ErrorKind::StorageFull, format!("{required} bytes of free space are needed"));
             Err(Error::io("build a second state beside", backend.path(), cause))
         };

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use rustix::io::Errno;
 
@@ -16,6 +17,9 @@ use crate::util::sync::lock;
 
 /// An I/O error counts as damage if a read fails with it this many times in a row.
 const READ_ATTEMPTS: usize = 3;
+
+/// The pause between those attempts. It is short, because the reader may be the thread that applies entries.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Whether the system reports that stored data is unreadable, as opposed to a lack of resources or permissions.
 pub(crate) fn is_unreadable(error: &io::Error) -> bool {
@@ -40,6 +44,7 @@ pub(crate) fn retry_read<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
                     return Err(damaged(&path, format!("it cannot be read: {source}")));
                 }
                 attempts += 1;
+                std::thread::sleep(RETRY_DELAY);
             }
             outcome => return outcome,
         }

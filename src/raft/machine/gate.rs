@@ -30,6 +30,7 @@ use crate::util::sync::lock;
 pub(super) struct Gate {
     is_closed: AtomicBool,
     is_halted: AtomicBool,
+    is_discarded: AtomicBool,
     /// The index of the last entry that could be applied only in part.
     failed_index: AtomicU64,
     /// Raft's position, if it differs from the state's.
@@ -47,6 +48,11 @@ impl StateMachine {
     /// Whether the state is unusable, because it holds a part of an entry or was discarded. A halted state is also paused.
     pub fn is_halted(&self) -> bool {
         self.gate.is_halted.load(Ordering::SeqCst)
+    }
+
+    /// Whether the files of a halted state were removed.
+    pub fn is_discarded(&self) -> bool {
+        self.gate.is_discarded.load(Ordering::SeqCst)
     }
 
     /// Whether the state is on a disk, and another voter could supply a new one.
@@ -145,6 +151,7 @@ impl StateMachine {
         let position = self.raft_position();
         self.replace(prepared);
         self.set_raft_position(position);
+        self.gate.is_discarded.store(false, Ordering::SeqCst);
         self.gate.is_halted.store(false, Ordering::SeqCst);
         Ok(true)
     }
@@ -152,12 +159,14 @@ impl StateMachine {
     /// Halts the state and removes its files.
     ///
     /// # Errors
-    /// As [`Backend::discard`](crate::storage::Backend::discard). The state stays halted.
+    /// As [`Backend::discard`](crate::storage::Backend::discard). The state stays halted, and the call may be repeated.
     pub async fn discard(&self) -> Result<()> {
         let _switching = self.gate.switching.lock().await;
         self.halt();
         let backend = self.store().history().backend().clone();
-        on_blocking_thread(move || backend.discard()).await
+        on_blocking_thread(move || backend.discard()).await?;
+        self.gate.is_discarded.store(true, Ordering::SeqCst);
+        Ok(())
     }
 }
 

@@ -106,22 +106,47 @@ async fn assert_intact(member: &mut Member) {
     assert!(inspection.status.success(), "{inspection:?}");
 }
 
+/// Damages a value, sends a write that needs it, and waits for the repair.
+async fn fail_to_apply(member: &Member) {
+    flip_value(member, LARGE);
+
+    // The first put is applied before the second one fails.
+    let puts = [build::put("first", "1"), PutRequest { ignore_value: true, ..build::put(&key(LARGE), "") }];
+    let txn = build::txn(puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }));
+    until("the state is replaced", async || {
+        let _ = member.clients().await.kv.txn(txn.clone()).await;
+        rebuilds(member) > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root to mount a tmpfs"]
+async fn member_that_cannot_apply_an_entry_makes_room_for_its_repair() {
+    let (volumes, cluster) = start_on(Cluster::builder(binary()), "tmpfs", &[200]).await;
+    for number in 0..20 {
+        eventually("a put", TIMEOUT, async || cluster[0].client().put(&format!("filler{number}"), Bytes::from(vec![1; 1 << 20])).await)
+            .await;
+    }
+    populate(&cluster).await;
+    // Fetching a state of 20 MiB takes more than 50.
+    let disk = &volumes[0].mount.path;
+    let space = rustix::fs::statvfs(disk).unwrap();
+    fs::write(disk.join("ballast"), vec![1; (space.f_bavail * space.f_frsize) as usize - (42 << 20)]).unwrap();
+
+    fail_to_apply(&cluster[0]).await;
+    assert!(cluster[0].log().contains("removing the state"));
+    assert_recovers(&cluster).await;
+    assert_values(&cluster[0]).await;
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn leader_that_cannot_apply_an_entry_hands_over_and_is_repaired() {
     let mut cluster = Cluster::builder(binary()).start().await;
     populate(&cluster).await;
     let (leader, _) = cluster.roles().await;
-    flip_value(&cluster[leader], LARGE);
-
-    // The first put is applied before the second one fails.
-    let puts = [build::put("first", "1"), PutRequest { ignore_value: true, ..build::put(&key(LARGE), "") }];
-    let txn = build::txn(puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }));
-    until("the state is replaced", async || {
-        let _ = cluster[leader].clients().await.kv.txn(txn.clone()).await;
-        rebuilds(&cluster[leader]) > 0
-    })
-    .await;
+    fail_to_apply(&cluster[leader]).await;
 
     assert_recovers(&cluster).await;
     assert_values(&cluster[leader]).await;
