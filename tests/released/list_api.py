@@ -15,6 +15,8 @@ TRAITS = {
 PRELUDE = {"Option", "Result", "String", "Vec", "Box", "Into", "From", "AsRef", "IntoIterator", "Iterator", "Send", "Sync", "Fn", "FnMut", "FnOnce"}
 # rustdoc has only the path of a foreign type's definition, which may be private. These types are not at their crate's root.
 MODULES = {("tokio", "Receiver"): "sync::watch::", ("prost", "WireType"): "encoding::", ("prost", "DecodeContext"): "encoding::"}
+# rustdoc omits types that are re-exported from hidden modules.
+HIDDEN = {"Role": "embed::Role", "Token": "embed::Token", "MembershipChange": "embed::membership::MembershipChange"}
 
 
 class Api:
@@ -47,6 +49,8 @@ class Api:
     def path(self, path, this):
         if path["id"] in self.paths:
             name = self.paths[path["id"]][0]
+        elif str(path["id"]) not in self.foreign:
+            name = HIDDEN[path["path"].split("::")[-1]]
         else:
             first, *modules, last = self.foreign[str(path["id"])]["path"]
             if first not in ("core", "alloc", "std"):
