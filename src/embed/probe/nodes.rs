@@ -73,6 +73,8 @@ struct ProbeSchedule {
     frequent: BTreeSet<String>,
     /// The upper bound on a client's poll intervals, if the client may have to replace a server.
     interval_max: Option<Duration>,
+    /// The time by which the search interval is extended.
+    search_backoff: Duration,
     slowdown: Slowdown,
 }
 
@@ -83,11 +85,18 @@ impl ProbeSchedule {
         let slowdown = self.slowdown.min(announced);
         match &self.followed {
             Some(followed) if followed == url => slowdown.follow_interval(FOLLOW_INTERVAL).min(self.interval_max.unwrap_or(Duration::MAX)),
-            None if self.is_leaderless => SEARCH_INTERVAL,
+            None if self.is_leaderless => SEARCH_INTERVAL + self.search_backoff,
             _ if self.frequent.contains(url) => SEARCH_INTERVAL,
             _ => slowdown.stretch(INTERVAL).min(self.interval_max.unwrap_or(Duration::MAX)),
         }
     }
+}
+
+/// The backoff of a client that no server has admitted yet. All clients of a new pool wait at once, and their polls must leave the servers
+/// time to start.
+fn search_backoff(records: usize, waited: Duration) -> Duration {
+    const RECORDS_PER_INTERVAL: usize = 12;
+    (waited / 2).min(SEARCH_INTERVAL * (records / RECORDS_PER_INTERVAL) as u32)
 }
 
 /// The last answer from each address, keyed by peer URL.
@@ -308,7 +317,11 @@ impl NodeProber {
             let followed = table.followed(known, node.me().node).filter(|_| node.has_fresh_certificate());
             let unaware = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
             let frequent = unaware.map(|server| server.peer_url.clone()).collect();
-            return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, slowdown };
+
+            let is_admitted = node.has_fresh_certificate() && table.0.values().any(|entry| entry.nodes > 0);
+            let search_backoff =
+                if is_admitted { Duration::ZERO } else { search_backoff(node.driver.records.borrow().of_pools(&node.join).len(), uptime) };
+            return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, search_backoff, slowdown };
         }
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
         let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
@@ -436,5 +449,12 @@ mod tests {
         client.run(1, |url| (url == at(5)).then(|| (5, view(7, &[9], 9))));
         let asked = client.run(1, |_| None);
         assert!(asked.contains_key(&at(9)), "{asked:?}");
+    }
+
+    #[test]
+    fn search_backs_off_only_in_a_large_pool() {
+        let seconds = |records| [0, 4, 60].map(|waited| search_backoff(records, Duration::from_secs(waited)).as_secs());
+        assert_eq!(seconds(5), [0, 0, 0]);
+        assert_eq!(seconds(64), [0, 2, 5]);
     }
 }
