@@ -124,6 +124,9 @@ fn damaged_and_newer_files_are_refused() {
         certificate: id(3),
         copy_of: id(4),
         server_target,
+        started_member: 6,
+        claimants: vec![id(7)],
+        outdated_member: 8,
     };
     write(dir.path(), &file).unwrap();
     assert_eq!(read(dir.path()).unwrap(), Some(file));
