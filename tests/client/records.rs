@@ -1,4 +1,5 @@
 //! Typed records: equal updates, numbers, and namespaces.
+#![allow(clippy::disallowed_types, reason = "the records of a host may have hashed collections")]
 
 use std::collections::{HashMap, HashSet};
 

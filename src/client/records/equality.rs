@@ -123,6 +123,7 @@ fn is_equivalent<'a>(old: &Tree<'a>, new: &Tree<'a>, copies: &[&Tree<'a>], allow
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_types, reason = "their arbitrary order is the subject of these tests")]
 mod tests {
     use std::collections::{HashMap, HashSet};
 
