@@ -108,7 +108,7 @@ pub(super) async fn observe(
 ) -> Sender {
     let Some(ours) = node.known() else {
         // Do not join a cluster that is read-only because it has discovered an older cluster.
-        if let Some(view) = view.filter(|_| report.is_none_or(|report| report.older_clusters.is_empty())) {
+        if let Some(view) = view.filter(|_| report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty())) {
             node.driver.announced(view.clone()).await;
         }
         return Sender::Other;

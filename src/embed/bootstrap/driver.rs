@@ -453,7 +453,7 @@ impl Core {
         let Some(at) = self.entries.iter().position(|entry| entry.address == address) else { return Ok(()) };
         self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
         if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
-            self.paxos.set_read_only(at, known.decision.cluster, !report.older_clusters.is_empty());
+            self.paxos.set_read_only(at, known.decision.cluster, !report.older_clusters.is_empty() || !report.claims.is_empty());
         }
         let effects = self.paxos.handle_response(at, response);
         self.carry_out(effects, None).await

@@ -32,6 +32,13 @@ impl Claims {
         self.extend(now, cluster, LIFETIME);
     }
 
+    /// Presumes that earlier claimants still run, until their next poll is due. Such a claim is too short to be passed on.
+    pub fn presume(&self, now: Instant, claimants: &[bytes::Bytes]) {
+        for cluster in claimants.iter().filter_map(|cluster| wire::from_id(cluster)) {
+            self.extend(now, cluster, REQUEST_TIMEOUT);
+        }
+    }
+
     /// Records the claims that another node of this cluster has reported.
     pub fn merge(&self, now: Instant, claims: &[Claim]) {
         for claim in claims {
@@ -88,5 +95,15 @@ mod tests {
         }
         assert_eq!(first.current(start + LIFETIME), []);
         assert_eq!(second.current(start + LIFETIME), []);
+    }
+
+    #[test]
+    fn presumed_claim_stops_only_the_server_that_starts() {
+        let now = Instant::now();
+        let [starting, other] = [Claims::default(), Claims::default()];
+        starting.presume(now, &[wire::id(7)]);
+        other.merge(now, &starting.current(now));
+        assert!(starting.read_only_reason(now, &[]).is_some());
+        assert_eq!(other.read_only_reason(now, &[]), None);
     }
 }

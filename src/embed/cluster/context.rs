@@ -248,6 +248,8 @@ impl NodeContext {
             self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
         let is_ineligible = self.profile.is_ineligible || self.is_drained.load(Ordering::Relaxed);
         let is_server = self.role() == Role::Server;
+        let mut claims = self.claims.current(Instant::now());
+        self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
         Report {
             is_ineligible,
@@ -262,7 +264,7 @@ impl NodeContext {
             origin,
             older_clusters,
             has_quorum: Some(self.server.has_quorum()),
-            claims: self.claims.current(Instant::now()),
+            claims,
             slowdown_steps: self.slowdown().steps,
             ..self.profile.clone()
         }

@@ -271,6 +271,7 @@ impl NodeParts {
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
+        self.node.claims.presume(tokio::time::Instant::now(), &self.node.record.claimants());
         self.node.server.set_member(server.member());
         self.node.apply_record();
         self.server = Some(server);
