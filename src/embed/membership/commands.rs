@@ -15,7 +15,7 @@ use crate::embed::cluster::record::{ACTIVATION_DELAY, unite};
 use crate::embed::cluster::refusal::{NO_CLIENT, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, no_own_ca, refusal};
 use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::founding::OrderFailure;
 use crate::proto::node::command::Kind;
@@ -91,29 +91,21 @@ pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
     handed_over.inspect_err(|_| node.is_drained.store(was_drained, Ordering::Relaxed))
 }
 
-/// Removes this node's member if the other voters that are up are as many as desired, and at least three. Returns whether they are.
-async fn leave_if_surplus(node: &NodeContext) -> Result<bool> {
-    let (Some(member), Some(desired)) = (node.member(), node.server.desired_servers()) else { return Ok(false) };
+/// Whether the other voters that are up are as many as desired, and at least three.
+fn is_surplus(node: &NodeContext) -> bool {
+    let (Some(member), Some(desired)) = (node.member(), node.server.desired_servers()) else { return false };
     let own = node.server.id();
     let members = member.membership.members().1;
     let is_up = |id: u64| member.transport().get(id).is_some_and(|link| link.is_connected());
     let others = members.iter().filter(|(id, listed)| **id != own && listed.votes && is_up(**id)).count();
     let is_changing =
         members.values().any(|listed| listed.is_being_promoted() || listed.member.replaces.iter().any(|id| members.contains_key(id)));
-    if others < desired.max(3) || is_changing {
-        return Ok(false);
-    }
-
-    match member.membership.remove(own).await {
-        Ok(()) | Err(Error::Removed) => Ok(true),
-        // The other servers may close their streams to this member before the response arrives. The caller waits for the new role.
-        Err(err) if err.kind() == ErrorKind::OutcomeUnknown => Ok(true),
-        Err(err) => Err(err),
-    }
+    others >= desired.max(3) && !is_changing
 }
 
 async fn hand_over_vote(node: &NodeContext) -> Result<()> {
-    if leave_if_surplus(node).await? {
+    // The leader removes drained surplus servers one at a time, so concurrent drains cannot leave too few.
+    if is_surplus(node) {
         return Ok(());
     }
 

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | no quorum | none |
 //! | a promotion is in progress | inform the promoted nodes |
+//! | a server is not eligible, and the others that are fit are as many as desired | remove it |
 //! | a client runs on the machine of a silent server | promote it in that server's place, at once |
 //! | there are more servers than desired, and one has been silent for `replace_after` or is the fourth and has lost its data | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
@@ -208,6 +209,9 @@ impl<'a> Planner<'a> {
             plan.assessment.is_at_risk = is_short || silent.is_some();
             return plan;
         }
+        if let Some(plan) = self.remove_drained() {
+            return plan;
+        }
         match silent {
             Some(silent) if voters % 2 == 1 && self.successor(silent).is_some() => self.replace(silent),
             Some(silent) if voters > self.desired.servers => self.remove_surplus(silent),
@@ -260,6 +264,17 @@ impl<'a> Planner<'a> {
         let labels: Vec<String> = promoted.iter().map(|server| server.label()).collect();
         let pending = format!("the promotion of {} is not complete", labels.join(" and "));
         Some(Plan { step: (!unaware.is_empty()).then_some(Step::Inform(unaware)), ..in_progress(pending) })
+    }
+
+    fn remove_drained(&self) -> Option<Plan> {
+        let drained = self.observed.voters().find(|voter| !voter.placement.is_eligible)?;
+        let others = self.observed.voters().filter(|voter| voter.member != drained.member);
+        if others.filter(|voter| voter.contact.recent && voter.problem.is_none()).count() < self.desired.servers.max(3) {
+            return None;
+        }
+
+        let step = self.tenure().map(|tenure| Step::Remove { member: drained.member, term: tenure.term });
+        Some(Plan { step, ..in_progress(format!("server {} is due to leave", drained.label())) })
     }
 
     fn remove_surplus(&self, silent: &ObservedServer) -> Plan {

@@ -172,7 +172,7 @@ impl ServerCluster<'_> {
     async fn remove(&self, member: u64, term: u64) -> Outcome {
         match self.server.member().membership.change_in_term(Change::Remove(member), term).await {
             Ok(true) => {
-                tracing::warn!(server = %format_args!("{member:x}"), "removed a dead server, because the cluster has enough others");
+                tracing::warn!(server = %format_args!("{member:x}"), "removed a dead or drained server, because the cluster has enough others");
                 Outcome::Done
             }
             Ok(false) => Outcome::Postponed("another server leads".into()),

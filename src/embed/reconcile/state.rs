@@ -120,7 +120,7 @@ pub(super) enum Step {
     /// Tells the nodes of these members that they were promoted.
     Inform(Vec<u64>),
     Promote(Promotion),
-    /// Removes a dead voter that the cluster does not need, while this server still leads in this term.
+    /// Removes a dead or drained voter that the cluster does not need, while this server still leads in this term.
     Remove {
         member: u64,
         term: u64,

@@ -281,3 +281,15 @@ fn promotion_that_ends_between_two_observations_has_failed() {
     leader.finish(Outcome::Done);
     assert_eq!(leader.next_promotion().unwrap().1, [5]);
 }
+
+#[test]
+fn concurrent_drains_leave_the_desired_servers() {
+    let mut leader = Leader::new(5, &[]);
+    leader.desired.servers = 3;
+    leader.observed.servers[2..].iter_mut().for_each(|server| server.placement.is_eligible = false);
+    for member in [3, 4] {
+        assert_eq!(leader.next_step(), Some((0, Step::Remove { member, term: 1 })));
+        leader.observed.servers.remove(2);
+    }
+    assert_eq!(leader.next_step(), None);
+}
