@@ -101,7 +101,7 @@ existing member is moved to DIR/old-<time>. The new cluster gets a new ID. To re
 the same --initial-cluster. To restore the same file to the same members again, set a different --initial-cluster-token.
 
 With --node, restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, \
-ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes with empty data directories once it serves; \
+ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes, with their data moved away, once it serves; \
 they join it.";
 
 struct SaveFlags {

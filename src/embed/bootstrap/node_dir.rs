@@ -191,7 +191,7 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     let has_former_server = match &state {
         NodeState::Removed { cluster } if file.record.as_ref().is_some_and(|record| record.is_removed(node)) => {
             let cluster = format_args!("{cluster:032x}");
-            tracing::warn!(%cluster, "an operator has removed this node from the cluster; it can join again with an empty data directory");
+            tracing::warn!(%cluster, "an operator has removed this node from the cluster; it can join again once its data directory is moved away");
             return Err(Error::Removed);
         }
         // Releases up to 0.1.1 left a replaced server without a view of its cluster.

@@ -213,7 +213,7 @@ pub(in crate::embed) fn eligible(node: &NodeContext, address: &str, answer: Peer
             refuse(UNREACHABLE, format_args!("says that its address is {}: either all nodes use TLS, or none", who.peer_url))
         }
         Ok(NodeResponse::Present { who, .. }) if node.is_removed(who.node) => {
-            refuse(NOT_A_CLIENT, format_args!("was removed; start it with an empty data directory first"))
+            refuse(NOT_A_CLIENT, format_args!("was removed; move its data directory away, and start it again first"))
         }
         Ok(NodeResponse::Present { who, .. }) if node.roster.get(who.node).is_some_and(|contact| contact.report.is_ineligible) => {
             refuse(NOT_ELIGIBLE, format_args!("may not become a server: it has KV_ELIGIBLE=false, or was drained and not restarted since"))
