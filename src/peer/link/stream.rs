@@ -332,7 +332,7 @@ impl Driver<'_> {
         drop(state);
         self.link.replace_quiet_streams(ping.missing());
         if let Some(condition) = ping.condition {
-            self.link.set_condition(condition);
+            self.link.set_condition(condition.into_received());
         }
     }
 
@@ -441,7 +441,7 @@ impl Driver<'_> {
                 }
             }
             self.check_admission();
-            let condition = is_control.then(|| conditions.borrow_and_update().clone());
+            let condition = is_control.then(|| conditions.borrow_and_update().clone().into_sent());
             let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
             let receiving = std::mem::take(&mut state.is_receiving);
