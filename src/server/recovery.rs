@@ -147,7 +147,7 @@ fn last_resort(config: &Config) -> String {
 /// Sets the damaged state aside. If its directory had been deleted, there is only the empty state that this start has created.
 fn set_aside(dir: &DataDir, had_state: bool) -> Result<()> {
     if had_state && let Some(aside) = dir.set_state_aside()? {
-        tracing::warn!(aside = %aside.display(), "the damaged state was set aside");
+        tracing::warn!(aside = %aside.display(), "the damaged state was set aside; a salvage needs it back at member/state");
     }
     Ok(())
 }
@@ -155,7 +155,7 @@ fn set_aside(dir: &DataDir, had_state: bool) -> Result<()> {
 /// Fetches a state that includes at least entry `purged` from any member that has one.
 async fn fetch(
     dir: &DataDir,
-    had_state: bool,
+    mut has_old_state: bool,
     identity: &Identity,
     peers: &[String],
     opener: &StateOpener<'_>,
@@ -169,7 +169,7 @@ async fn fetch(
         let mut failures = Vec::new();
         for (id, member) in members(peers, identity, opener, &mut failures).await {
             let client = network.client(id, &member);
-            match fetch_from(&client, dir, had_state, identity, opener, purged, given_up).await {
+            match fetch_from(&client, dir, &mut has_old_state, identity, opener, purged, given_up).await {
                 Ok(()) => return Ok(()),
                 Err(FetchError::Local(err)) => return Err(err),
                 Err(FetchError::Remote(why)) if why == REMOVED => {
@@ -218,14 +218,15 @@ async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>
 async fn fetch_from(
     client: &MemberClient,
     dir: &DataDir,
-    had_state: bool,
+    has_old_state: &mut bool,
     identity: &Identity,
     opener: &StateOpener<'_>,
     purged: u64,
     given_up: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), FetchError> {
     let (file, last) = client.fetch_snapshot(dir.member(), purged, given_up).await?;
-    set_aside(dir, had_state)?;
+    // A later attempt finds only the empty state that this one leaves.
+    set_aside(dir, std::mem::take(has_old_state))?;
     let cluster = identity.cluster_id;
     let state = opener.read()?;
     let history = opener.history.clone();
