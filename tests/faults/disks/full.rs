@@ -132,7 +132,8 @@ async fn puts_stop_with_the_second_full_disk_and_the_first_fetches_a_new_state()
 
     compact(&cluster).await;
     assert_recovers(&cluster).await;
-    assert!(cluster[0].log().contains("removing the state"));
+    // It removes its state first, unless purging its log has made room for a snapshot from the leader.
+    assert!(cluster[0].log().contains("the state was replaced"));
     assert!(!cluster[1].log().contains("removing the state"));
 }
 
