@@ -1,4 +1,6 @@
-//! Ids of members and clusters, derived as in etcd, so that tools that compute these ids get the same values.
+//! Ids of members and clusters, and the [label](member_label) by which logs and commands name a member.
+//!
+//! The ids are derived as in etcd, so that tools that compute them get the same values.
 //!
 //! ```text
 //! member   the first 8 bytes of SHA-1(its peer URLs, sorted | the cluster's token | if it was added later, the seconds since 1970)
@@ -30,9 +32,32 @@ pub(crate) fn first_u64(digest: &[u8]) -> u64 {
     first.max(1)
 }
 
+/// Names a member for an operator: `name (id)`. A member has no name before its first start, so its URL or address stands in for it. An id
+/// of 0 is unknown, and is left out.
+pub(crate) fn member_label(id: u64, name: &str, url: &str) -> String {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    // The name comes from another machine, and may be printed on a terminal.
+    let name = if name.is_empty() { address } else { name }.replace(char::is_control, "?");
+
+    match (name.is_empty(), id) {
+        (true, _) => format!("{id:x}"),
+        (false, 0) => name,
+        (false, _) => format!("{name} ({id:x})"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn label_has_the_known_parts() {
+        assert_eq!(member_label(0x1f, "a", "http://host:1"), "a (1f)");
+        assert_eq!(member_label(0x1f, "", "http://host:1"), "host:1 (1f)");
+        assert_eq!(member_label(0, "", "host:1"), "host:1");
+        assert_eq!(member_label(0x1f, "", ""), "1f");
+        assert_eq!(member_label(0x1f, "a\n", ""), "a? (1f)");
+    }
 
     #[test]
     fn ids_match_etcd() {

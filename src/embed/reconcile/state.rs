@@ -8,6 +8,7 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
 use crate::embed::placement::Placement;
 use crate::member::Contact;
+use crate::member_ids::member_label;
 use crate::proto::node::Assessment;
 
 /// The desired state. Zones, eligibility and priorities are a part of it too, but each node reports its own.
@@ -93,7 +94,7 @@ impl Observed {
 impl ObservedServer {
     /// The server's name and id, for display.
     pub fn label(&self) -> String {
-        format!("{} ({:x})", if self.name.is_empty() { host_port(&self.peer_url) } else { &self.name }, self.member)
+        member_label(self.member, &self.name, &self.peer_url)
     }
 
     /// Whether a client runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server.
