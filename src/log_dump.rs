@@ -29,7 +29,7 @@
 
 use std::fmt::Write as _;
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use openraft::EntryPayload;
@@ -45,7 +45,7 @@ use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{self, AuthChange, Command};
 use crate::raft::log::decode;
 use crate::raft::{Membership, RaftEntry};
-use crate::storage::wal;
+use crate::storage::{kind, log_dir, wal};
 
 /// Maximum number of reads of an apparently damaged log before the damage is reported.
 const TRIES: u32 = 10;
@@ -56,16 +56,14 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Bytes of entries that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Prints the log in `wal_dir`, from the index `from` on, as text or as JSON lines.
+/// Prints the log in `wal_dir`, from the index `from` on, as text or as JSON lines. `DIR/member/wal` stands for the log of the member or
+/// embedded node in `DIR`, wherever that log is.
 ///
 /// # Errors
 /// [`Error::Io`] if the log cannot be read or the output cannot be written; [`Error::Corrupt`] or [`Error::Format`] for a damaged or
 /// foreign log.
 pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Result<()> {
-    // If the default WAL directory is missing, the log may be in a separate `wal-dir`.
-    let member = wal_dir.parent().filter(|_| wal_dir.ends_with("member/wal") && !wal_dir.exists());
-    let elsewhere = member.map(crate::storage::log_dir::last_used).transpose()?;
-    let wal_dir = elsewhere.as_deref().unwrap_or(wal_dir);
+    let wal_dir = &locate(wal_dir)?;
     let mut next = from;
     let mut is_begun = false;
     let mut tries = TRIES;
@@ -77,6 +75,17 @@ pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Res
         }
         std::thread::sleep(RETRY);
     }
+}
+
+/// Finds the log of a data directory, if `wal_dir` is its default location. The log may be a node's, or in a separate directory.
+fn locate(wal_dir: &Path) -> Result<PathBuf> {
+    let Some(data_dir) = wal_dir.ancestors().nth(2) else { return Ok(wal_dir.to_owned()) };
+    if !wal_dir.ends_with("member/wal") {
+        return Ok(wal_dir.to_owned());
+    }
+    let member = kind::member_dir(data_dir)?;
+    let inside = member.join("wal");
+    if inside.exists() { Ok(inside) } else { log_dir::last_used(&member) }
 }
 
 fn attempt(wal_dir: &Path, next: &mut u64, is_begun: &mut bool, json: bool, out: &mut impl Write) -> Result<()> {

@@ -8,7 +8,7 @@
 //! | `sled`, `mem` | the backends: on disk, and in memory with fault injection for tests |
 //! | [`keys`], `space` | the keys of the backend; its use of the disk |
 //! | `damage`, `uncached` | recognising and recording damage; reading past the page cache |
-//! | `dir`, `files` | the data directory; durable file operations |
+//! | `dir`, `kind`, `files` | the data directory; whose directory it is; durable file operations |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
 //!
@@ -48,6 +48,7 @@ pub mod dir;
 pub(crate) mod files;
 pub mod history;
 pub mod keys;
+pub(crate) mod kind;
 pub(crate) mod log_dir;
 pub mod mem;
 pub(crate) mod replace;

@@ -43,7 +43,7 @@ use crate::raft::{RaftEntry, Reply, log, vote_to_proto};
 use crate::storage::dir::{self, Identity};
 use crate::storage::replace::{MEMBER, finish_interrupted, free_names, replace_member};
 use crate::storage::wal::{self, Wal};
-use crate::storage::{files, log_dir};
+use crate::storage::{files, kind, log_dir};
 use crate::util::sync::lock;
 
 /// The number of etcd indexes that each entry gets, in addition to one for each revision that it creates.
@@ -83,6 +83,7 @@ pub struct Exported {
 /// the member as it was. `Failed` is as for a [restore](super::restore()).
 pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     let data_dir = data_dir.as_ref();
+    kind::refuse_node(data_dir, "take a snapshot with `etcdctl snapshot save`, and restore it with etcdutl (docs/migration.md)")?;
     finish_interrupted(data_dir)?;
     if EtcdDirectory::exists(data_dir) {
         return Ok(None);

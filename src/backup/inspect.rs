@@ -13,7 +13,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -25,6 +25,7 @@ use crate::raft::machine::StateMachine;
 use crate::raft::transfer::write::SnapshotWriter;
 use crate::storage::damage::is_unreadable;
 use crate::storage::dir::{Identity, identity_in};
+use crate::storage::kind::member_dir;
 use crate::storage::sled::Sled;
 use crate::storage::{files, log_dir, wal};
 use crate::util::sync::{lock, read};
@@ -171,18 +172,6 @@ impl Contents {
         let members = position.membership.membership().nodes().count() as u64;
         Contents { term, index, revision: store.revision(), keys: store.keys() as u64, leases, users, members }
     }
-}
-
-/// The `member` directory of a member, or of an embedded node's server.
-fn member_dir(data_dir: &Path) -> Result<PathBuf> {
-    let what = match ["member", "server/member"].map(|name| data_dir.join(name)).into_iter().find(|path| path.is_dir()) {
-        Some(member) if member.join("snap/db").exists() && !member.join("identity").exists() => {
-            "it is the data directory of an etcd, which `quorate import` reads"
-        }
-        Some(member) => return Ok(member),
-        None => "it has neither `member` nor `server/member`: it is not the data directory of a server",
-    };
-    Err(Error::Format { path: data_dir.to_owned(), what: what.into() })
 }
 
 fn parent_of(file: &Path) -> &Path {

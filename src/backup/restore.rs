@@ -103,6 +103,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
     if file.is_dir() && options.bump_revision > 0 {
         return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()));
     }
+    crate::storage::kind::check_restore_target(&options.data_dir)?;
     finish_interrupted(&options.data_dir)?;
     let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), options.etcd_max_learners)).transpose()?;
     etcd.iter().try_for_each(EtcdDirectory::check_data)?;

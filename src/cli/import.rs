@@ -15,7 +15,7 @@ use super::settings::ServerSettings;
 use super::{Action, load_settings};
 use crate::error::{Error, Result};
 use crate::etcd_data::has_segments;
-use crate::storage::files;
+use crate::storage::{files, kind};
 
 const IMPORT_DESCRIPTION: &str =
     "Convert an etcd data directory into --data-dir DIR: keys with their history and revisions, leases, users \
@@ -80,6 +80,7 @@ pub(super) fn parse_import(
         return Err(Error::Config("--json, and etcd's flags after --, need --check".into()));
     }
     let command = backup::parse_import(matches, etcd_dir.clone(), flags.check.then(|| etcd_dir.clone()))?;
+    kind::refuse_node(&etcd_dir, "it needs no import; start it with `quorate embed`")?;
     if !etcd_dir.join("member").is_dir() {
         return Err(Error::Config(format!("{} is not the data directory of an etcd: it has no directory `member`", etcd_dir.display())));
     }

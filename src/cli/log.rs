@@ -46,7 +46,7 @@ struct LogFlags {
 
 #[rustfmt::skip]
 static FLAGS: &[Flag<LogFlags>] = &[
-    set!("Flags", "data-dir", ValueKind::Text, "", "Path of the member's data directory.", data_dir = path),
+    set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of a member, or of an embedded server.", data_dir = path),
     set!("Flags", "wal-dir", ValueKind::Text, "", "Path of the log's directory, if it has moved since the member's last start.", wal_dir = path),
     set!("Flags", "from", ValueKind::Number, "0", "Index of the first entry to print.", from = uint),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object for each entry. Bytes that are not printable ASCII are written as \\xNN, and a backslash as \\\\.", json = boolean),

@@ -38,6 +38,7 @@ use crate::raft::seed::{Seed, write_log, write_state};
 use crate::raft::{Proposal, RaftEntry, log_id};
 use crate::snapshot::Item;
 use crate::storage::dir::{self, DataDir, Identity};
+use crate::storage::kind::DirKind;
 use crate::storage::replace::{MEMBER, free_names, replace_member, separate_log};
 use crate::storage::{files, log_dir};
 use crate::util::environment;
@@ -90,7 +91,7 @@ pub(crate) struct Converted {
 impl EtcdDirectory {
     /// Whether a directory contains an etcd database and is not a quorate data directory.
     pub fn exists(path: &Path) -> bool {
-        path.join(DATABASE).is_file() && matches!(dir::identity_in(&path.join(MEMBER)), Ok(None))
+        DirKind::of(path) == DirKind::Etcd
     }
 
     /// Locks a directory and scans its WAL. `wal_dir` and `max_learners` are the values of etcd's `--wal-dir` and `--max-learners`.

@@ -109,6 +109,7 @@ impl DataDir {
     /// `identity` is damaged; `Removed` when the member was removed from its cluster; `Config` when the member's log is not in `wal_dir`;
     /// `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
+        super::kind::refuse_node(dir, "start it with `quorate embed`, with KV_DATA_DIR and the node's other variables")?;
         // The host may change its working directory later.
         let absolute = |path: &Path| std::path::absolute(path).map_err(|err| Error::io("resolve", path, err));
         let member = absolute(&dir.join("member"))?;

@@ -26,11 +26,12 @@ use crate::error::{Error, Result};
 use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
 use crate::storage::files::{read_existing, write_whole};
+use crate::storage::kind;
 use crate::tls::{self, NodeKey};
 use crate::util::environment;
 
 /// The directory of a server's data, below the node's directory.
-pub(crate) const SERVER: &str = "server";
+pub(crate) const SERVER: &str = kind::NODE_SERVER;
 
 /// The directory of a client's mirror.
 pub(crate) const MIRROR: &str = "mirror";
@@ -78,6 +79,7 @@ impl NodeDir {
         let (node, state) = match state_file::read(path)? {
             Some((node, state)) => resume(dir, node, state, options)?,
             None => {
+                kind::check_new_node(path)?;
                 // An interrupted restore leaves "restoring" and no state file.
                 if let Some(foreign) = [SERVER, "member", "restoring"].into_iter().find(|name| path.join(name).exists()) {
                     let what = format!(

@@ -31,7 +31,7 @@ use crate::error::{Error, Result};
 use crate::storage::files::{read_existing, write_whole};
 
 /// The file with the node's state.
-pub(crate) const FILE: &str = "kv-state.json";
+pub(crate) const FILE: &str = crate::storage::kind::NODE_STATE;
 
 /// Version of the format. A release reads its own version and older versions, and writes the oldest version that can represent the state.
 const FORMAT: u64 = 2;

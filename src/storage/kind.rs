@@ -1,0 +1,133 @@
+//! Recognises the kind of a data directory, so that each command acts on the right data or names the command that does.
+//!
+//! ```text
+//! member/identity                   a member
+//! member/snap/db, no identity       etcd
+//! kv-state.json or server/member/   an embedded node; server/ is the directory of its member, if it is a server
+//! ```
+//!
+//! # Invariants
+//! - Only the names of files are examined. Nothing is read, locked or changed, so a damaged directory keeps its kind.
+//! - No member is created in a node's directory, where the node would ignore it. Releases up to 0.1.4 did that, so a directory may hold
+//!   both. Its member still opens, with a warning.
+
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, Result};
+
+/// The file that marks a node's directory.
+pub(crate) const NODE_STATE: &str = "kv-state.json";
+
+/// The data directory of a node's server, within the node's directory.
+pub(crate) const NODE_SERVER: &str = "server";
+
+const RESTORE_NODE: &str = "run `quorate restore FILE --node`, or `quorate import ETCD_DIR --node`, with the node's variables";
+
+/// The owner of a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DirKind {
+    /// The directory is missing, or holds no data of the other kinds.
+    Empty,
+    Member,
+    Node,
+    Etcd,
+}
+
+impl DirKind {
+    pub fn of(dir: &Path) -> DirKind {
+        if dir.join("member/identity").exists() {
+            DirKind::Member
+        } else if dir.join("member/snap/db").is_file() {
+            DirKind::Etcd
+        } else if dir.join(NODE_STATE).exists() || dir.join(NODE_SERVER).join("member").is_dir() {
+            DirKind::Node
+        } else if dir.join("member").is_dir() {
+            // The member has not finished its first start, or has lost its identity.
+            DirKind::Member
+        } else {
+            DirKind::Empty
+        }
+    }
+}
+
+fn refused(dir: &Path, what: impl Into<String>) -> Error {
+    Error::Format { path: dir.to_owned(), what: what.into() }
+}
+
+/// Refuses a node's directory. `remedy` names the command for a node.
+///
+/// # Errors
+/// `Format`.
+pub(crate) fn refuse_node(dir: &Path, remedy: &str) -> Result<()> {
+    if DirKind::of(dir) == DirKind::Node {
+        return Err(refused(dir, format!("it is the data directory of an embedded node: {remedy}")));
+    }
+    warn_of_node(dir);
+    Ok(())
+}
+
+fn warn_of_node(dir: &Path) {
+    if dir.join(NODE_STATE).exists() {
+        let node_data = dir.join(NODE_SERVER);
+        tracing::warn!(node_data = %node_data.display(), "the directory also holds an embedded node, whose data is not used");
+    }
+}
+
+/// Checks that a restored or imported member would be used.
+///
+/// # Errors
+/// `Format` if the directory holds a node, even beside a member.
+pub(crate) fn check_restore_target(dir: &Path) -> Result<()> {
+    if DirKind::of(dir) == DirKind::Node || dir.join(NODE_STATE).exists() {
+        return Err(refused(dir, format!("it is the data directory of an embedded node, which would ignore a member: {RESTORE_NODE}")));
+    }
+    Ok(())
+}
+
+/// Checks that a directory is not that of a node's server. The node would refuse a member of another cluster there.
+///
+/// # Errors
+/// `Format`.
+#[cfg(feature = "cli")]
+pub(crate) fn check_outside_node(dir: &Path) -> Result<()> {
+    let resolved = super::files::resolved(dir);
+    if resolved.ends_with(NODE_SERVER) && resolved.with_file_name(NODE_STATE).exists() {
+        return Err(refused(dir, format!("it is a part of an embedded node's data directory: {RESTORE_NODE}")));
+    }
+    Ok(())
+}
+
+/// Checks that a new node may be created in a directory.
+///
+/// # Errors
+/// `Format` for the directory of a member or of etcd.
+pub(crate) fn check_new_node(dir: &Path) -> Result<()> {
+    let what = match DirKind::of(dir) {
+        DirKind::Member => {
+            "it is the data directory of a member, not of a node: start it with `quorate --data-dir DIR`. To move its data to a node, run \
+             `quorate inspect DIR --save FILE` and `quorate restore FILE --node`"
+        }
+        DirKind::Etcd => "it is the data directory of an etcd: convert it with `quorate import DIR --node`",
+        DirKind::Node | DirKind::Empty => return Ok(()),
+    };
+    Err(refused(dir, what))
+}
+
+/// The `member` directory of a member, or of a node's server, for reading.
+///
+/// # Errors
+/// `Format` if there is none.
+pub(crate) fn member_dir(dir: &Path) -> Result<PathBuf> {
+    let of_server = dir.join(NODE_SERVER).join("member");
+    let what = match DirKind::of(dir) {
+        DirKind::Member => {
+            warn_of_node(dir);
+            return Ok(dir.join("member"));
+        }
+        DirKind::Node if of_server.is_dir() => return Ok(of_server),
+        DirKind::Node => "it is the data directory of a client node, which stores no log or state: use a server's; see `quorate node list`",
+        DirKind::Etcd => "it is the data directory of an etcd, which `quorate import` reads",
+        DirKind::Empty => "it has neither `member` nor `server/member`: it is not the data directory of a server",
+    };
+    Err(refused(dir, what))
+}
