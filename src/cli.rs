@@ -34,6 +34,7 @@
 mod args;
 mod assignments;
 mod backup;
+mod cluster;
 mod commands;
 mod corrections;
 mod embed;
@@ -48,6 +49,7 @@ mod node;
 mod proxy;
 mod server_flags;
 mod settings;
+mod status;
 mod test_server;
 #[cfg(test)]
 mod tests;
@@ -66,11 +68,13 @@ use crate::error::{Error, Result};
 use args::{Matched, match_args, required, utf8};
 use assignments::{ServerArgs, apply, etcd_variables, flag_of_variable, from_env};
 pub use backup::{BackupCommand, RestoreCommand};
+pub use cluster::ClusterSource;
 pub use log::PrintLog;
 pub use log_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 pub use node::NodeCommand;
 pub use proxy::ProxyCommand;
 use settings::ServerSettings;
+pub use status::StatusCommand;
 pub use test_server::TestServerCommand;
 pub use tracing_config::TracingConfig;
 pub(crate) use yaml::{PlainEntry, plain_entries};
@@ -92,6 +96,8 @@ pub enum Invocation {
     Proxy(Box<ProxyCommand>),
     /// Run a test server.
     TestServer(Box<TestServerCommand>),
+    /// Show the status of a cluster.
+    Status(StatusCommand),
 }
 
 /// The action requested on the command line.
@@ -143,7 +149,7 @@ impl Note {
 /// Like [`parse_invocation`], for the commands that are an [`Action`]. Prefer [`parse_invocation`], which knows all commands.
 ///
 /// # Errors
-/// As [`parse_invocation`], and for the commands `embed`, `node`, `grpc-proxy` and `test-server`.
+/// As [`parse_invocation`], and for the commands `status`, `embed`, `node`, `grpc-proxy` and `test-server`.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -151,7 +157,7 @@ pub fn parse(
 ) -> Result<Action> {
     match parse_invocation(args, env, read_file)? {
         Invocation::Action(action) => Ok(action),
-        _ => Err(Error::Config("the commands embed, node, grpc-proxy and test-server are available only in the binary".into())),
+        _ => Err(Error::Config("the commands status, embed, node, grpc-proxy and test-server are available only in the binary".into())),
     }
 }
 
@@ -175,11 +181,12 @@ pub fn parse_invocation(
         Matched::Command(matches) => matches,
     };
     Ok(Invocation::Action(match matches.subcommand() {
+        Some(("status", matches)) => return status::parse(matches, env).map(Invocation::Status),
         Some(("embed", _)) => return Ok(Invocation::Embed),
         Some(("node", matches)) => return node::parse(matches).map(Invocation::Node),
         Some(("grpc-proxy", matches)) => return proxy::parse(matches).map(Box::new).map(Invocation::Proxy),
         Some(("test-server", matches)) => return test_server::parse(matches),
-        Some(("backup", matches)) => Action::Backup(backup::parse_backup(matches)?),
+        Some(("backup", matches)) => Action::Backup(backup::parse_backup(matches, env)?),
         Some(("inspect", matches)) => Action::Backup(inspect::parse(matches)?),
         Some(("restore", matches)) => Action::Restore(Box::new(backup::parse_restore(matches)?)),
         Some(("import", matches)) => import::parse_import(matches, env, read_file)?,
@@ -187,6 +194,7 @@ pub fn parse_invocation(
         Some(("log", matches)) => Action::PrintLog(log::parse(matches)?),
         Some(("completions", matches)) => Action::Print(commands::completions(&required::<String>(matches, "SHELL"))?),
         Some(("man", _)) => Action::Print(man::page()),
+        Some(("version", _)) => Action::Print(commands::version()),
         _ => parse_server(&matches, env, read_file)?,
     }))
 }

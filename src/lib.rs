@@ -65,6 +65,10 @@ mod member;
 mod member_ids;
 pub mod metrics;
 mod mvcc;
+// For the binary. Not part of the API.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod operator;
 mod peer;
 pub mod proto;
 pub mod proxy;

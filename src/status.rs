@@ -24,7 +24,7 @@ use crate::metrics::node::WriteAccess;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::proto::stream::Problem;
 
-mod format;
+pub(crate) mod format;
 pub(crate) mod history;
 mod html;
 mod json;

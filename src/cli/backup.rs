@@ -9,14 +9,17 @@
 //! # Ok::<(), quorate::Error>(())
 //! ```
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Command};
 
 use super::args::{apply, required};
+use super::cluster::{self, ClusterSource};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, operand, path, set, text, uint, unsupported, urls};
-use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url, parse_endpoints};
+use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url};
 use crate::error::{Error, Result};
+use crate::storage::kind;
 
 /// A command that works on backups or on a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +35,16 @@ pub enum BackupCommand {
         keep: usize,
         /// The TLS files for `https` endpoints.
         tls: TlsFiles,
+    },
+    /// Back up a running cluster that is found by the variables or the directory of an embedded node.
+    #[non_exhaustive]
+    SaveFrom {
+        /// Where to store the backup: a directory or a URL.
+        dir: PathBuf,
+        /// Where to look for the cluster.
+        cluster: ClusterSource,
+        /// The number of backups to keep; 0 keeps all.
+        keep: usize,
     },
     /// List the backups.
     List {
@@ -90,7 +103,7 @@ before it is listed.
 DIR may be a URL: file:///mnt/backups or, if this build has the cargo feature `object-store`, s3://bucket/prefix, gs:// or az://. The \
 credentials are then read from environment variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT.
 
-If authentication is enabled, set ETCDCTL_USER=name:password to a user with the root role.";
+The first reachable member is backed up. If authentication is enabled, the user needs the root role.";
 
 const LIST_DESCRIPTION: &str = "List the backups in a directory or at a URL, with their cluster, and the result of the last backup attempt. \
 Each backup is read and verified; the exit code is 1 if one is damaged.";
@@ -104,10 +117,9 @@ With --node, restore a node of a cluster in embedded mode. It is configured by t
 ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes, with their data moved away, once it serves; \
 they join it.";
 
+#[derive(Default)]
 struct SaveFlags {
-    endpoints: Vec<Url>,
     keep: usize,
-    tls: TlsFiles,
 }
 
 #[derive(Default)]
@@ -125,10 +137,6 @@ struct RestoreFlags {
 
 #[rustfmt::skip]
 static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
-    set!("Flags", "endpoints", ValueKind::List, "http://localhost:2379", "Comma-separated client URLs of the members. The first reachable member is backed up.", endpoints = parse_endpoints),
-    set!("Flags", "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
-    set!("Flags", "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
-    set!("Flags", "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
     set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
 ];
 
@@ -159,6 +167,7 @@ static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
 pub(super) fn commands() -> [Command; 2] {
     let dir = || operand("DIR", "The directory or URL of the backups.");
     let save = Command::new("save").about("Back up a running member into a directory or object store.").long_about(SAVE_DESCRIPTION);
+    let save = save.args(cluster::args()).after_help(cluster::NOTES);
     let list = Command::new("list").about("List and verify the backups in a directory or object store.").long_about(LIST_DESCRIPTION);
     let backup = Command::new("backup")
         .about("Save and list backups.")
@@ -181,7 +190,7 @@ fn some_boolean(value: &str) -> Parsed<Option<bool>> {
     boolean(value).map(Some)
 }
 
-pub(super) fn parse_backup(matches: &ArgMatches) -> Result<BackupCommand> {
+pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BackupCommand> {
     let (name, matches) = matches.subcommand().unwrap_or(("", matches));
     let dir = required(matches, "DIR");
     if name == "list" {
@@ -189,13 +198,13 @@ pub(super) fn parse_backup(matches: &ArgMatches) -> Result<BackupCommand> {
         apply(matches, LIST_FLAGS, &mut flags)?;
         return Ok(BackupCommand::List { dir, verify: !flags.no_verify, json: flags.json });
     }
-    let mut flags = SaveFlags { endpoints: vec![Url::http("localhost", 2379)], keep: 0, tls: TlsFiles::default() };
+    let mut flags = SaveFlags::default();
     apply(matches, SAVE_FLAGS, &mut flags)?;
-    let SaveFlags { endpoints, keep, tls } = flags;
-    if tls.ca.is_none() && endpoints.iter().any(Url::is_tls) {
-        return Err(Error::Config("--endpoints has an https URL; set --cacert to the file with its CA".into()));
-    }
-    Ok(BackupCommand::Save { dir, endpoints, keep, tls })
+    let SaveFlags { keep } = flags;
+    Ok(match cluster::parse(matches, env)? {
+        ClusterSource::Endpoints { urls, tls } => BackupCommand::Save { dir, endpoints: urls, keep, tls },
+        cluster => BackupCommand::SaveFrom { dir, cluster, keep },
+    })
 }
 
 /// `data_dir` is the default of `--data-dir`.
@@ -225,7 +234,9 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
         options.data_dir = data_dir.unwrap_or_default();
         options.mark_compacted = is_bumped;
     } else {
-        options.data_dir = data_dir.ok_or_else(|| Error::Config("`quorate restore` needs --data-dir".into()))?;
+        options.data_dir =
+            data_dir.ok_or_else(|| Error::Config("`quorate restore` needs --data-dir, or --node for an embedded node".into()))?;
+        kind::check_outside_node(&options.data_dir)?;
         options.mark_compacted = mark_compacted.unwrap_or(is_bumped);
         options.bootstrap_config()?;
     }
@@ -252,7 +263,7 @@ mod tests {
     #[test]
     fn commands_are_parsed() {
         let save = backup("save --endpoints=http://127.0.0.1:1,http://127.0.0.1:2 /b --keep 3").unwrap();
-        let endpoints = super::parse_endpoints("http://127.0.0.1:1,http://127.0.0.1:2").unwrap();
+        let endpoints = crate::config::parse_endpoints("http://127.0.0.1:1,http://127.0.0.1:2").unwrap();
         assert_eq!(save, BackupCommand::Save { dir: "/b".into(), endpoints: endpoints.clone(), keep: 3, tls: TlsFiles::default() });
         let save = backup("save --endpoints=127.0.0.1:1,http://127.0.0.1:2 /b --cacert=ca --cert c --key k").unwrap();
         let tls = TlsFiles { ca: Some("ca".into()), cert: Some("c".into()), key: Some("k".into()) };

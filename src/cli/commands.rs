@@ -5,7 +5,7 @@ use clap_complete::Shell;
 
 use super::flag::{self, FlagEffect, operand};
 use super::server_flags::{FLAGS, UNUSED_FLAGS};
-use super::{backup, embed, import, inspect, log, node, proxy, test_server};
+use super::{backup, embed, import, inspect, log, node, proxy, status, test_server};
 use crate::config::ETCD_VERSION;
 use crate::error::{Error, Result};
 
@@ -31,16 +31,17 @@ pub(super) fn tree() -> Command {
         .about("an etcd-v3-compatible key-value store")
         .long_about(DESCRIPTION)
         .term_width(HELP_WIDTH)
-        .disable_help_subcommand(true)
         .args_conflicts_with_subcommands(true)
         .args(flag::args(FLAGS))
         .args(flag::args(UNUSED_FLAGS))
         .after_help(unused)
+        .subcommand(status::command())
         .subcommands(backup::commands())
         .subcommands(import::commands())
         .subcommands([inspect::command(), log::command(), embed::command(), node::command(), proxy::command(), test_server::command()])
         .subcommand(Command::new("completions").about("Print the completions for a shell.").arg(shell))
         .subcommand(Command::new("man").about("Print the manual page, for `man -l -`."))
+        .subcommand(Command::new("version").about("Print the version."))
 }
 
 /// The completion script for a shell.

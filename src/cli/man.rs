@@ -9,7 +9,8 @@ use clap_mangen::roff::{Roff, roman};
 use super::commands;
 
 const EXIT_STATUS: &str = "0 after success, a shutdown by SIGTERM or SIGINT, or the member's removal from its cluster; 1 after a failure; \
-                           2 if the configuration is invalid.";
+                           2 if the configuration is invalid. `quorate status` exits with 1 if the cluster has a problem, and \
+                           with 2 if nothing answers.";
 
 pub(super) fn page() -> String {
     let mut root = commands::tree();
@@ -31,9 +32,10 @@ pub(super) fn page() -> String {
     page.replace(",\"", ",\\:\"") + ".SH SEE ALSO\n.BR etcdctl (1)\n"
 }
 
-/// The descendants of a command that have no subcommands.
+/// The descendants of a command that have no subcommands, except for `help`.
 fn runnable(parent: &Command) -> Vec<&Command> {
-    parent.get_subcommands().flat_map(|command| if command.has_subcommands() { runnable(command) } else { vec![command] }).collect()
+    let commands = parent.get_subcommands().filter(|command| command.get_name() != "help");
+    commands.flat_map(|command| if command.has_subcommands() { runnable(command) } else { vec![command] }).collect()
 }
 
 fn synopsis(command: &Command) -> String {

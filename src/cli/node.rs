@@ -67,22 +67,23 @@ pub enum NodeCommand {
 }
 
 const NOTES: &str = "A promoted node becomes a server when it restarts; a supervised node, such as `quorate embed`, restarts automatically.
-The command reaches the cluster through JOIN, with the KV_TOKEN*, KV_PLAINTEXT and KV_TLS_* variables of `quorate embed`.";
+The command reaches the cluster through JOIN, with the KV_TOKEN*, KV_PLAINTEXT and KV_TLS_* variables of `quorate embed`.
+Without JOIN, it reads the servers from KV_DATA_DIR.";
 
 pub(super) fn command() -> Command {
     let named = |name| operand(name, "A node's peer address, name or id.");
-    let client = || operand("NODE", "A client's peer address, host[:port].");
+    let client = || operand("NODE", "A client's name or id, or its peer address, host[:port].");
     let flag = |name: &'static str, help: &'static str| Arg::new(name).long(name).help(help).action(ArgAction::SetTrue);
-    // Global, so that they may also come before the subcommand.
-    let switch = |name, help| flag(name, help).global(true);
+    let json = || flag("json", "Print JSON.");
+    let even_alive = || flag("even-alive", "Replace the server even if it responds.");
     let command = |name: &'static str, about: &'static str| Command::new(name).about(about);
     command("node", "Manage the nodes of a cluster in embedded mode.")
         .after_help(NOTES)
         .subcommand_required(true)
-        .arg(switch("json", "With list and credentials --list: print JSON."))
-        .arg(switch("even-alive", "With replace: replace the server even if it responds."))
+        // Both flags may also come before their subcommands.
+        .args([json().hide(true), even_alive().hide(true)])
         .subcommands([
-            command("list", "Show every node: role, zone, address, version, last contact."),
+            command("list", "Show every node: role, zone, address, version, last contact.").arg(json()),
             command(
                 "wait",
                 "Wait until all servers are up and fit, and no change is due. Run it between the steps of a rolling operation.",
@@ -91,14 +92,17 @@ pub(super) fn command() -> Command {
             command("drain", "Move a server's vote to the best client. The node is not promoted again until it restarts.")
                 .arg(named("NAME")),
             command("grow", "Promote clients to servers, so that there are three or five.").arg(client().num_args(1..)),
-            command("replace", "Promote a client in the place of a dead server.").args([named("SERVER"), client()]),
+            command("replace", "Promote a client in the place of a dead server.").args([named("SERVER"), client(), even_alive()]),
             command("remove", "Remove a node for good. Drain or replace a server first.").arg(named("NAME")),
             command("credentials", "Write ca.crt, client.crt and client.key for etcdctl, in a cluster with TLS from KV_TOKEN.").args([
-                operand("DIR", "The directory for the files.").required(false).required_unless_present("list"),
+                operand("DIR", "The directory for the files. The word `list` stands for --list.")
+                    .required(false)
+                    .required_unless_present("list"),
                 Arg::new("name").long("name").value_name("NAME").help("The name by which they are listed and revoked."),
                 Arg::new("lifetime").long("lifetime").value_name("DURATION").default_value("8760h").help("How long they are valid."),
                 flag("read-only", "Allow only reads, watches and snapshots."),
                 flag("list", "Show the valid credentials instead.").conflicts_with_all(["DIR", "name", "lifetime", "read-only"]),
+                json().help("With --list: print JSON."),
             ]),
             command("revoke", "Revoke credentials, and end their connections.").args([
                 operand("NAME", "Their name, or their id."),
@@ -115,25 +119,37 @@ fn duration(args: &ArgMatches, flag: &str) -> Result<Duration> {
     parse_duration(&text).map_err(|hint| Error::Config(format!("--{flag} is {text:?}; {hint}")))
 }
 
+fn parse_credentials(args: &ArgMatches, json: bool) -> Result<NodeCommand> {
+    let name = values(args, "name").last().unwrap_or_default().into();
+    let options = CredentialsOptions { name, lifetime: duration(args, "lifetime")?, is_read_only: args.get_flag("read-only") };
+    let has_options = options != CredentialsOptions::default();
+
+    // A word that is meant as a command must not become a directory with full access to the cluster.
+    let dir: String = required(args, "DIR");
+    if args.get_flag("list") || (dir == "list" && !has_options) {
+        return Ok(NodeCommand::ListCredentials { json });
+    }
+    if ["list", "ls", "help", "show", "revoke"].contains(&dir.as_str()) {
+        return Err(Error::Config(format!(
+            "{dir:?} looks like a command; to write credentials into a directory of that name, use ./{dir}"
+        )));
+    }
+    if json {
+        return Err(Error::Config("--json applies only to `quorate node credentials --list`".into()));
+    }
+    Ok(if has_options { NodeCommand::IssueCredentials { dir: dir.into(), options } } else { NodeCommand::Credentials(dir.into()) })
+}
+
 pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
     let (name, args) = matches.subcommand().unwrap_or(("", matches));
-    Ok(match (name, args.get_flag("json"), args.get_flag("even-alive")) {
+    let is_set = |flag| [matches, args].into_iter().any(|matches| matches!(matches.try_get_one::<bool>(flag), Ok(Some(true))));
+    Ok(match (name, is_set("json"), is_set("even-alive")) {
         ("list", json, false) => NodeCommand::List { json },
         ("drain", false, false) => NodeCommand::Drain(required(args, "NAME")),
         ("grow", false, false) => NodeCommand::Grow(values(args, "NODE").map(Into::into).collect()),
         ("replace", false, even_alive) => NodeCommand::Replace { server: required(args, "SERVER"), by: required(args, "NODE"), even_alive },
         ("remove", false, false) => NodeCommand::Remove(required(args, "NAME")),
-        ("credentials", json, false) if args.get_flag("list") => NodeCommand::ListCredentials { json },
-        ("credentials", false, false) => {
-            let name = values(args, "name").last().unwrap_or_default().into();
-            let options = CredentialsOptions { name, lifetime: duration(args, "lifetime")?, is_read_only: args.get_flag("read-only") };
-            let dir = required(args, "DIR");
-            if options == CredentialsOptions::default() {
-                NodeCommand::Credentials(dir)
-            } else {
-                NodeCommand::IssueCredentials { dir, options }
-            }
-        }
+        ("credentials", json, false) => parse_credentials(args, json)?,
         ("revoke", false, false) => NodeCommand::Revoke { name: required(args, "NAME"), force: args.get_flag("force") },
         ("token", false, false) => NodeCommand::Token,
         ("rotate-ca", false, false) => NodeCommand::RotateCa,

@@ -8,7 +8,7 @@ use super::flag::{self, Flag, FlagEffect, Parsed, boolean, int, list, one_of, op
 use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS};
 use super::{LogConfig, LogLevel, Note};
 use crate::config::value::mirror_prefixes;
-use crate::config::{ProxyConfig, Url, parse_duration, parse_url};
+use crate::config::{ProxyConfig, Url, parse_duration, parse_endpoint};
 use crate::error::Result;
 
 /// A proxy to run.
@@ -53,14 +53,10 @@ fn metrics_urls(value: &str) -> Parsed<Vec<Url>> {
     Some(value).filter(|value| !value.is_empty()).map(|value| url(value, false)).into_iter().collect()
 }
 
-/// Parses a URL whose scheme may be missing.
+/// Parses an endpoint or an address to listen on, whose host may be missing.
 fn url(text: &str, is_tls: bool) -> Parsed<Url> {
-    let scheme = if is_tls { "https" } else { "http" };
-    match text {
-        text if text.contains("://") => parse_url(text),
-        text if text.starts_with(':') => parse_url(&format!("{scheme}://0.0.0.0{text}")),
-        text => parse_url(&format!("{scheme}://{text}")),
-    }
+    let host = if text.starts_with(':') { "0.0.0.0" } else { "" };
+    parse_endpoint(&format!("{host}{text}"), is_tls)
 }
 
 const STORE: &str = "The cluster";

@@ -15,7 +15,7 @@ use super::flag::ValueKind::{self, Amount, Any, Bool, Duration as Time, List, Nu
 use super::flag::{Flag, Parsed, boolean, int, list, one_of, path, set, sorted, text, uint, undescribed, urls};
 use super::log_config::{LogFormat, LogLevel, LogOutput, ROTATION_JSON};
 use super::settings::ServerSettings;
-use crate::config::{AutoCompactionMode, ClusterState, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration};
+use crate::config::{AutoCompactionMode, ClusterState, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration, parse_endpoints};
 
 const DISCOVERY: &str = "v2 discovery is not supported; use discovery-endpoints or discovery-srv, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
@@ -246,8 +246,10 @@ fn urls_or(default: &'static str) -> impl Fn(&str) -> Parsed<Vec<Url>> {
 
 /// Parses URLs, or addresses without a scheme, as etcd clients do.
 fn endpoints(value: &str) -> Parsed<Vec<Url>> {
-    let with_scheme = |text: &str| if text.is_empty() || text.contains("://") { text.to_owned() } else { format!("http://{text}") };
-    urls(&value.split(',').map(|text| with_scheme(text.trim())).collect::<Vec<_>>().join(","))
+    if value.trim().is_empty() {
+        return Ok(Vec::new());
+    }
+    sorted(parse_endpoints(value)?.into_iter().map(Ok))
 }
 
 /// Parses a log level. The name is case-insensitive, as in etcd.

@@ -146,6 +146,9 @@ fn node_flags_may_come_anywhere_but_only_with_their_command() {
         ("node --even-alive replace a b:1", replace(true)),
         ("node replace a --even-alive b:1", replace(true)),
         ("node list --json", NodeCommand::List { json: true }),
+        ("node --json list", NodeCommand::List { json: true }),
+        ("node credentials list --json", NodeCommand::ListCredentials { json: true }),
+        ("node credentials ./list", NodeCommand::Credentials("./list".into())),
         ("node grow a b", NodeCommand::Grow(vec!["a".into(), "b".into()])),
     ] {
         assert!(matches!(invocation(line), Ok(Invocation::Node(command)) if command == expected), "{line}");
@@ -156,6 +159,9 @@ fn node_flags_may_come_anywhere_but_only_with_their_command() {
         ("node", "rotate-ca"),
         ("node credentials", "<DIR>"),
         ("node credentials d --list", "--list"),
+        ("node credentials list --name=a", "./list"),
+        ("node credentials d --json", "--json"),
+        ("node --even-alive remove a", "--even-alive"),
         ("embed now", "'now'"),
     ] {
         let error = invocation(line).err().unwrap().to_string();

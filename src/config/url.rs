@@ -229,10 +229,18 @@ pub(crate) fn parse_url(text: &str) -> std::result::Result<Url, String> {
     }
 }
 
-/// Parses comma-separated URLs. As in etcdctl, an endpoint without a scheme is an `http` URL.
+/// Parses a client's endpoint: a URL, or `host:port`, which is an `https` URL if `is_tls` and otherwise an `http` URL.
+pub(crate) fn parse_endpoint(text: &str, is_tls: bool) -> std::result::Result<Url, String> {
+    let text = text.trim();
+    if text.is_empty() || text.contains("://") {
+        return parse_url(text);
+    }
+    parse_url(&format!("{}://{text}", if is_tls { "https" } else { "http" }))
+}
+
+/// Parses comma-separated endpoints. One without a scheme is an `http` URL.
 pub(crate) fn parse_endpoints(text: &str) -> std::result::Result<Vec<Url>, String> {
-    let urls = text.split(',').map(str::trim);
-    urls.map(|url| if url.contains("://") { parse_url(url) } else { parse_url(&format!("http://{url}")) }).collect()
+    text.split(',').map(|text| parse_endpoint(text, false)).collect()
 }
 
 /// Joins the URLs with commas, as on the command line.

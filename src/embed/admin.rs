@@ -14,6 +14,7 @@
 //! ```
 
 use std::collections::{BTreeSet, VecDeque};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -25,6 +26,7 @@ use super::bootstrap::{records, wire};
 use super::config::{Backend, EmbedConfig, PEER_PORT, PROMOTE_TIMEOUT, address};
 use super::probe::nodes::ADDRESSES_MAX;
 use super::security::Security;
+use crate::client::RemoteOptions;
 use crate::config::{INTERNET, source_ip};
 use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_embedded};
 use crate::error::{Error, Result};
@@ -34,6 +36,8 @@ use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode, Outcome};
 use crate::tls::NodeKey;
 
+#[cfg(feature = "cli")]
+mod access;
 mod credentials;
 
 pub use credentials::CredentialsSummary;
@@ -120,6 +124,9 @@ pub struct Admin {
     cluster: Option<u128>,
     peer_port: u16,
     drain_timeout: Duration,
+    /// The options for the servers' client ports.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only commands use the client ports"))]
+    client_options: RemoteOptions,
 }
 
 impl std::fmt::Debug for Admin {
@@ -149,19 +156,62 @@ impl Admin {
         };
         let join_digest = wire::id(JoinList::new(config.join.clone(), 0).id);
         let local = config.peer_url().ok().or_else(detected).map(|url| (url.to_string(), join_digest));
-        Ok(Admin { local, peer_port: config.peer_port, drain_timeout: config.promotion_limit(), ..admin })
+        Ok(Admin { local, peer_port: config.peer_port, drain_timeout: config.promotion_limit(), client_options: security.options, ..admin })
     }
 
     pub(super) fn with(dialer: Dialer, addresses: Vec<String>, cluster: Option<u128>) -> Admin {
-        Admin { dialer, addresses, local: None, cluster, peer_port: PEER_PORT, drain_timeout: PROMOTE_TIMEOUT }
+        Admin {
+            dialer,
+            addresses,
+            local: None,
+            cluster,
+            peer_port: PEER_PORT,
+            drain_timeout: PROMOTE_TIMEOUT,
+            client_options: RemoteOptions::default(),
+        }
     }
 
-    /// Changes the servers, or removes a node. A running [`Node`](super::Node) has a method for each change.
+    /// Changes the servers, or removes a node. A running [`Node`](super::Node) has a method for each change. A client to promote
+    /// may also be given by the name or id that [`nodes`](Self::nodes) lists.
     ///
     /// # Errors
     /// As [`Node::grow`](super::Node::grow).
     pub async fn change(&self, change: &MembershipChange) -> Result<()> {
-        self.send_to_server(&Request::Change(change.clone())).await.map(drop)
+        let mut change = change.clone();
+        match &mut change {
+            MembershipChange::Grow { nodes } => self.replace_names(nodes).await?,
+            MembershipChange::Replace { by, .. } => self.replace_names(std::slice::from_mut(by)).await?,
+            MembershipChange::Remove { .. } => {}
+        }
+        self.send_to_server(&Request::Change(change)).await.map(drop)
+    }
+
+    /// Replaces the names and ids of listed nodes by their addresses. Other entries are left for the server to resolve.
+    async fn replace_names(&self, entries: &mut [String]) -> Result<()> {
+        let is_address = |entry: &String| entry.contains(':') || entry.parse::<IpAddr>().is_ok();
+        if entries.iter().all(is_address) {
+            return Ok(());
+        }
+        // The first releases list no nodes. Any other failure recurs with the change itself.
+        let nodes = self.nodes().await.unwrap_or_default();
+        for entry in entries {
+            let mut named: Vec<&NodeSummary> = nodes.iter().filter(|node| node.name == *entry || node.id == *entry).collect();
+            // A machine that has lost its data is listed twice: as a dead server, and as a client.
+            if named.iter().any(|node| node.role == Role::Client) {
+                named.retain(|node| node.role == Role::Client);
+            }
+            let addresses: BTreeSet<&String> = named.iter().map(|node| &node.address).collect();
+            if addresses.len() > 1 {
+                return Err(ineligible(
+                    AMBIGUOUS,
+                    format!("{} nodes have the name {entry:?}; use the address, or the id", addresses.len()),
+                ));
+            }
+            if let Some(address) = addresses.first() {
+                entry.clone_from(address);
+            }
+        }
+        Ok(())
     }
 
     /// Lists the servers, and all clients that a server has heard from since its start. Servers come first. Needs no quorum.
@@ -247,9 +297,7 @@ impl Admin {
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
         let mut tried = Vec::new();
         let mut cluster = self.cluster;
-        let entries: Vec<String> = self.addresses.iter().map(|url| host_port(url).to_owned()).collect();
-        let records = records::resolve(&entries, LOOKUP_TIMEOUT).await.of_pools(&entries);
-        let mut next: VecDeque<String> = records.iter().map(|record| self.dialer.url(record)).chain(self.addresses.clone()).collect();
+        let mut next: VecDeque<String> = self.first_urls(LOOKUP_TIMEOUT).await.into();
         let mut seen: BTreeSet<String> = next.iter().cloned().collect();
         let mut local = self.local.as_ref().filter(|(url, _)| !seen.contains(url));
         loop {
@@ -282,6 +330,13 @@ impl Admin {
             tried.push(format!("{url}: {failure}"));
         }
         Err(Error::Unavailable(tried.join("; ")))
+    }
+
+    /// The peer URLs at which a search begins: the records of the pools in `JOIN`, and its entries.
+    async fn first_urls(&self, lookup_timeout: Duration) -> Vec<String> {
+        let entries: Vec<String> = self.addresses.iter().map(|url| host_port(url).to_owned()).collect();
+        let records = records::resolve(&entries, lookup_timeout).await.of_pools(&entries);
+        records.iter().map(|record| self.dialer.url(record)).chain(self.addresses.clone()).collect()
     }
 
     /// Whether the node at a URL has the same `JOIN`. If it does not, it may belong to another cluster.

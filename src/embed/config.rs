@@ -15,7 +15,8 @@
 //!
 //! # Names
 //! A variable and a key of the file have the same name: `KV_DATA_DIR` is `kv-data-dir` in the file. `KV_CONFIG_FILE` names the file. A
-//! variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error; an unknown variable is ignored.
+//! variable overrides the file; an empty variable counts as unset. An unknown key of the file is an error. An unknown `KV_*` variable is
+//! ignored, with a warning in the log.
 //! Whitespace, a byte order mark and quotes around a value are ignored, except in `ETCD_USERNAME`, `ETCD_PASSWORD` and `ETCD_NAMESPACE`.
 //!
 //! | variable | default | |
@@ -69,11 +70,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+#[cfg(feature = "cli")]
+mod command;
 mod host;
 mod settings;
 #[cfg(test)]
 mod tests;
 pub(super) mod tls;
+mod unknown;
 
 pub(super) use self::host::address;
 use self::host::{host_and_port, is_loopback};
@@ -239,6 +243,8 @@ pub struct EmbedConfig {
     pub server: Config,
     /// The settings that keep the reading of an earlier release, each with a warning.
     pub(crate) misread: Vec<(&'static str, String)>,
+    /// A warning for each `KV_*` variable that is no setting.
+    pub(crate) unknown: Vec<String>,
     /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::TestHooks>>,
 }
@@ -285,6 +291,7 @@ impl Default for EmbedConfig {
             health_port: None,
             backup: None,
             misread: Vec::new(),
+            unknown: Vec::new(),
             interceptor: None,
             server: Config {
                 auto_compaction_mode: AutoCompactionMode::Revision,

@@ -160,7 +160,7 @@ struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     async fn run(&mut self) -> Result<()> {
-        self.config.misread.iter().for_each(|(_, warning)| tracing::warn!("{warning}"));
+        self.config.log_warnings();
         let warning = backend_switch::check(&self.config);
         self.outputs.report.set(|facts| facts.backend_switch = warning);
         if self.config.backend == Backend::Etcd {
@@ -277,6 +277,8 @@ impl Supervisor<'_> {
         let node = parts.node.clone();
         let config = self.config.clone();
         outputs.report.set(|facts| (facts.progress, facts.node) = (Some(node.driver.progress()), Arc::downgrade(&node)));
+        let report = Arc::downgrade(&outputs.report);
+        node.status.get_or_init(|| report);
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
         }

@@ -16,7 +16,7 @@ pub(super) fn time(time: SystemTime) -> String {
 }
 
 /// Formats a past time like `2026-01-02 03:04:05 UTC (3 minutes ago)`.
-pub(super) fn past(then: SystemTime, now: SystemTime) -> String {
+pub(crate) fn past(then: SystemTime, now: SystemTime) -> String {
     format!("{} ({} ago)", time(then), duration(now.duration_since(then).unwrap_or_default()))
 }
 
@@ -30,7 +30,7 @@ pub(super) fn duration(duration: Duration) -> String {
 }
 
 /// Formats a size like `1.5 GiB`.
-pub(super) fn bytes(bytes: u64) -> String {
+pub(crate) fn bytes(bytes: u64) -> String {
     let (shift, unit) = [(30, "GiB"), (20, "MiB")].into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((10, "KiB"));
     format!("{} {unit}", number(bytes as f64 / f64::from(1 << shift)))
 }
@@ -44,6 +44,6 @@ pub(super) fn number(value: f64) -> String {
     }
 }
 
-pub(super) fn percent(part: u64, whole: u64) -> u64 {
+pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     part.saturating_mul(100).checked_div(whole).unwrap_or(0)
 }

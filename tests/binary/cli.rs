@@ -41,7 +41,7 @@ fn start(mut command: Command) -> (Process, BufReader<std::process::ChildStderr>
 
 #[test]
 fn help_and_version_go_to_stdout() {
-    for args in [["--help"], ["-h"], ["-help"]] {
+    for args in [["--help"], ["-h"], ["-help"], ["help"]] {
         let (code, stdout, stderr) = run(&args);
         assert_eq!((code, stderr.as_str()), (0, ""));
         assert!(stdout.contains("--listen-client-urls <LIST>") && stdout.contains("http://localhost:2379]"), "{stdout}");
@@ -52,6 +52,17 @@ fn help_and_version_go_to_stdout() {
     assert_eq!(lines[..3], ["etcd Version: 3.7.4", "Git SHA: Not provided", "Go Version: none"]);
     assert!(lines[3].starts_with("Go OS/Arch: linux/"), "{stdout}");
     assert_eq!(lines[4..], [concat!("quorate Version: ", env!("CARGO_PKG_VERSION"))]);
+    assert_eq!(run(&["version"]).1, stdout);
+}
+
+#[test]
+fn even_alive_is_offered_only_for_replace() {
+    assert!(run(&["help", "node", "replace"]).1.contains("--even-alive"));
+    for args in [&["node", "--help"][..], &["node", "remove", "--help"]] {
+        let (code, stdout, _) = run(args);
+        assert_eq!(code, 0);
+        assert!(!stdout.contains("--even-alive"), "{stdout}");
+    }
 }
 
 #[test]

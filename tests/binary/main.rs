@@ -3,4 +3,5 @@
 
 mod cli;
 mod docs;
+mod operator;
 mod test_server;

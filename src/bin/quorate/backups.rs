@@ -7,16 +7,17 @@ mod inspection;
 
 use std::fmt::Write as _;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
+use quorate::Error;
 use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, Restored, Soundness};
-use quorate::cli::{BackupCommand, RestoreCommand};
-use quorate::client::{RemoteOptions, Secret};
+use quorate::cli::{BackupCommand, ClusterSource, RestoreCommand};
 use quorate::embed::EmbedConfig;
-use quorate::{Client, Error};
+use quorate::operator::Cluster;
 
+use super::output::as_columns;
 use super::progress::with_progress;
 
 /// The exit code of `import --check` if the move would be refused.
@@ -27,18 +28,8 @@ type CommandOutcome = Result<(String, bool), Error>;
 
 pub fn backup(command: BackupCommand) -> ExitCode {
     finish(match command {
-        BackupCommand::Save { dir, endpoints, keep, tls } => {
-            let mut options = RemoteOptions::default();
-            options.tls = tls;
-            (options.username, options.password) = credentials();
-            let mut config = BackupConfig::new(dir);
-            config.keep = keep;
-            let saved = with_progress("saving", |progress| {
-                config.progress = progress;
-                save(config, endpoints, options)
-            });
-            saved.map(|made| (format!("{}\n", made.path.display()), true))
-        }
+        BackupCommand::Save { dir, endpoints, keep, tls } => save(&ClusterSource::Endpoints { urls: endpoints, tls }, dir, keep),
+        BackupCommand::SaveFrom { dir, cluster, keep, .. } => save(&cluster, dir, keep),
         BackupCommand::List { dir, verify, json } => {
             let listing = if verify { backup::list_verified(dir) } else { backup::list(dir) };
             listing.map(|listing| {
@@ -77,30 +68,20 @@ fn export(data_dir: &Path) -> Result<String, Error> {
     Ok(format!("exported member {member_id:x} of cluster {cluster_id:x}, at revision {revision}\n{size}\n{kept}"))
 }
 
-/// Formats a report with a label on each line.
-fn as_columns(lines: &[(&str, String)]) -> String {
-    lines.iter().map(|(name, text)| format!("{name:<12} {text}\n")).collect()
-}
-
-/// Reads credentials from etcdctl's environment variables; `ETCDCTL_USER` may include the password. Credentials are not taken as arguments,
-/// because arguments are visible to other local users.
-fn credentials() -> (String, Secret) {
-    let variable = |name| std::env::var(name).unwrap_or_default();
-    let user = variable("ETCDCTL_USER");
-    match user.split_once(':') {
-        Some((name, password)) => (name.to_owned(), Secret::new(password)),
-        None => (user, Secret::new(variable("ETCDCTL_PASSWORD"))),
-    }
-}
-
-fn save(config: BackupConfig, endpoints: Vec<quorate::Url>, options: RemoteOptions) -> Result<BackupInfo, Error> {
-    let runtime = super::new_runtime("the main thread")?;
-    runtime.block_on(async {
-        let backups = Backups::of(Client::remote(endpoints, options)?, config)?;
-        let made = backups.back_up().await;
-        backups.shutdown().await;
-        made
-    })
+fn save(source: &ClusterSource, dir: PathBuf, keep: usize) -> CommandOutcome {
+    let cluster = Cluster::find(source)?;
+    let mut config = BackupConfig::new(dir);
+    config.keep = keep;
+    let made = with_progress("saving", |progress| {
+        config.progress = progress;
+        super::block_on(async {
+            let backups = Backups::of(cluster.client().await?, config)?;
+            let made = backups.back_up().await;
+            backups.shutdown().await;
+            made
+        })
+    })?;
+    Ok((format!("{}\n", made.path.display()), true))
 }
 
 pub fn restore(mut command: RestoreCommand) -> ExitCode {

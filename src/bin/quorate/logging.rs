@@ -73,6 +73,24 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
     })
 }
 
+/// Installs the subscriber of a command that ends by itself: the library's warnings and errors go to standard error, as plain sentences.
+pub fn install_for_command() {
+    let filter = Targets::new().with_target("quorate", LevelFilter::WARN);
+    // This fails only if a subscriber is already installed.
+    let _ = tracing_subscriber::registry().with(WarningLayer).with(filter).try_init();
+}
+
+struct WarningLayer;
+
+impl<S: Subscriber> Layer<S> for WarningLayer {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut fields = EventFields::default();
+        event.record(&mut fields);
+        let details = fields.json.strip_prefix(',').map(|json| format!(" {{{json}}}")).unwrap_or_default();
+        super::output::complain(format_args!("warning: {}{details}", fields.message));
+    }
+}
+
 /// Parses a filter: a comma-separated list of global levels (`info`) and per-module levels (`quorate::embed=debug`).
 ///
 /// # Errors

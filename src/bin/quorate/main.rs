@@ -1,7 +1,7 @@
 //! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
 //!
 //! `quorate backup`, `restore`, `import`, `export` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node`
-//! in `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate test-server` in `test_server.rs`.
+//! in `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate status` in `status.rs`, `quorate test-server` in `test_server.rs`.
 //!
 //! Exit codes: 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1
 //! if the server failed to start or failed later; 2 if the configuration is invalid, in which case nothing was changed. On a second signal,
@@ -12,8 +12,10 @@ mod backups;
 mod embedding;
 mod logging;
 mod nodes;
+mod output;
 mod progress;
 mod proxy;
+mod status;
 mod systemd;
 mod test_server;
 
@@ -53,7 +55,15 @@ fn raise_open_files() {
 
 fn main() -> ExitCode {
     raise_open_files();
-    match cli::parse_invocation(std::env::args_os().skip(1), std::env::vars_os(), cli::read_config_file) {
+    let invocation = cli::parse_invocation(std::env::args_os().skip(1), std::env::vars_os(), cli::read_config_file);
+    // Servers install the log that their settings describe.
+    let is_server =
+        matches!(invocation, Ok(Invocation::Action(Action::Run(_)) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
+    if !is_server {
+        logging::install_for_command();
+    }
+
+    match invocation {
         Ok(Invocation::Action(Action::Print(text))) => {
             let _ = std::io::stdout().write_all(text.as_bytes());
             ExitCode::SUCCESS
@@ -62,6 +72,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Action(Action::PrintLog(print))) => print_log(&print),
         Ok(Invocation::Action(Action::Backup(command))) => backups::backup(command),
         Ok(Invocation::Action(Action::Restore(command))) => backups::restore(*command),
+        Ok(Invocation::Status(command)) => status::run(&command),
         Ok(Invocation::Embed) => embed(),
         Ok(Invocation::Node(command)) => nodes::run(command),
         Ok(Invocation::Proxy(command)) => report(proxy::run(*command)),
@@ -95,16 +106,16 @@ fn print_log(print: &PrintLog) -> ExitCode {
     }
 }
 
-/// Reports an error. It does not use `eprintln`, which panics if the pipe was closed.
+/// Reports an error.
 fn failure(error: &Error) -> ExitCode {
-    let _ = writeln!(std::io::stderr(), "quorate: {error}");
+    output::complain(error);
     ExitCode::FAILURE
 }
 
 /// Reports an invalid configuration.
 fn usage(error: &Error) -> ExitCode {
     let help = cli::help_command(&std::env::args_os().nth(1).unwrap_or_default());
-    let _ = writeln!(std::io::stderr(), "quorate: {error}\nSee `{help}`.");
+    output::complain(format_args!("{error}\nSee `{help}`."));
     ExitCode::from(EXIT_USAGE)
 }
 
@@ -230,6 +241,14 @@ async fn next(term: &mut Signal, int: &mut Signal) -> (&'static str, i32) {
 /// Creates a runtime for the main thread or the signal handler. These threads only wait for events, because the server has its own runtime.
 fn new_runtime(what: &str) -> Result<Runtime, Error> {
     Builder::new_current_thread().enable_all().build().map_err(|error| failed(what, &error))
+}
+
+/// Runs a command's requests. A DNS lookup that still hangs afterwards is not waited for.
+fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    let runtime = new_runtime("the main thread")?;
+    let outcome = runtime.block_on(work);
+    runtime.shutdown_background();
+    outcome
 }
 
 fn failed(what: &str, error: &std::io::Error) -> Error {

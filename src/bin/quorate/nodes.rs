@@ -3,40 +3,95 @@
 use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use quorate::Error;
-use quorate::cli::NodeCommand;
+use quorate::cli::{ClusterSource, NodeCommand};
+use quorate::embed::Role;
 use quorate::embed::admin::{Admin, CredentialsSummary, NodeSummary};
 use quorate::embed::membership::MembershipChange;
-use quorate::embed::{EmbedConfig, Role};
+use quorate::operator::Cluster;
 
 use super::backups::time;
-use super::{failure, new_runtime, unsupported, usage};
+use super::output::{complain, table};
+use super::{block_on, report, unsupported};
 
 /// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
+
+/// How long the servers may take to accept writes after `resume`, and how often they are asked.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+const RESUME_POLL: Duration = Duration::from_millis(250);
 
 pub fn run(command: NodeCommand) -> ExitCode {
     if command == NodeCommand::Token {
         let token: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
         return if writeln!(std::io::stdout(), "{token}").is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
-    let config = match EmbedConfig::from_env() {
-        Ok(config) => config,
-        Err(error) => return usage(&error),
-    };
-    match new_runtime("the main thread").and_then(|runtime| runtime.block_on(execute(command, &config))) {
-        Ok(text) => {
+    let source = ClusterSource::Nodes { data_dir: None, endpoints: Vec::new() };
+    match block_on(async { Ok(execute_and_explain(command, &Cluster::find(&source)?).await) }) {
+        Ok(Ok(text)) => {
             let _ = writeln!(std::io::stdout(), "{text}");
             ExitCode::SUCCESS
         }
-        Err(error) => failure(&error),
+        Ok(Err(message)) => {
+            complain(message);
+            ExitCode::FAILURE
+        }
+        Err(error) => report(Err(error)),
     }
 }
 
+/// If the quorum is lost, the status page's account of it.
+async fn lost_quorum(cluster: &Cluster) -> Option<String> {
+    let lost = cluster.status().await.ok()?.lost_quorum()?;
+    Some(format!("{lost} `quorate status` shows the remedy."))
+}
+
+/// Returns the command's output, or the message for its failure. A lost quorum is reported wherever it makes the outcome misleading.
+async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<String, String> {
+    let admin = cluster.admin().map_err(|error| error.to_string())?;
+    let is_resume = command == NodeCommand::Resume;
+    let is_wait = matches!(command, NodeCommand::Wait(_));
+    if (is_resume || is_wait || matches!(command, NodeCommand::List { .. }))
+        && let Some(lost) = lost_quorum(cluster).await
+    {
+        if is_resume {
+            return Err(format!("cannot resume writes: {lost}"));
+        }
+        tracing::warn!("{lost}");
+    }
+
+    let error = match execute(command, admin).await {
+        Ok(text) if is_resume => return confirm_writes(cluster).await.map(|()| text),
+        Ok(text) => return Ok(text),
+        Err(error) => error,
+    };
+    let message = match error {
+        // The timeout of a wait does not mean that no member can be reached.
+        Error::Unavailable(pending) if is_wait => pending,
+        error => error.to_string(),
+    };
+    Err(match lost_quorum(cluster).await {
+        Some(lost) => format!("{message}; {lost}"),
+        None => message,
+    })
+}
+
+/// Waits until the cluster reports that it accepts writes. Nodes of earlier releases report no status, and are taken at their word.
+async fn confirm_writes(cluster: &Cluster) -> Result<(), String> {
+    let deadline = Instant::now() + RESUME_TIMEOUT;
+    while let Some(reason) = cluster.status().await.ok().and_then(|status| status.write_refusal()) {
+        if Instant::now() >= deadline {
+            return Err(format!("the older clusters are dismissed, but writes still fail: {reason}; see `quorate status`"));
+        }
+        tokio::time::sleep(RESUME_POLL).await;
+    }
+    Ok(())
+}
+
 /// Returns the command's output.
-async fn execute(command: NodeCommand, config: &EmbedConfig) -> Result<String, Error> {
-    let admin = Admin::new(config)?;
+async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
     match command {
         NodeCommand::Grow(nodes) => {
             let done = format!("{} will be servers {RESTART}", nodes.join(" and "));
@@ -47,8 +102,7 @@ async fn execute(command: NodeCommand, config: &EmbedConfig) -> Result<String, E
             admin.change(&MembershipChange::Replace { server, by, even_alive }).await.map(|()| done)
         }
         NodeCommand::Remove(server) => {
-            let done =
-                format!("{server} {}", if is_learner(&admin, &server).await { "is no longer being promoted" } else { "was removed" });
+            let done = format!("{server} {}", if is_learner(admin, &server).await { "is no longer being promoted" } else { "was removed" });
             admin.change(&MembershipChange::Remove { server }).await.map(|()| done)
         }
         NodeCommand::List { json: true } => Ok(admin.nodes().await?.iter().map(to_json).collect::<serde_json::Value>().to_string()),
@@ -131,14 +185,4 @@ fn credentials_to_json(credentials: &CredentialsSummary) -> serde_json::Value {
 fn credentials_row(credentials: &CredentialsSummary) -> [String; 5] {
     let access = if credentials.is_read_only { "read-only" } else { "full" };
     [credentials.name.clone(), access.into(), time(credentials.created), time(credentials.expires), credentials.id.clone()]
-}
-
-fn table<const COLUMNS: usize>(head: [&str; COLUMNS], rows: impl Iterator<Item = [String; COLUMNS]>) -> String {
-    // These strings come from other nodes, so replace any control characters before they reach the terminal.
-    let cell = |text: String| if text.is_empty() { "-".into() } else { text.replace(char::is_control, "?") };
-    let rows: Vec<_> = [head.map(String::from)].into_iter().chain(rows.map(|row| row.map(cell))).collect();
-    let widths: [usize; COLUMNS] = std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
-    let line =
-        |row: &[String; COLUMNS]| row.iter().zip(widths).map(|(text, width)| format!("{text:width$}")).collect::<Vec<_>>().join("  ");
-    rows.iter().map(|row| line(row).trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }

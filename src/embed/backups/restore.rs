@@ -84,6 +84,7 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
 pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &RestoreOptions) -> Result<RestoredNode> {
     let mut config = config.clone();
     config.validate()?;
+    config.log_warnings();
     if config.backend != Backend::Embedded {
         return Err(Error::Config("KV_BACKEND is etcd; a backup can only be restored to a node with an embedded store".into()));
     }

@@ -1,8 +1,8 @@
 //! The state that a node's tasks share, created anew each time the node starts in a role.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -27,6 +27,7 @@ use crate::embed::cluster::target::{self, ServerSetting};
 use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
 use crate::proto::node::{Report, ServerTarget};
+use crate::status::StatusSource;
 use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 
@@ -76,6 +77,8 @@ pub(in crate::embed) struct NodeContext {
     pub server_setting: ServerSetting,
     /// The entries of `JOIN`.
     pub join: Vec<String>,
+    /// The source of the node's status page, for `quorate status`.
+    pub status: OnceLock<Weak<dyn StatusSource>>,
 }
 
 impl NodeContext {
@@ -118,6 +121,7 @@ impl NodeContext {
             claims: Claims::default(),
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
+            status: OnceLock::new(),
         }
     }
 

@@ -8,16 +8,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::host::{self, host_and_port, port, split_scheme};
-use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode};
+use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
 use crate::client::Secret;
 use crate::config::value::{entries, mirror_prefixes, switch, unquoted};
-use crate::config::{BackupConfig, Url, parse_duration, parse_url, without_user};
+use crate::config::{BackupConfig, Url, parse_duration, parse_endpoint, without_user};
 use crate::embed::bootstrap::token::Token;
 use crate::embed::bootstrap::wire::is_name;
 use crate::error::{Error, Result};
 
 /// The variable that names the file.
 const CONFIG_FILE: &str = "KV_CONFIG_FILE";
+
+/// The variables that are not in [`SETTINGS`]: the file's name, and those with which `quorate embed` configures its log.
+const OTHER_VARIABLES: [&str; 4] = [CONFIG_FILE, "KV_LOG_FILTER", "LOG_LEVEL", "LOG_FORMAT"];
 
 /// The port of an external etcd, unless one is given.
 const ETCD_PORT: u16 = 2379;
@@ -182,6 +185,10 @@ fn ip(text: &str) -> Read<IpAddr> {
     text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text).parse().map_err(|_| "it must be an IP address".into())
 }
 
+fn names() -> impl Iterator<Item = &'static str> {
+    SETTINGS.iter().map(|setting| setting.name)
+}
+
 fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.name == name || setting.alias == Some(name))
 }
@@ -192,10 +199,15 @@ impl EmbedConfig {
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
     pub fn from_env() -> Result<EmbedConfig> {
+        EmbedConfig::read_env()?.validated()
+    }
+
+    /// As [`from_env`](Self::from_env), without the validation.
+    pub(super) fn read_env() -> Result<EmbedConfig> {
         // A value that is not UTF-8 is refused by its setting; other variables may have any value.
         let ours = std::env::vars_os().filter_map(|(name, value)| {
             let name = name.into_string().ok()?;
-            (name == CONFIG_FILE || find(&name).is_some()).then(|| (name, value.to_string_lossy().into_owned()))
+            (name.starts_with("KV_") || find(&name).is_some()).then(|| (name, value.to_string_lossy().into_owned()))
         });
         // Shells and systemd do not export HOSTNAME.
         let machine = rustix::system::uname().nodename().to_str().ok().filter(|name| is_name(name)).map(str::to_owned);
@@ -208,7 +220,19 @@ impl EmbedConfig {
     /// # Errors
     /// [`Error::Config`] for the first invalid setting.
     pub fn from_vars(vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
-        EmbedConfig::default().with_vars(vars)
+        EmbedConfig::default().with_vars(vars)?.validated()
+    }
+
+    fn validated(mut self) -> Result<EmbedConfig> {
+        self.validate()?;
+        Ok(self)
+    }
+
+    /// Logs the settings that are ignored, or not read as they were typed.
+    pub(crate) fn log_warnings(&self) {
+        for warning in self.misread.iter().map(|(_, warning)| warning).chain(&self.unknown) {
+            tracing::warn!("{warning}");
+        }
     }
 
     fn with_vars(self, vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
@@ -223,9 +247,10 @@ impl EmbedConfig {
         for (name, value) in &vars {
             if let Some(setting) = find(name) {
                 config.set(setting, name, value, value)?;
+            } else if !OTHER_VARIABLES.contains(&name.as_str()) {
+                config.unknown.extend(unknown::warning(name, value, names().chain(OTHER_VARIABLES)));
             }
         }
-        config.validate()?;
         Ok(config)
     }
 
@@ -262,7 +287,11 @@ impl EmbedConfig {
         let mut given = Vec::new();
         for crate::cli::PlainEntry { key, typed, converted } in crate::cli::plain_entries(text)? {
             let name = key.to_ascii_uppercase().replace('-', "_");
-            let Some(setting) = find(&name) else { return Err(Error::Config(format!("there is no setting {key:?}"))) };
+            let Some(setting) = find(&name) else {
+                let as_key = |name: &str| format!("; did you mean {}?", name.to_ascii_lowercase().replace('_', "-"));
+                let suggestion = unknown::likely_intent(&name, names()).map(as_key).unwrap_or_default();
+                return Err(Error::Config(format!("there is no setting {key:?}{suggestion}")));
+            };
             if !seen.insert(setting.name) {
                 return Err(Error::Config(format!("{key} is set twice")));
             }
@@ -325,10 +354,9 @@ fn replace_after(text: &str) -> Read<Option<Duration>> {
 
 fn etcd_url(text: &str) -> Read<Url> {
     let (is_tls, rest) = split_scheme(text)?;
-    let scheme = if is_tls { "https" } else { "http" };
     let (host, port) = host_and_port(rest, ETCD_PORT)?;
     let host = if host.contains(':') { format!("[{host}]") } else { host };
-    parse_url(&format!("{scheme}://{host}:{port}"))
+    parse_endpoint(&format!("{host}:{port}"), is_tls)
 }
 
 /// Refuses two sources for the token, because one of them would be ignored.

@@ -9,6 +9,25 @@ fn refused(vars: &[(&str, &str)]) -> String {
 }
 
 #[test]
+fn unknown_variables_get_a_warning_with_the_likely_intent() {
+    let warnings = |name, value| from(&[("JOIN", "127.0.0.1"), (name, value)]).unwrap().unknown;
+    for (typed, meant) in [
+        ("KV_DATADIR", "KV_DATA_DIR"),
+        ("KV_TOKNE", "KV_TOKEN"),
+        ("KV_JOIN", "JOIN"),
+        ("KV_LOG_LEVEL", "LOG_LEVEL"),
+        ("KV_QUOTA", "KV_QUOTA_BYTES"),
+        ("KV_TLS_CERT_FILE", "KV_TLS_CERT"),
+    ] {
+        assert_eq!(warnings(typed, "a secret"), [format!("ignored the unknown setting {typed}; did you mean {meant}?")]);
+    }
+    assert_eq!(warnings("KV_COLOUR", "red"), ["ignored the unknown setting KV_COLOUR"]);
+    for (name, value) in [("PATH", "/bin"), ("KV_LOG_FILTER", "info"), ("KV_SERVICE_HOST", "10.0.0.1"), ("KV_PORT", "tcp://10.0.0.1:1")] {
+        assert_eq!(warnings(name, value), Vec::<String>::new());
+    }
+}
+
+#[test]
 fn errors_name_the_invalid_setting() {
     let here = ("ADVERTISE_IP", "10.0.0.1");
     for (vars, want) in [

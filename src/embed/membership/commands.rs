@@ -1,5 +1,6 @@
-//! Executes operators' commands other than changes of the servers: list, drain, credentials, CA rotation, and resume.
+//! Executes operators' commands other than changes of the servers: status, list, drain, credentials, CA rotation, and resume.
 
+use std::sync::Weak;
 use std::sync::atomic::Ordering;
 
 use tokio::time::Instant;
@@ -31,9 +32,11 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
     let outcome = async {
         match &command.kind {
             Some(Kind::Drain(_)) => redeem().map(|()| drain(node))?.await?,
+            Some(Kind::Status(_)) => return status(node).await,
             _ if node.member().is_none() => return Err(ineligible(reason::NOT_READY, "this node runs no server")),
             Some(Kind::List(_)) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),
             Some(Kind::Credentials(_)) => return credentials::issue_to_sender(node, identity).await,
+            Some(Kind::ReaderCertificate(_)) => return credentials::issue_to_reader(node, identity),
             Some(Kind::Issue(request)) => return redeem().map(|()| credentials::issue(node, request))?.await,
             Some(Kind::ListCredentials(_)) => return Ok(credentials::list(node)),
             Some(Kind::Revoke(revocation)) => return redeem().map(|()| credentials::revoke(node, revocation))?.await,
@@ -47,6 +50,11 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
         let Refusal { reason, what } = refusal(err);
         Outcome { failure: Some(OrderFailure { reason, what }), ..Outcome::default() }
     })
+}
+
+async fn status(node: &NodeContext) -> Result<Outcome> {
+    let source = node.status.get().and_then(Weak::upgrade).ok_or_else(|| ineligible(reason::NOT_READY, "this node is starting"))?;
+    Ok(Outcome { status_json: source.status().await.to_json().to_string(), ..Outcome::default() })
 }
 
 /// All members, and all other nodes that this server has heard from.
@@ -74,7 +82,7 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
             let who = known.servers.iter().find(|server| server.node == of).unwrap_or(&unknown);
             ListedNode { who: Some(wire::node_to(who)), ..ListedNode::default() }
         };
-        let is_leader = member.leadership.leader() == id;
+        let is_leader = member.leadership.has_leader() && member.leadership.leader() == id;
         nodes.push(ListedNode { is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
     }
     nodes.extend(node.non_members().into_iter().map(listed));

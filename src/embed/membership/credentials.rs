@@ -22,6 +22,18 @@ const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
 /// Maximum size of the name of credentials, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
+/// The lifetime of a command's certificate. Connections end with their certificates, so it must outlast a slow backup.
+const READER_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+
+/// Issues a read-only certificate for the key of the sender's connection. The key ends with the sender's process, so nothing is recorded,
+/// and no quorum is needed.
+pub(super) fn issue_to_reader(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
+    let identity = identity.filter(|identity| tls::is_derived(identity.node) && node.certificates.is_some()).ok_or_else(no_own_ca)?;
+    let subject = Subject { node: identity.node, key: identity.key.clone(), server: None, is_read_only: true };
+    let certificate = certificates::issue(&node.record, &subject, READER_LIFETIME)?.into();
+    Ok(Outcome { certificate, authorities: node.trust().authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
+}
+
 /// Issues unnamed credentials for the key of the sender's connection.
 pub(super) async fn issue_to_sender(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
     // An id that is not derived from its key could be another node's.

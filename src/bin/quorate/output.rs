@@ -1,0 +1,25 @@
+//! Text output that several commands share.
+
+use std::fmt::Display;
+use std::io::Write as _;
+
+/// Prints a message on standard error. It does not use `eprintln`, which panics if the pipe was closed.
+pub fn complain(message: impl Display) {
+    let _ = writeln!(std::io::stderr(), "quorate: {message}");
+}
+
+/// Formats a report with a label on each line.
+pub fn as_columns(lines: &[(&str, String)]) -> String {
+    lines.iter().map(|(name, text)| format!("{name:<12} {text}\n")).collect()
+}
+
+/// Formats rows as aligned columns, without a final newline.
+pub fn table<const COLUMNS: usize>(head: [&str; COLUMNS], rows: impl Iterator<Item = [String; COLUMNS]>) -> String {
+    // These strings come from other nodes, so replace any control characters before they reach the terminal.
+    let cell = |text: String| if text.is_empty() { "-".into() } else { text.replace(char::is_control, "?") };
+    let rows: Vec<_> = [head.map(String::from)].into_iter().chain(rows.map(|row| row.map(cell))).collect();
+    let widths: [usize; COLUMNS] = std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
+    let line =
+        |row: &[String; COLUMNS]| row.iter().zip(widths).map(|(text, width)| format!("{text:width$}")).collect::<Vec<_>>().join("  ");
+    rows.iter().map(|row| line(row).trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+}

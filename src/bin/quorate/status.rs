@@ -1,0 +1,34 @@
+//! `quorate status`. The exit code is 0 without a problem, 1 with one, and 2 if nothing has answered.
+
+use std::io::Write as _;
+use std::process::ExitCode;
+
+use quorate::Error;
+use quorate::cli::StatusCommand;
+use quorate::operator::{Cluster, ClusterStatus};
+
+use super::output::{as_columns, complain, table};
+
+const EXIT_NO_ANSWER: u8 = 2;
+
+pub fn run(command: &StatusCommand) -> ExitCode {
+    let (text, code) = match super::block_on(async { Cluster::find(&command.cluster)?.status().await }) {
+        Ok(status) => {
+            let text = if command.json { format!("{}\n", status.as_json()) } else { as_text(&status) };
+            (text, if status.is_healthy() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        }
+        Err(error @ Error::Config(_)) => return super::usage(&error),
+        Err(error) => {
+            complain(format_args!("{error}\nStart the members, or see `quorate status --help` for how the cluster is found."));
+            let json = serde_json::json!({ "state": "unknown", "error": error.to_string() });
+            (if command.json { format!("{json}\n") } else { String::new() }, ExitCode::from(EXIT_NO_ANSWER))
+        }
+    };
+    let _ = std::io::stdout().write_all(text.as_bytes());
+    code
+}
+
+fn as_text(status: &ClusterStatus) -> String {
+    let members = table(["NAME", "ROLE", "STATE", "LAG", "ADDRESS", "ID"], status.members());
+    format!("{}{members}\n\n{}", status.verdict(), as_columns(&status.facts()))
+}

@@ -1,0 +1,102 @@
+//! Decides where a command looks for its cluster; [`operator`](crate::operator) then connects to it. The first of these applies:
+//!
+//! 1. `--endpoints`, or `ETCDCTL_ENDPOINTS` unless `--data-dir` is given.
+//! 2. The nodes of the embedded mode, if `--data-dir` or one of [`NODE_VARIABLES`] is set.
+//! 3. The member at `localhost:2379`.
+//!
+//! Each flag takes precedence over etcdctl's variable of the same name.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use clap::{Arg, ArgMatches};
+
+use super::args::{apply, utf8};
+use super::flag::{self, Flag, FlagEffect, ValueKind, invalid, path, set};
+use crate::config::{TlsFiles, Url, parse_endpoint, parse_endpoints};
+use crate::error::{Error, Result};
+
+/// The variables that select the embedded mode.
+const NODE_VARIABLES: [&str; 6] = ["JOIN", "KV_BACKEND", "KV_CONFIG_FILE", "KV_DATA_DIR", "KV_TOKEN", "KV_TOKEN_FILE"];
+
+/// The help's description of the search.
+pub(super) const NOTES: &str = "The cluster is found by --endpoints or ETCDCTL_ENDPOINTS; or else by the variables of `quorate embed`, \
+such as JOIN and KV_TOKEN; or else at localhost:2379. Without JOIN, the servers are read from the node's data directory. ETCDCTL_CACERT, \
+ETCDCTL_CERT and ETCDCTL_KEY stand in for their flags. If authentication is enabled, set ETCDCTL_USER=name:password.";
+
+/// Where a command looks for its cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClusterSource {
+    /// At the client URLs of members.
+    Endpoints {
+        /// The URLs.
+        urls: Vec<Url>,
+        /// The TLS files for `https` URLs.
+        tls: TlsFiles,
+    },
+    /// By the environment variables of an embedded node.
+    Nodes {
+        /// A node's data directory, whose servers take the place of `JOIN`.
+        data_dir: Option<PathBuf>,
+        /// The client URLs to use with the nodes' credentials. If empty, the nodes are asked for them.
+        endpoints: Vec<Url>,
+    },
+}
+
+#[derive(Default)]
+struct ClusterFlags {
+    endpoints: Vec<Url>,
+    tls: TlsFiles,
+    data_dir: Option<PathBuf>,
+}
+
+const GROUP: &str = "The cluster";
+
+#[rustfmt::skip]
+static FLAGS: &[Flag<ClusterFlags>] = &[
+    set!(GROUP, "endpoints", ValueKind::List, "", "Comma-separated client URLs of the members.", endpoints = parse_endpoints),
+    set!(GROUP, "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
+    set!(GROUP, "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
+    set!(GROUP, "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
+    set!(GROUP, "data-dir", ValueKind::Text, "", "Path of an embedded node's data directory, which lists the servers.", data_dir = path),
+];
+
+pub(super) fn args() -> impl Iterator<Item = Arg> {
+    flag::args(FLAGS)
+}
+
+pub(super) fn parse(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<ClusterSource> {
+    let mut flags = ClusterFlags::default();
+    apply(matches, FLAGS, &mut flags)?;
+    let ClusterFlags { mut endpoints, tls, data_dir } = flags;
+
+    let env: BTreeMap<OsString, OsString> = env.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+    let variable = |name: &str| env.get(&OsString::from(name)).cloned();
+    let file = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
+    let tls = TlsFiles { ca: file(tls.ca, "ETCDCTL_CACERT"), cert: file(tls.cert, "ETCDCTL_CERT"), key: file(tls.key, "ETCDCTL_KEY") };
+    if endpoints.is_empty()
+        && data_dir.is_none()
+        && let Some(list) = variable("ETCDCTL_ENDPOINTS")
+    {
+        let list = utf8(list, "ETCDCTL_ENDPOINTS")?;
+        // etcdctl uses TLS for an address without a scheme if it has TLS files.
+        let urls: Result<Vec<Url>, String> = list.split(',').map(|text| parse_endpoint(text, !tls.is_empty())).collect();
+        endpoints = urls.map_err(|why| invalid("ETCDCTL_ENDPOINTS", &list, &why))?;
+    }
+
+    let has_nodes = data_dir.is_some() || NODE_VARIABLES.into_iter().any(|name| variable(name).is_some());
+    let lacks_ca = tls.ca.is_none() && endpoints.iter().any(Url::is_tls);
+    if has_nodes && (endpoints.is_empty() || lacks_ca) {
+        return Ok(ClusterSource::Nodes { data_dir, endpoints });
+    }
+    if lacks_ca {
+        let remedy = "set --cacert to the file with its CA or, for embedded nodes, set JOIN and KV_TOKEN";
+        return Err(Error::Config(format!("an endpoint has an https URL; {remedy}")));
+    }
+    if endpoints.is_empty() {
+        endpoints.push(Url::http("localhost", 2379));
+    }
+    Ok(ClusterSource::Endpoints { urls: endpoints, tls })
+}

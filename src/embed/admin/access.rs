@@ -1,0 +1,107 @@
+//! The access of the binary's commands to the nodes' status, and to the servers' client ports.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Admin, REQUEST_TIMEOUT, Request};
+use crate::client::RemoteOptions;
+use crate::config::Url;
+use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse};
+use crate::embed::cluster::refusal::not_embedded;
+use crate::embed::probe::nodes::ADDRESSES_MAX;
+use crate::error::{Error, Result};
+use crate::proto::founding::Hello;
+use crate::proto::node::command::Kind;
+use crate::proto::node::{Command, Extension};
+use crate::tls::Trust;
+
+/// How long the names in `JOIN` may take to resolve when there is a deadline. After that they are dialed as they are.
+const QUICK_LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// The result of one request in [`Admin::statuses`].
+enum Found {
+    /// Peer URLs to ask.
+    Nodes(Vec<String>),
+    Status(String, Result<Value, String>),
+}
+
+impl Admin {
+    /// The error for a cluster that has no nodes to administer.
+    pub(crate) fn unsupported() -> Error {
+        not_embedded()
+    }
+
+    /// The servers' client URLs, and the options for reading from them. In a cluster with its own CA, a server issues a certificate for
+    /// this handle's key.
+    ///
+    /// # Errors
+    /// See [`Admin`].
+    pub(crate) async fn client_ports(&self) -> Result<(Vec<Url>, RemoteOptions)> {
+        let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await?.nodes;
+        let mut voters: Vec<_> = listed.into_iter().filter(|node| node.votes).collect();
+        voters.sort_by_key(|node| node.last_contact_ms_ago.unwrap_or(u64::MAX));
+        let urls: Vec<Url> = voters.into_iter().filter_map(|node| node.who?.client_url.parse().ok()).collect();
+
+        if let Some(tls) = &self.dialer.tls
+            && (tls.is_required() || urls.iter().any(Url::is_tls))
+        {
+            let issued = self.send_to_server(&Request::Command(Kind::ReaderCertificate(Hello {}))).await?;
+            tls.set_trust(Trust { authorities: issued.authorities.iter().map(|der| der.to_vec()).collect(), ..Trust::default() });
+            tls.set_certificate(issued.certificate.to_vec())?;
+        }
+        Ok((urls, self.client_options.clone()))
+    }
+
+    /// The status document of each node, or the reason why it is missing, by peer URL. Asks the nodes in `JOIN`, the node on this machine
+    /// and all servers that they know, concurrently.
+    pub(crate) async fn statuses(&self, deadline: Instant) -> Vec<(String, Result<Value, String>)> {
+        let mut answers: BTreeMap<String, Result<Value, String>> = BTreeMap::new();
+        let mut requests = FuturesUnordered::new();
+        requests.push(async { Found::Nodes(self.addresses.clone()) }.boxed_local());
+        requests.push(self.first_urls(QUICK_LOOKUP_TIMEOUT).map(Found::Nodes).boxed_local());
+        if let Some((url, join_digest)) = &self.local {
+            let local =
+                self.has_join(url, join_digest).map(move |is_ours| Found::Nodes(is_ours.then(|| url.clone()).into_iter().collect()));
+            requests.push(local.boxed_local());
+        }
+
+        while let Ok(Some(found)) = timeout_at(deadline, requests.next()).await {
+            match found {
+                Found::Status(url, answer) => drop(answers.insert(url, answer)),
+                Found::Nodes(urls) => {
+                    for url in urls {
+                        if answers.len() < ADDRESSES_MAX && !answers.contains_key(&url) {
+                            answers.insert(url.clone(), Err("no answer in time".into()));
+                            // Two requests, because a status waits for dead servers, and the search must not.
+                            requests.push(self.servers_known_to(url.clone()).map(Found::Nodes).boxed_local());
+                            requests.push(self.status_of(url.clone()).map(move |answer| Found::Status(url, answer)).boxed_local());
+                        }
+                    }
+                }
+            }
+        }
+        answers.into_iter().collect()
+    }
+
+    async fn servers_known_to(&self, url: String) -> Vec<String> {
+        match self.dialer.client(url).request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
+            Ok(NodeResponse::Present { known, .. }) => known.servers.into_iter().map(|server| server.peer_url).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    async fn status_of(&self, url: String) -> Result<Value, String> {
+        let command = Some(Command { kind: Some(Kind::Status(Hello {})), ..Command::default() });
+        let extension = Extension { command, ..Extension::default() };
+        let reply = self.dialer.client(url).exchange(REQUEST_TIMEOUT, None, &NodeRequest::Present { from: None }, extension).await;
+        let outcome = reply.map_err(|status| status.message().to_owned())?.extension.outcome.unwrap_or_default();
+        let unreported =
+            "it is still starting, or runs release 0.1.4 or earlier: name a server's client URL or KV_HEALTH_PORT in --endpoints";
+        serde_json::from_str(&outcome.status_json).map_err(|_| unreported.into())
+    }
+}

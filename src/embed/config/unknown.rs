@@ -1,0 +1,52 @@
+//! Warnings about `KV_*` variables that are no settings. They are not errors, because the host program may have variables of its own.
+
+/// Maximum length of a name for which a setting is suggested. All settings are much shorter.
+const NAME_BYTES_MAX: usize = 64;
+
+/// The warning for a variable that is not one of `settings`, if it looks like one. The value is left out, because it may be a secret.
+pub(super) fn warning<'a>(name: &str, value: &str, settings: impl Iterator<Item = &'a str>) -> Option<String> {
+    if !name.starts_with("KV_") || is_service_link(name, value) {
+        return None;
+    }
+    let suggestion = likely_intent(name, settings).map(|setting| format!("; did you mean {setting}?")).unwrap_or_default();
+    Some(format!("ignored the unknown setting {}{suggestion}", name.escape_debug()))
+}
+
+/// Whether Kubernetes has set a variable for a Service whose name begins with `kv`.
+fn is_service_link(name: &str, value: &str) -> bool {
+    let has_port_number = name.split("_PORT_").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") || has_port_number || value.starts_with("tcp://")
+}
+
+/// The setting that differs from a name by a typing error, or else the most similar of those that share the most words with it.
+pub(super) fn likely_intent<'a>(name: &str, settings: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    if name.len() > NAME_BYTES_MAX {
+        return None;
+    }
+    let typed = name.trim_start_matches("KV_").to_ascii_uppercase();
+    let candidates = settings.filter_map(|setting| {
+        let bare = setting.trim_start_matches("KV_");
+        let edits = edit_distance(typed.as_bytes(), bare.as_bytes());
+        let is_typo = edits <= 1 + typed.len() / 8;
+        // The first word names the subject, so it counts twice.
+        let shared = typed.split('_').enumerate().filter(|(_, word)| bare.split('_').any(|other| other == *word));
+        let weight: usize = shared.map(|(at, _)| if at == 0 { 2 } else { 1 }).sum();
+        (is_typo || weight >= 2).then_some(((!is_typo, std::cmp::Reverse(if is_typo { 0 } else { weight }), edits), setting))
+    });
+    candidates.min_by_key(|(rank, _)| *rank).map(|(_, setting)| setting)
+}
+
+/// The number of insertions, deletions, replacements and swaps of neighbours that turn one text into the other.
+fn edit_distance(a: &[u8], b: &[u8]) -> usize {
+    // The distances between all prefixes. The initial values are right where one prefix is empty.
+    let mut table: Vec<Vec<usize>> = (0..=a.len()).map(|i| (i..=i + b.len()).collect()).collect();
+    for i in 1..=a.len() {
+        for j in 1..=b.len() {
+            let replaced = table[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
+            let is_swap = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
+            let swapped = if is_swap { table[i - 2][j - 2] + 1 } else { usize::MAX };
+            table[i][j] = replaced.min(swapped).min(table[i - 1][j] + 1).min(table[i][j - 1] + 1);
+        }
+    }
+    table[a.len()][b.len()]
+}

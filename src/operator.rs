@@ -1,0 +1,18 @@
+//! The binary's access to a running cluster of either mode. Not part of the API.
+//!
+//! ```text
+//! ClusterSource ──> Cluster ──> client()   the members' client ports; nodes lend a certificate if they have their own CA
+//!                           ──> admin()    the nodes' peer ports
+//!                           ──> status()   /status.json of each endpoint, or the same document from each node's peer port
+//! ```
+//!
+//! # Invariants
+//! - Every command finds its cluster through [`Cluster::find`].
+//! - Nothing here judges health. [`ClusterStatus`] only selects among the reports that members and nodes [publish](crate::status).
+
+mod cluster;
+mod page;
+mod status;
+
+pub use cluster::Cluster;
+pub use status::ClusterStatus;

@@ -1,0 +1,122 @@
+//! Connects to the cluster that a [`ClusterSource`] describes.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
+
+use super::page;
+use super::status::ClusterStatus;
+use crate::cli::ClusterSource;
+use crate::client::{Client, RemoteOptions, Secret};
+use crate::config::Url;
+use crate::embed::admin::Admin;
+use crate::embed::{Backend, EmbedConfig};
+use crate::error::{Error, Result};
+
+/// How long members and nodes have to report their status. It exceeds the time for which they wait for a dead server, and leaves the
+/// command time to end within three seconds.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(2750);
+
+/// The addresses and credentials of a cluster.
+pub struct Cluster {
+    /// The URLs that the operator has named. If empty, the nodes are asked.
+    endpoints: Vec<Url>,
+    options: RemoteOptions,
+    /// Set for a cluster of embedded nodes.
+    admin: Option<Admin>,
+    /// Whether the only endpoint is the health port of a node with an external etcd. It serves nothing but the status.
+    is_health_port: bool,
+}
+
+impl Cluster {
+    /// Reads the variables and files that the source refers to. Nothing is contacted yet.
+    ///
+    /// # Errors
+    /// `Config` for an invalid setting; `Format` or `Corrupt` for a directory that lists no servers.
+    pub fn find(source: &ClusterSource) -> Result<Cluster> {
+        let mut cluster = Cluster { endpoints: Vec::new(), options: RemoteOptions::default(), admin: None, is_health_port: false };
+        match source {
+            ClusterSource::Endpoints { urls, tls } => {
+                cluster.endpoints.clone_from(urls);
+                cluster.options.tls = tls.clone();
+                (cluster.options.username, cluster.options.password) = login();
+            }
+            ClusterSource::Nodes { data_dir, endpoints } => {
+                let config = EmbedConfig::for_command(data_dir.as_deref())?;
+                config.log_warnings();
+                if config.backend == Backend::Etcd {
+                    cluster.endpoints.extend(config.health_url());
+                    cluster.is_health_port = true;
+                } else {
+                    cluster.endpoints.clone_from(endpoints);
+                    cluster.admin = Some(Admin::new(&config)?);
+                }
+            }
+        }
+        Ok(cluster)
+    }
+
+    /// The nodes of a cluster in embedded mode.
+    ///
+    /// # Errors
+    /// `Ineligible` for any other cluster.
+    pub fn admin(&self) -> Result<&Admin> {
+        self.admin.as_ref().ok_or_else(Admin::unsupported)
+    }
+
+    /// A client of the cluster. With a certificate from the nodes' own CA, it may only read.
+    ///
+    /// # Errors
+    /// `Unavailable` if no server of the nodes answers; `Config` for a file that cannot be used, or with an external etcd.
+    pub async fn client(&self) -> Result<Client> {
+        if self.is_health_port {
+            return Err(Error::Config("KV_BACKEND is etcd, so the nodes store no data; use etcd's own tools, or set --endpoints".into()));
+        }
+        let (urls, options) = self.client_ports().await?;
+        Client::remote(urls, options)
+    }
+
+    async fn client_ports(&self) -> Result<(Vec<Url>, RemoteOptions)> {
+        let Some(admin) = &self.admin else { return Ok((self.endpoints.clone(), self.options.clone())) };
+        let (servers, options) = admin.client_ports().await?;
+        Ok((if self.endpoints.is_empty() { servers } else { self.endpoints.clone() }, options))
+    }
+
+    /// Asks all members or nodes at once for their status. Needs no quorum, and returns within three seconds.
+    ///
+    /// # Errors
+    /// `Unavailable`, with the reason for each address, if none has answered; `Config`.
+    pub async fn status(&self) -> Result<ClusterStatus> {
+        let deadline = Instant::now() + STATUS_TIMEOUT;
+        let answers = match &self.admin {
+            Some(admin) if self.endpoints.is_empty() => admin.statuses(deadline).await,
+            _ => self.status_pages(deadline).await?,
+        };
+        ClusterStatus::from_answers(answers)
+    }
+
+    async fn status_pages(&self, deadline: Instant) -> Result<Vec<(String, Result<Value, String>)>> {
+        if self.endpoints.is_empty() {
+            return Err(Error::Config("KV_BACKEND is etcd, so a node reports its status only at KV_HEALTH_PORT, which is not set".into()));
+        }
+        let ports = timeout_at(deadline, self.client_ports()).await;
+        let (urls, options) = ports.map_err(|_| Error::Unavailable("no server has issued a certificate in time".into()))??;
+        let connector = page::connector(&options)?;
+        let answers = join_all(urls.iter().map(|url| timeout_at(deadline, page::fetch(&connector, url, &options)))).await;
+        let answers = answers.into_iter().map(|answer| answer.unwrap_or_else(|_| Err("no answer in time".into())));
+        Ok(urls.iter().map(Url::to_string).zip(answers).collect())
+    }
+}
+
+/// Reads the user and password from etcdctl's variables; `ETCDCTL_USER` may include the password. They are not taken as arguments, because
+/// arguments are visible to other local users.
+fn login() -> (String, Secret) {
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    let user = variable("ETCDCTL_USER");
+    match user.split_once(':') {
+        Some((name, password)) => (name.to_owned(), Secret::new(password)),
+        None => (user, Secret::new(variable("ETCDCTL_PASSWORD"))),
+    }
+}

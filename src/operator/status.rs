@@ -1,0 +1,189 @@
+//! Combines the status documents of several members or nodes, and renders the result as text.
+//!
+//! One document is the basis: that of a writable node if there is one, because a node that is cut off sees only a part of its cluster.
+//! Problems that only other nodes report, such as a stale mirror, are added to it.
+
+use std::time::{Duration, SystemTime};
+
+use serde_json::Value;
+
+use crate::error::{Error, Result};
+use crate::status::format::{bytes, past, percent};
+
+/// The ids of the problems that stand for a lost quorum.
+const LOST_QUORUM: [&str; 2] = ["no-quorum", "no-server"];
+
+/// The status of a cluster, in the format of `/status.json`.
+#[derive(Clone, Debug)]
+pub struct ClusterStatus(Value);
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn is_writable(report: &Value) -> bool {
+    report["writable"] == true
+}
+
+/// Orders reports by how much their nodes know of the cluster.
+fn rank(report: &Value) -> (bool, bool, bool, usize) {
+    let servers = items(&report["servers"]);
+    // Only the leader knows why a scheduled backup has failed.
+    let leads = servers.iter().any(|server| server["role"] == "leader" && server["name"] == report["name"]);
+    (is_writable(report), report["role"] == "server", leads, servers.iter().filter(|server| server["error"].is_null()).count())
+}
+
+impl ClusterStatus {
+    /// Combines the answer from each address.
+    ///
+    /// # Errors
+    /// `Unavailable` if no answer is a status.
+    pub(super) fn from_answers(answers: Vec<(String, Result<Value, String>)>) -> Result<ClusterStatus> {
+        let mut reports = Vec::new();
+        let mut failures = Vec::new();
+        for (address, answer) in answers {
+            match answer {
+                Ok(report) if report["state"].is_string() && report["problems"].is_array() => reports.push(report),
+                Ok(_) => failures.push(format!("{address}: its answer is not a status")),
+                Err(why) => failures.push(format!("{address}: {why}")),
+            }
+        }
+        reports.sort_by_key(|report| std::cmp::Reverse(rank(report)));
+        let mut reports = reports.into_iter();
+        let mut basis = reports.next().ok_or_else(|| Error::Unavailable(printable(&failures.join("; "))))?;
+
+        let mut problems = items(&basis["problems"]).to_vec();
+        for report in reports {
+            // A node that is cut off sees the other side of a problem that the basis already has.
+            if is_writable(&report) != is_writable(&basis) && !items(&basis["problems"]).is_empty() {
+                continue;
+            }
+            for problem in items(&report["problems"]).iter().filter(|problem| problem.is_object()) {
+                if !problems.iter().any(|known| known["id"] == problem["id"] && known["title"] == problem["title"]) {
+                    let mut problem = problem.clone();
+                    problem["reportedBy"] = report["name"].clone();
+                    problems.push(problem);
+                }
+            }
+        }
+
+        problems.sort_by_key(|problem| problem["severity"] != "critical");
+        if let Some(worst) = problems.first() {
+            basis["state"] = worst["severity"].clone();
+        }
+        basis["problems"] = problems.into();
+        if let Some(keys) = basis.as_object_mut() {
+            keys.remove("history");
+        }
+        Ok(ClusterStatus(basis))
+    }
+
+    /// Whether no problem is reported.
+    pub fn is_healthy(&self) -> bool {
+        items(&self.0["problems"]).is_empty()
+    }
+
+    /// The reason why writes fail, if they do.
+    pub fn write_refusal(&self) -> Option<String> {
+        (!is_writable(&self.0)).then(|| printable(text(&self.0["reason"])))
+    }
+
+    /// If the quorum is lost, a description that names the missing servers.
+    pub fn lost_quorum(&self) -> Option<String> {
+        let is_lost = |problem: &&Value| LOST_QUORUM.contains(&text(&problem["id"])) && problem["reportedBy"].is_null();
+        let problem = items(&self.0["problems"]).iter().find(is_lost)?;
+        Some(printable(&format!("the quorum is lost. {}", text(&problem["detail"]))))
+    }
+
+    /// The document, without the history.
+    pub fn as_json(&self) -> &Value {
+        &self.0
+    }
+
+    /// The verdict and the problems, with a blank line after each.
+    pub fn verdict(&self) -> String {
+        let writes = self.write_refusal().map_or_else(|| "writes are accepted".into(), |reason| format!("writes fail: {reason}"));
+        let mut lines = vec![format!("{}: {writes}", text(&self.0["state"])), String::new()];
+        for problem in items(&self.0["problems"]) {
+            let reporter = problem["reportedBy"].as_str().map(|name| format!(" (reported by {name})")).unwrap_or_default();
+            lines.push(format!("[{}] {}{reporter}", text(&problem["severity"]), text(&problem["title"])));
+            lines.push(format!("  {}", text(&problem["detail"])));
+            lines.push(format!("  Remedy: {}", text(&problem["action"])));
+            lines.push(String::new());
+        }
+        lines.iter().map(|line| printable(line) + "\n").collect()
+    }
+
+    /// The name, role, state, lag in log entries, address and id of each member.
+    pub fn members(&self) -> impl Iterator<Item = [String; 6]> {
+        items(&self.0["servers"]).iter().map(|server| {
+            let unreported = if server["error"].is_null() { "up" } else { "down" };
+            let state = server["state"].as_str().unwrap_or(unreported);
+            let lag = server["lagEntries"].as_u64().map(|lag| lag.to_string()).unwrap_or_default();
+            [text(&server["name"]), text(&server["role"]), state, lag.as_str(), text(&server["address"]), text(&server["id"])]
+                .map(printable)
+        })
+    }
+
+    /// The space, the last backup and the source of the status, each with a label.
+    pub fn facts(&self) -> [(&'static str, String); 3] {
+        let space = match (self.0["space"]["usedBytes"].as_u64(), self.0["space"]["quotaBytes"].as_u64()) {
+            (Some(used), Some(quota)) => format!("{} of {} ({}%)", bytes(used), bytes(quota), percent(used, quota)),
+            (Some(used), None) => bytes(used),
+            (None, _) => "unknown".into(),
+        };
+        let time = |ms: &Value| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms.as_u64()?));
+        let backup = match time(&self.0["backups"]["newestAt"]).zip(time(&self.0["at"])) {
+            Some((newest, now)) => past(newest, now),
+            None if self.0["backups"].is_null() => "unknown: the cluster makes no backups by itself".into(),
+            None => "none".into(),
+        };
+        [("space", space), ("last backup", backup), ("reported by", printable(text(&self.0["name"])))]
+    }
+}
+
+/// Replaces control characters, because the text is from another machine and goes to a terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, "?")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn report(name: &str, is_writable: bool, problems: &[(&str, &str)]) -> (String, Result<Value, String>) {
+        let problem = |(id, severity): &(&str, &str)| json!({ "id": id, "severity": severity, "title": id, "detail": "a\u{1b}b" });
+        let state = problems.first().map_or("healthy", |(_, severity)| *severity);
+        let problems: Value = problems.iter().map(problem).collect();
+        (name.into(), Ok(json!({ "name": name, "role": "server", "state": state, "writable": is_writable, "problems": problems })))
+    }
+
+    #[test]
+    fn majority_outweighs_a_member_that_is_cut_off() {
+        let answers = vec![report("a", false, &[("no-quorum", "critical")]), report("b", true, &[("server-away", "warning")])];
+        let status = ClusterStatus::from_answers(answers).unwrap();
+        assert_eq!(status.as_json()["state"], "warning");
+        assert_eq!(status.lost_quorum(), None);
+    }
+
+    #[test]
+    fn problem_of_another_node_is_added_once() {
+        let stale = [("mirror-stale", "warning")];
+        let status =
+            ClusterStatus::from_answers(vec![report("a", true, &[]), report("b", true, &stale), report("c", true, &stale)]).unwrap();
+        assert!(!status.is_healthy());
+        assert_eq!(status.verdict(), "warning: writes are accepted\n\n[warning] mirror-stale (reported by b)\n  a?b\n  Remedy: \n\n");
+    }
+
+    #[test]
+    fn other_json_is_no_answer() {
+        let error = ClusterStatus::from_answers(vec![("a".into(), Ok(json!([]))), ("b".into(), Err("refused".into()))]).unwrap_err();
+        assert_eq!(error.to_string(), "no member can be reached: a: its answer is not a status; b: refused");
+    }
+}
