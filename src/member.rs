@@ -63,6 +63,7 @@ use leases::LeaseKeeper;
 use maintenance::Maintenance;
 use membership::ClusterMembership;
 use node_controls::NodeControls;
+use peer_store::PeerStore;
 use proposal_queue::ProposalQueue;
 use proposer::Proposer;
 use raft_service::RaftService;
@@ -144,6 +145,7 @@ pub(crate) struct Member {
     pub snapshot_receiver: Arc<SnapshotReceiver>,
     pub snapshot_server: Arc<SnapshotServer>,
     pub scrubber: Arc<Scrubber>,
+    peer_store: Option<Arc<PeerStore>>,
     refusals: Refusals,
     repair: Arc<StateRepair>,
     catch_ups: CatchUpQueue,
@@ -173,8 +175,15 @@ impl Member {
         let maintenance =
             Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
         let snapshot_receiver = SnapshotReceiver::new(ctx.clone(), fitness.clone());
-        let scrubber = Scrubber::new(ctx.clone(), background.clone(), events.durable.clone());
-        let repair = StateRepair { ctx: ctx.clone(), fitness: fitness.clone(), background, receiver: snapshot_receiver.clone() };
+        let peer_store = options.member_dir.clone().map(PeerStore::new);
+        let scrubber = Scrubber::new(ctx.clone(), background.clone(), fitness.clone(), peer_store.clone());
+        let repair = StateRepair {
+            ctx: ctx.clone(),
+            fitness: fitness.clone(),
+            election: election.clone(),
+            background,
+            receiver: snapshot_receiver.clone(),
+        };
         let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
         ctx.spawn(read_catch_ups);
         let member = Arc::new(Member {
@@ -197,6 +206,7 @@ impl Member {
             snapshot_receiver,
             repair: Arc::new(repair),
             scrubber,
+            peer_store,
             snapshot_server: SnapshotServer::new(ctx.clone()),
             refusals: Refusals::new(ctx.clone()),
             catch_ups,
@@ -258,7 +268,6 @@ impl Member {
     /// Propagates changes of the Raft state and the applied state to the components.
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
-        let peer_store = self.options.member_dir.clone().map(peer_store::PeerStore::new);
         let mut metrics = ctx.raft.metrics();
         let mut membership_at = None;
         let mut removals = 0;
@@ -273,7 +282,7 @@ impl Member {
                 if membership_at.as_ref() != Some(now.membership_config.log_id()) {
                     membership_at = Some(*now.membership_config.log_id());
                     ctx.network.follow(now.membership_config.membership());
-                    peer_store.iter().for_each(|store| store.save(&ctx.runtime, now.membership_config.membership(), ctx.id()));
+                    self.peer_store.iter().for_each(|store| store.save(&ctx.runtime, now.membership_config.membership(), ctx.id()));
                 }
                 let count = lock(&self.machine.members).removals();
                 if std::mem::replace(&mut removals, count) != count {

@@ -148,6 +148,8 @@ pub struct ScrubCursor {
     database_offset: u64,
     /// The next key whose value is verified.
     key: Vec<u8>,
+    /// Whether each value is also read through the page cache, which may hold a damaged copy of intact data.
+    pub reads_cache: bool,
     /// The bytes that were read so far.
     pub bytes: u64,
     /// A defect in the database's own files. It may lie in unused space: a [rewrite](Backend::start_rewrite) either removes it, or

@@ -2,7 +2,7 @@
 //!
 //! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and `snapshot-catchup-entries` of them for any
 //! member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags further is sent a snapshot, which is then
-//! smaller than the log that it replaces.
+//! smaller than the log that it replaces. A damaged segment, and those before it, are never retained.
 //!
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
@@ -20,7 +20,7 @@ use super::leadership::matched;
 use crate::background::BackgroundWriter;
 use crate::util::environment::{self, Fault, scaled};
 
-/// How often the log is examined while entries are retained for a snapshot, or while the disk is full.
+/// How often the log is examined while entries are retained for a snapshot, while it is damaged, or while the disk is full.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The log that is retained whatever the size of the state: two segments.
@@ -34,15 +34,24 @@ pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
 
 /// Purges the log whenever the `durable` index of the state changes.
 pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, mut durable: watch::Receiver<u64>) {
+    let mut was_damaged = false;
     loop {
+        let is_damaged = ctx.wal.is_damaged();
+        if is_damaged {
+            ctx.wal.leave_damaged_segment();
+        } else if was_damaged {
+            tracing::info!("the damaged segment of the log was purged");
+        }
+        was_damaged = is_damaged;
+
         let mut index = *durable.borrow_and_update();
-        // A fetched state may be ahead of the log, and is not synced again while the log catches up.
+        // A fetched state may be ahead of the log, and is not synced again while the log catches up. Nor is an idle one after a start.
         let is_detached = !ctx.machine.follows_raft();
-        if is_detached {
+        if is_detached || is_damaged {
             index = ctx.machine.purgeable().log_id.map_or(0, |id| id.index);
         }
         let is_disk_full = background.is_full() || ctx.wal.space_low();
-        let is_polling = is_disk_full || is_detached || ctx.machine.transfers.need_log();
+        let is_polling = is_disk_full || is_detached || is_damaged || ctx.machine.transfers.need_log();
         if index > 0 {
             purge(&ctx, index, if is_disk_full { 0 } else { retained_bytes_max(&background) }).await;
         }
@@ -56,6 +65,7 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         tokio::select! {
             biased;
             changed = durable.changed() => if changed.is_err() { return },
+            () = ctx.wal.until_damaged() => {}
             () = ctx.next_tick(POLL_INTERVAL), if is_polling => {}
         }
     }

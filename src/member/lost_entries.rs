@@ -76,6 +76,13 @@ impl LostEntries {
         }
     }
 
+    /// Verifies the record on the disk, and writes it again if it is damaged.
+    pub async fn scrub(&self) -> Result<()> {
+        let _file = self.file.lock().await;
+        let Some(required) = *lock(&self.required) else { return Ok(()) };
+        self.ctx.with_dir(move |member| dir::scrub_lost_entries(member, (*required.leader_id, required.index))).await.map(drop)
+    }
+
     async fn store(&self, required: Option<LogId>) -> Result<()> {
         self.ctx.with_dir(move |member| dir::set_lost_entries(member, required.map(|id| (*id.leader_id, id.index)))).await.map(drop)
     }

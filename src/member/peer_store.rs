@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use tokio::runtime::Handle;
 
+use crate::error::Result;
 use crate::raft::Membership;
 use crate::storage::dir;
 use crate::util::environment;
@@ -41,6 +42,11 @@ impl PeerStore {
         *lock(&self.newest) = others.map(|(&id, member)| (id, member.peer_urls.clone())).collect();
         let store = self.clone();
         drop(environment::spawn_blocking(runtime, move || store.write()));
+    }
+
+    /// Verifies the file on the disk, and writes it again if it is damaged. Blocks on the disk.
+    pub fn scrub(&self) -> Result<()> {
+        lock(&self.stored).as_ref().map_or(Ok(()), |peers| dir::scrub_peers(&self.dir, peers))
     }
 
     /// Always writes the latest peers, because concurrent calls may run out of order.

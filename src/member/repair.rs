@@ -1,17 +1,18 @@
-//! Replaces the state of a running member with that of a peer: if it is damaged, or if it fills the disk with data that the others have
-//! freed.
+//! Replaces the state of a running member with that of a peer: if it is damaged, if it needs a damaged entry of the log, or if it fills the
+//! disk with data that the others have freed.
 //!
 //! ```text
-//! damaged                 hand over leadership -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
-//! full, nothing to free   read a peer's whole state as a trial -> remove the old state -> fetch, build, verify -> replay the log
+//! damaged                 hand over leadership -> trial -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
+//! full, nothing to free   trial -> remove the old state -> fetch, build, verify -> replay the log
+//! halted, no peer helps   step down -> reload the state from its own files -> replay the log
 //! ```
 //!
-//! The log and the vote are never touched, so the member counts towards the quorum throughout. `raft/machine/gate.rs` describes the
-//! switch.
+//! A *trial* reads a peer's whole state without storing it. The log and the vote are never touched, so the member counts towards the quorum
+//! throughout. `raft/machine/gate.rs` describes the switch.
 //!
 //! # Invariants
-//! - A damaged state that still applies entries stays until its replacement is verified, and serves all that it can read. One that has
-//!   halted serves nothing, so without room for a second state it is treated like a full one.
+//! - A damaged state that still applies entries stays until its replacement is verified, and serves all that it can read. Its clients are
+//!   sent away only after a trial. A blocked state has no clients, so without room for a second state it is treated like a full one.
 //! - A state is removed first only if the other voters are a fit quorum, one of them has just read out its whole state, and that will fit.
 //! - A leader does not replace its state, because it would lose the clocks of the leases.
 
@@ -23,12 +24,13 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep};
 
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
+use super::election::Election;
 use super::fitness::Fitness;
 use super::snapshot_receiver::SnapshotReceiver;
 use crate::background::BackgroundWriter;
 use crate::error::{Error, Result};
 use crate::proto::stream::{Condition, Problem};
-use crate::raft::log::decode;
+use crate::raft::log::read_entries;
 use crate::raft::network::MemberClient;
 use crate::raft::transfer::fetch::FetchError;
 use crate::util::backoff::Backoff;
@@ -36,7 +38,7 @@ use crate::util::backoff::Backoff;
 /// How often the state is examined.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The delays after failed attempts. Each attempt may interrupt this member's clients.
+/// The delays after failed attempts. Each attempt may read a whole state.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// A full member waits this long for a compaction that the others have done, before it gives up its state.
@@ -53,12 +55,13 @@ const REPLAY_BYTES: usize = 1 << 20;
 
 const NO_SOURCE: &str = "no other member is known to have an intact state";
 
-const HALTED_ADVICE: &str = "if all members report this, restart them, in case the fault has passed; otherwise restore a backup, or use \
+const HALTED_ADVICE: &str = "if all members keep reporting this, restore a backup, or stop one and use \
     `quorate inspect --data-dir DIR --save FILE --salvage`";
 
 pub(super) struct StateRepair {
     pub ctx: Arc<MemberContext>,
     pub fitness: Arc<Fitness>,
+    pub election: Arc<Election>,
     pub background: Arc<BackgroundWriter>,
     pub receiver: Arc<SnapshotReceiver>,
 }
@@ -113,19 +116,22 @@ impl StateRepair {
 
             let smaller = in_turn(self.sources_to_discard_for().await, failures);
             stuck_since = smaller.as_ref().map(|_| stuck_since.unwrap_or_else(Instant::now));
-            if Instant::now() < retry_at || self.ctx.leadership.is_leader() {
+            if Instant::now() < retry_at {
+                continue;
+            }
+            if self.ctx.leadership.is_leader() {
+                // Without a successor it would lead for ever, and never be repaired.
+                if machine.is_halted() && !self.has_source() {
+                    self.step_down().await;
+                }
                 continue;
             }
 
-            let is_unusable = machine.is_halted() || self.ctx.store().history().damage().first().is_some();
+            let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
             let outcome = match smaller {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // A snapshot from the leader repairs the state as well.
-                None if is_unusable && !self.receiver.is_offered() => match in_turn(self.sources(), failures) {
-                    Some(source) => self.replace(&source, &member_dir).await,
-                    None if machine.is_halted() => Err(FetchError::Remote(format!("{NO_SOURCE}; {HALTED_ADVICE}"))),
-                    None => Err(FetchError::Remote(NO_SOURCE.into())),
-                },
+                None if is_unusable && !self.receiver.is_offered() => self.repair(in_turn(self.sources(), failures), &member_dir).await,
                 _ => continue,
             };
             match outcome {
@@ -153,8 +159,8 @@ impl StateRepair {
             let condition = self.fitness.condition_of(id)?;
             let is_sound = match condition.problem() {
                 Problem::None | Problem::DiskFull => !condition.is_lagging,
-                // Its cache may still hold the damaged data, and a halted member has no clients for a futile attempt to disturb.
-                Problem::Damaged => machine.is_halted(),
+                // Its cache may still hold the damaged data, and a blocked member has nothing to lose.
+                Problem::Damaged => machine.is_blocked(),
                 _ => false,
             };
             is_sound.then(|| Source { client: self.ctx.network.client(id, member), condition })
@@ -166,7 +172,7 @@ impl StateRepair {
 
     /// Whether the state occupies space, and can neither free it nor apply further entries.
     fn is_stuck(&self) -> bool {
-        if self.ctx.machine.is_halted() { !self.ctx.machine.is_discarded() } else { self.background.is_stuck() }
+        if self.ctx.machine.is_blocked() { !self.ctx.machine.is_discarded() } else { self.background.is_stuck() }
     }
 
     async fn sources_to_discard_for(&self) -> Vec<Source> {
@@ -189,13 +195,13 @@ impl StateRepair {
         }
 
         let backend = self.ctx.store().history().backend().clone();
-        let is_halted = self.ctx.machine.is_halted();
+        let is_blocked = self.ctx.machine.is_blocked();
         let helps = self.ctx.blocking(move || {
             let space = backend.space();
             let own_bytes = backend.disk_bytes();
             // A state that was just fetched must never qualify, however full the disk stays.
             let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
-            let is_necessary = if is_halted { !fits(state_bytes, space.free_bytes) } else { is_larger };
+            let is_necessary = if is_blocked { !fits(state_bytes, space.free_bytes) } else { is_larger };
             is_necessary && space.free_bytes.saturating_add(space.reserve_bytes + own_bytes) >= required_bytes(state_bytes)
         });
         helps.await.unwrap_or(false)
@@ -216,11 +222,53 @@ impl StateRepair {
         Ok(self.ctx.machine.discard().await?)
     }
 
+    async fn step_down(&self) {
+        tracing::warn!("this leader's state has halted, and no other member can take over; stepping down");
+        if let Err(error) = self.election.step_down(self.ctx.leadership.term()).await {
+            tracing::error!(%error, "failed to step down as the leader");
+        }
+    }
+
+    /// Replaces the state with the source's. If that fails, a halted state is reloaded from its own files.
+    async fn repair(&self, source: Option<Source>, member_dir: &Path) -> Result<(), FetchError> {
+        let machine = &self.ctx.machine;
+        let replaced = match source {
+            Some(source) => self.replace(&source, member_dir).await,
+            None => Err(FetchError::Remote(NO_SOURCE.into())),
+        };
+        let Err(failure) = replaced else { return Ok(()) };
+        if !machine.is_halted() || machine.is_discarded() {
+            return Err(failure);
+        }
+
+        let reloaded = self.reload().await;
+        reloaded.map_err(|error| FetchError::Remote(format!("{failure}; failed to reload the stored state: {error}; {HALTED_ADVICE}")))
+    }
+
+    async fn reload(&self) -> Result<()> {
+        // A turn that began before the halt may still write.
+        while self.background.works_at().is_some() {
+            sleep(BACKLOG_POLL_INTERVAL).await;
+        }
+
+        let wal = self.ctx.wal.clone();
+        let read_log = move |indexes| read_entries(&wal, indexes, REPLAY_BYTES);
+        if self.ctx.machine.reload(self.ctx.options.history.clone(), read_log).await? {
+            self.background.poll();
+            tracing::info!("the stored state is readable again, and was reloaded");
+        }
+        Ok(())
+    }
+
     /// Fetches the source's state, and switches to it.
     async fn replace(&self, source: &Source, member_dir: &Path) -> Result<(), FetchError> {
         let machine = &self.ctx.machine;
         let _fetching = self.receiver.fetching.lock().await;
         self.check_room(source).await?;
+        // The pause ends the clients' watches, so it must not be in vain.
+        if !machine.is_paused() {
+            source.client.verify_snapshot(0).await?;
+        }
 
         self.pause();
         let least = machine.required_index();
@@ -292,9 +340,15 @@ impl StateRepair {
             }
 
             let [next, end] = [machine.applied_log_id(), machine.raft_position().log_id].map(|id| id.map_or(0, |id| id.index + 1));
+            if next >= end {
+                // The state waits for an entry that Raft has not handed over yet.
+                break;
+            }
+
             let wal = self.ctx.wal.clone();
-            for entry in self.ctx.blocking(move || wal.entries(next..end, REPLAY_BYTES)).await?? {
-                machine.apply_passed(&decode(&entry)?)?;
+            match self.ctx.blocking(move || read_entries(&wal, next..end, REPLAY_BYTES)).await? {
+                Ok(entries) => entries.iter().try_for_each(|entry| machine.apply_passed(entry))?,
+                Err(error) => return machine.pause_through(end - 1, error),
             }
         }
         Ok(())

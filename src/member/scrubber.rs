@@ -5,23 +5,25 @@
 //! | a value | it is recorded, and the state is [replaced](super::repair) |
 //! | sled's own files | the database is rewritten; if that needs the damaged bytes, as for a value |
 //! | a segment of the log | it is purged as soon as the state includes its entries |
-//! | `identity` | it is written again |
+//! | `identity`, or another small file | it is written again |
 //!
-//! A pass without findings also clears the record of earlier damage, which a compaction may have removed.
+//! A pass without findings also clears the record of earlier damage, which a compaction may have removed. Such a pass reads the values
+//! through the page cache too, as the finder did. Damage to the history's structure is never cleared, because a pass does not check that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
+use super::fitness::Fitness;
+use super::peer_store::PeerStore;
 use crate::background::BackgroundWriter;
 use crate::error::{Error, Result};
-use crate::storage::ScrubCursor;
-use crate::storage::dir::scrub_identity;
 use crate::storage::wal::LogCursor;
+use crate::storage::{ScrubCursor, dir, log_dir};
+use crate::util::sync::read;
 
 /// The rate limit, at which a pass over 2 GiB takes about five minutes.
 const BYTES_PER_SECOND: f64 = (8 << 20) as f64;
@@ -29,21 +31,23 @@ const BYTES_PER_SECOND: f64 = (8 << 20) as f64;
 /// The time before the first pass, and before the next one while there is damage or the last one has failed, unless the interval is shorter.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// How often a damaged log is examined until the damage is purged.
-const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
 pub(crate) struct Scrubber {
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
-    /// Wakes the task that purges the log.
-    durable: watch::Sender<u64>,
+    fitness: Arc<Fitness>,
+    peer_store: Option<Arc<PeerStore>>,
     completed_at: AtomicU64,
     bytes: AtomicU64,
 }
 
 impl Scrubber {
-    pub(super) fn new(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, durable: watch::Sender<u64>) -> Arc<Scrubber> {
-        Arc::new(Scrubber { ctx, background, durable, completed_at: AtomicU64::new(0), bytes: AtomicU64::new(0) })
+    pub(super) fn new(
+        ctx: Arc<MemberContext>,
+        background: Arc<BackgroundWriter>,
+        fitness: Arc<Fitness>,
+        peer_store: Option<Arc<PeerStore>>,
+    ) -> Arc<Scrubber> {
+        Arc::new(Scrubber { ctx, background, fitness, peer_store, completed_at: AtomicU64::new(0), bytes: AtomicU64::new(0) })
     }
 
     /// The end of the last complete pass, as Unix time in seconds; 0 if there has been none since startup.
@@ -58,6 +62,8 @@ impl Scrubber {
 
     /// Begins a pass once per `interval`.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
+        // A damaged identity no longer tells its format. In doubt, earlier releases must refuse the directory.
+        let was_upgraded = !matches!(self.ctx.with_dir(dir::is_upgraded).await, Ok(Some(false)));
         let mut last_pass: Option<Instant> = None;
         loop {
             sleep(interval.min(RECHECK_INTERVAL)).await;
@@ -67,7 +73,7 @@ impl Scrubber {
             }
 
             let began = Instant::now();
-            match self.pass().await {
+            match self.pass(was_upgraded).await {
                 Ok(()) => {
                     last_pass = Some(began);
                     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -81,19 +87,36 @@ impl Scrubber {
         }
     }
 
-    async fn pass(&self) -> Result<()> {
-        let identity = self.ctx.identity.clone();
-        let verified = self.ctx.with_dir(move |member| scrub_identity(member, &identity)).await;
+    async fn pass(&self, was_upgraded: bool) -> Result<()> {
+        let verified = self.scrub_small_files(was_upgraded).await;
         // The state precedes the log, because the log must not be purged early in favour of a damaged state.
         self.scrub_state().await?;
         self.scrub_log().await?;
-        verified.map(drop)
+        verified
+    }
+
+    async fn scrub_small_files(&self, was_upgraded: bool) -> Result<()> {
+        // A running member upgrades its directory only for the first user or role.
+        let is_upgraded = was_upgraded || !read(&self.ctx.machine.auth).is_unused();
+        let identity = self.ctx.identity.clone();
+        let wal = self.ctx.wal.dir();
+        let peer_store = self.peer_store.clone();
+        let scrubbed = self.ctx.with_dir(move |member| {
+            dir::scrub_identity(member, &identity, is_upgraded)?;
+            log_dir::scrub(member, &wal, identity.as_log_owner())?;
+            peer_store.map_or(Ok(()), |peers| peers.scrub())
+        });
+        scrubbed.await?;
+
+        self.fitness.lost_entries.scrub().await
     }
 
     async fn scrub_state(&self) -> Result<()> {
         // A strong reference would keep the files of a replaced store.
         let store = Arc::downgrade(&self.ctx.store());
         let findings = self.ctx.store().history().damage().count();
+        let mut cursor = ScrubCursor::default();
+        cursor.reads_cache = self.ctx.store().history().damage().first().is_some();
         let scrubbed = store.clone();
         let step = move |cursor: &mut ScrubCursor| {
             let store = scrubbed.upgrade().ok_or(Error::Stopped)?;
@@ -101,7 +124,7 @@ impl Scrubber {
             Ok((more, cursor.bytes))
         };
 
-        if let Some(error) = self.paced(step).await?.suspect {
+        if let Some(error) = self.paced(cursor, step).await?.suspect {
             tracing::warn!(%error, "the state's database may be damaged; rewriting it");
             let rewritten = self.background.defragment().await;
             if let (Err(Error::Corrupt { .. }), Some(store)) = (&rewritten, store.upgrade()) {
@@ -115,22 +138,15 @@ impl Scrubber {
 
     async fn scrub_log(&self) -> Result<()> {
         let wal = self.ctx.wal.clone();
-        let scrubbed = self.paced(move |cursor: &mut LogCursor| Ok((wal.scrub(cursor)?, cursor.bytes))).await;
-        if let Err(error @ Error::Corrupt { .. }) = &scrubbed {
-            tracing::error!(%error, "the log is damaged; do not restart this member until the damaged segment is purged");
-            while self.ctx.wal.is_damaged() {
-                self.ctx.wal.leave_damaged_segment();
-                self.durable.send_modify(|_| {});
-                sleep(PURGE_POLL_INTERVAL).await;
-            }
-            tracing::info!("the damaged segment of the log was purged");
-        }
-        scrubbed.map(drop)
+        self.paced(LogCursor::default(), move |cursor: &mut LogCursor| Ok((wal.scrub(cursor)?, cursor.bytes))).await.map(drop)
     }
 
     /// Runs steps on the blocking pool, within the rate limit. A step returns whether more remains, and the bytes read so far.
-    async fn paced<C: Default + Send + 'static>(&self, step: impl Fn(&mut C) -> Result<(bool, u64)> + Clone + Send + 'static) -> Result<C> {
-        let mut cursor = C::default();
+    async fn paced<C: Send + 'static>(
+        &self,
+        mut cursor: C,
+        step: impl Fn(&mut C) -> Result<(bool, u64)> + Clone + Send + 'static,
+    ) -> Result<C> {
         let mut paid = 0;
         loop {
             let step = step.clone();

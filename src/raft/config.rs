@@ -33,6 +33,7 @@
 //!   disk is the snapshot, so building one only tells openraft how much of the log it may purge.
 //! - `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never waits. Losing either in a crash is
 //!   harmless.
+//! - A damaged log entry is not an error: replication reads no entries, and the applier reads blank ones that the state ignores (`log`).
 
 use openraft::StepDownPolicy;
 

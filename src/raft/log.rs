@@ -6,14 +6,24 @@
 //! # Recent entries
 //! The applier reads each entry shortly after it was appended. To avoid decoding it again, the last [`RECENT_ENTRIES`] are cached, up to
 //! [`RECENT_BYTES`]. Older entries, needed after a restart or for a lagging member, are read from the segments.
+//!
+//! # Damaged entries
+//! openraft stops at any error of its storage, so a damaged entry is hidden from it until the segment is purged:
+//!
+//! | reader | gets | and then |
+//! |---|---|---|
+//! | replication | no entries | the follower gets them from the next leader, or gets a snapshot |
+//! | the applier | blank entries, which pass the paused state | the member fetches a state that includes the real ones |
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, OptionalSend, RaftLogReader};
 use prost::Message;
@@ -24,6 +34,7 @@ use crate::proto::internal;
 use crate::storage::wal::{self, LogEntry, Wal};
 use crate::util::sync::lock;
 
+use super::machine::StateMachine;
 use super::{
     LogId, Membership, RaftEntry, TypeConfig, Vote, decode_payload, encode_payload, log_id, log_id_from_proto, log_id_to_proto, to_io,
     vote_from_proto, vote_to_proto,
@@ -38,6 +49,9 @@ const RECENT_BYTES: usize = 4 << 20;
 /// Maximum payload bytes in one append message; a larger entry is sent alone. A slow connection can carry this much within an append's
 /// timeout.
 const READ_BYTES: usize = 512 << 10;
+
+/// The pause before replication reads a damaged entry again.
+const DAMAGE_RETRY: Duration = Duration::from_millis(250);
 
 /// A contiguous run of the newest entries, each with the size of its payload.
 #[derive(Default)]
@@ -92,15 +106,16 @@ impl RecentEntries {
 #[derive(Clone)]
 pub(crate) struct LogStore {
     wal: Arc<Wal>,
+    machine: Arc<StateMachine>,
     recent: Arc<Mutex<RecentEntries>>,
 }
 
 impl LogStore {
-    pub fn new(wal: Arc<Wal>) -> Self {
-        LogStore { wal, recent: Arc::default() }
+    pub fn new(wal: Arc<Wal>, machine: Arc<StateMachine>) -> Self {
+        LogStore { wal, machine, recent: Arc::default() }
     }
 
-    fn read(&self, range: impl RangeBounds<u64>, max_bytes: usize) -> Result<Vec<RaftEntry>> {
+    fn indexes(&self, range: impl RangeBounds<u64>) -> Range<u64> {
         let start = match range.start_bound() {
             Bound::Included(&start) => start,
             Bound::Excluded(&start) => start.saturating_add(1),
@@ -111,12 +126,31 @@ impl LogStore {
             Bound::Excluded(&end) => end,
             Bound::Unbounded => self.wal.log_state().next(),
         };
-        if let Some(entries) = lock(&self.recent).get(start, end, max_bytes) {
-            return Ok(entries);
-        }
-        let entries = self.wal.entries(start..end, max_bytes)?;
-        entries.into_iter().map(|entry| decode(&entry)).collect()
+        start..end
     }
+
+    fn read(&self, indexes: Range<u64>, max_bytes: usize) -> Result<Vec<RaftEntry>> {
+        let cached = lock(&self.recent).get(indexes.start, indexes.end, max_bytes);
+        cached.map_or_else(|| read_entries(&self.wal, indexes, max_bytes), Ok)
+    }
+
+    /// Reads committed entries for the applier. If they are damaged, pauses the state and returns blank ones.
+    fn read_to_apply(&self, indexes: Range<u64>) -> Result<Vec<RaftEntry>> {
+        self.read(indexes.clone(), usize::MAX).or_else(|error| {
+            self.machine.pause_through(indexes.end.saturating_sub(1), error.clone())?;
+
+            let blank = |index| Some(RaftEntry { log_id: from_wal(self.wal.log_id(index)?), payload: EntryPayload::Blank });
+            indexes.map(blank).collect::<Option<_>>().ok_or(error)
+        })
+    }
+}
+
+/// Reads and decodes entries.
+///
+/// # Errors
+/// As [`Wal::entries`]; `Failed` for an entry that this release does not know.
+pub(crate) fn read_entries(wal: &Wal, indexes: Range<u64>, max_bytes: usize) -> Result<Vec<RaftEntry>> {
+    wal.entries(indexes, max_bytes)?.iter().map(decode).collect()
 }
 
 /// Decodes an entry of the log.
@@ -212,11 +246,29 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.read(range, usize::MAX).map_err(to_io)
+        self.read(self.indexes(range), usize::MAX).map_err(to_io)
     }
 
+    // Only the applier calls this.
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<RaftEntry>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        match self.read_to_apply(self.indexes(range)) {
+            Ok(entries) => stream::iter(entries).map(Ok).left_stream(),
+            Err(error) => stream::iter([Err(to_io(error))]).right_stream(),
+        }
+    }
+
+    // Only replication calls this.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<RaftEntry>> {
-        self.read(start..end, READ_BYTES).map_err(to_io)
+        match self.read(start..end, READ_BYTES) {
+            Err(Error::Corrupt { .. }) => {
+                tokio::time::sleep(DAMAGE_RETRY).await;
+                Ok(Vec::new())
+            }
+            read => read.map_err(to_io),
+        }
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -34,6 +34,7 @@ use super::members::Members;
 use super::{LogId, SnapshotMeta, StoredMembership, log_id_from_proto, stored_membership_from_proto, stored_membership_to_proto};
 
 mod gate;
+mod reload;
 pub(crate) mod snapshots;
 
 use gate::Gate;
@@ -256,8 +257,12 @@ impl StateMachine {
     /// Removes the files of the replaced stores, so that their remaining readers fail. Blocks on the disk.
     pub fn close_retired(&self) {
         let retired = std::mem::take(&mut *lock(&self.retired));
-        for retired in retired {
-            retired.store.history().backend().close();
+        let current = self.store();
+        for backend in retired.iter().map(|retired| retired.store.history().backend()) {
+            // A reloaded state uses the files of its predecessor.
+            if !Arc::ptr_eq(backend, current.history().backend()) {
+                backend.close();
+            }
         }
     }
 

@@ -1,21 +1,24 @@
-//! openraft's storage test suite, run against the log and the state machine on disk.
+//! openraft's storage test suite, run against the log and the state machine on disk, and their response to a damaged entry.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use futures_util::Stream;
+use futures_util::{Stream, TryStreamExt};
 use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
-use openraft::{OptionalSend, StorageError};
+use openraft::{EntryPayload, OptionalSend, RaftLogReader, StorageError};
 use tempfile::TempDir;
 
 use super::apply::{Applier, SnapshotHandle};
-use super::log::LogStore;
+use super::log::{LogStore, read_entries, to_wal};
 use super::transfer::build::tests::{built, open, tempdir, write};
-use super::{LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::storage::wal::{Wal, WalOptions};
+use super::{LogId, Membership, Proposal, SnapshotMeta, StoredMembership, TypeConfig, encode_payload, log_id};
+use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::internal::{Command, Member, command};
+use crate::storage::wal::{LogEntry, Wal, WalOptions};
 
 /// The [`Applier`], with the two steps that other components perform in a member: the background writer syncs the state, and the snapshot
 /// receiver builds a state from a transferred file.
@@ -66,11 +69,53 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for OnDisk {
         let dir = tempdir();
         let (wal, _) = Wal::open(dir.path().join("wal"), WalOptions::default()).unwrap();
         let machine = Machine { applier: Applier { machine: open(&dir.path().join("state")) }, snapshot_file: dir.path().join("snapshot") };
-        Ok((dir, LogStore::new(Arc::new(wal)), machine))
+        let log = LogStore::new(Arc::new(wal), machine.applier.machine.clone());
+        Ok((dir, log, machine))
     }
 }
 
 #[tokio::test]
 async fn log_and_state_machine_pass_the_suite() {
     Suite::test_all(OnDisk).await.unwrap();
+}
+
+#[tokio::test]
+async fn damaged_entry_pauses_the_state_and_is_never_skipped() {
+    let dir = tempdir();
+    let members = BTreeMap::from([(1, Member::default()), (2, Member::default())]);
+    let membership = Membership::new(vec![[1, 2].into()], members).unwrap();
+    let put = command::Op::Put(PutRequest { key: "the key".into(), ..PutRequest::default() });
+    let payloads =
+        [EntryPayload::Membership(membership), EntryPayload::Normal(Proposal::new(vec![Command { op: Some(put), ..Command::default() }]))];
+
+    let wal = Arc::new(Wal::open(dir.path().join("wal"), WalOptions { cache_bytes: 0, ..WalOptions::default() }).unwrap().0);
+    let entries = (0..).zip(&payloads).map(|(index, payload)| LogEntry { id: to_wal(log_id(1, index)), payload: encode_payload(payload) });
+    wal.append(entries.collect(), Box::new(drop)).unwrap();
+    wal.close().unwrap();
+
+    let segment = dir.path().join("wal/0000000000000001.log");
+    let intact = std::fs::read(&segment).unwrap();
+    let mut damaged = intact.clone();
+    damaged[intact.windows(7).position(|bytes| bytes == b"the key").unwrap()] ^= 1;
+    std::fs::write(&segment, damaged).unwrap();
+
+    let machine = open(&dir.path().join("state"));
+    let mut log = LogStore::new(wal.clone(), machine.clone());
+    let mut applier = Applier { machine: machine.clone() };
+    for index in 0..2 {
+        let entries: Vec<_> = log.entries_stream(index..=index).await.try_collect().await.unwrap();
+        // The applier reads ahead, so the gate must stay closed even before it gets the blank entry.
+        assert_eq!(machine.resume(), index == 0);
+        applier.apply(futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
+    }
+    assert!(wal.is_damaged());
+    assert!(machine.is_blocked());
+    assert_eq!(machine.applied_log_id(), Some(log_id(1, 0)));
+    assert_eq!(machine.raft_position().log_id, Some(log_id(1, 1)));
+    assert!(log.limited_get_log_entries(1, 2).await.unwrap().is_empty());
+
+    std::fs::write(&segment, intact).unwrap();
+    machine.apply_passed(&read_entries(&wal, 1..2, usize::MAX).unwrap()[0]).unwrap();
+    assert!(machine.resume());
+    assert_eq!(machine.store().keys(), 1);
 }

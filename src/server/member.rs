@@ -285,7 +285,7 @@ impl OpenMember {
             ChannelConnector { filter: peer_filter, ..ChannelConnector::for_peers(tls.connector.clone(), config.member_address()) };
         let transport = Transport::new(identity.clone(), counters, connector, election_timeout);
         let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
-        let log_store = LogStore::new(wal.clone());
+        let log_store = LogStore::new(wal.clone(), machine.clone());
         let raft_config = Arc::new(crate::raft::config::config(identity.cluster_id)?);
         let applier = Applier { machine: machine.clone() };
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;

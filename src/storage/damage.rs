@@ -85,8 +85,15 @@ pub(super) fn damaged(path: &Path, what: impl Into<String>) -> Error {
 /// The damage that is known in one state.
 #[derive(Default)]
 pub(crate) struct Damage {
-    /// The first finding, and the number of all findings so far.
-    found: Mutex<(Option<Error>, u64)>,
+    found: Mutex<Findings>,
+}
+
+#[derive(Default)]
+struct Findings {
+    first: Option<Error>,
+    /// The number of all findings so far, including cleared ones.
+    count: u64,
+    is_permanent: bool,
 }
 
 impl Damage {
@@ -95,28 +102,34 @@ impl Damage {
         if !matches!(error, Error::Corrupt { .. }) {
             return;
         }
-        let (first, count) = &mut *lock(&self.found);
-        *count += 1;
-        if first.is_none() {
+        let mut found = lock(&self.found);
+        found.count += 1;
+        if found.first.is_none() {
             tracing::error!(%error, "the state is damaged");
-            *first = Some(error.clone());
+            found.first = Some(error.clone());
         }
+    }
+
+    /// Records damage that a scrub cannot see, because the stored values match their checksums. It is never cleared.
+    pub fn report_permanent(&self, error: &Error) {
+        lock(&self.found).is_permanent = true;
+        self.report(error);
     }
 
     /// The first finding.
     pub fn first(&self) -> Option<Error> {
-        lock(&self.found).0.clone()
+        lock(&self.found).first.clone()
     }
 
     /// The number of findings so far.
     pub fn count(&self) -> u64 {
-        lock(&self.found).1
+        lock(&self.found).count
     }
 
-    /// Forgets the damage after the whole state was verified, unless there were findings beyond the `count` from before that.
+    /// Forgets the damage after a clean scrub, unless it is permanent, or there were findings beyond the `count` from before that scrub.
     pub fn clear(&self, count: u64) {
         let mut found = lock(&self.found);
-        if found.1 == count && found.0.take().is_some() {
+        if found.count == count && !found.is_permanent && found.first.take().is_some() {
             tracing::info!("the state is intact again: the damaged data is readable, or no longer in use");
         }
     }
@@ -132,6 +145,21 @@ mod tests {
             times = left;
             Err(Error::io("read", "file", errno.into()))
         })
+    }
+
+    #[test]
+    fn scrub_clears_only_the_findings_that_it_has_checked() {
+        let error = damaged(Path::new("file"), "a wrong checksum");
+        let damage = Damage::default();
+        damage.report(&error);
+        damage.clear(0);
+        assert!(damage.first().is_some(), "it was found during the scrub");
+        damage.clear(1);
+        assert!(damage.first().is_none());
+
+        damage.report_permanent(&error);
+        damage.clear(damage.count());
+        assert!(damage.first().is_some());
     }
 
     #[test]

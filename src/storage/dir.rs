@@ -46,7 +46,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::files::{DirLock, list_with_prefix, lock_file_in, make_dir, read_existing, remove_tree, sync_dir, write_whole};
+use super::files::{DirLock, list_with_prefix, lock_file_in, make_dir, read_existing, remove_tree, scrub_whole, sync_dir, write_whole};
 use super::log_dir::{self, LogOwner};
 use crate::error::{Error, Result};
 
@@ -313,19 +313,32 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
     bytes.map(|bytes| decode_identity(&path, &bytes)).transpose()
 }
 
-/// Verifies the identity in a `member` directory as it is on the disk, and writes it again if it is damaged.
+/// Verifies the identity in a `member` directory as it is on the disk, and writes it again if it is damaged. Unless the directory
+/// [`is_upgraded`], it keeps the format that the first release reads.
 ///
 /// # Errors
 /// `Io`.
-pub(crate) fn scrub_identity(member: &Path, identity: &Identity) -> Result<()> {
-    let path = member.join(IDENTITY);
-    match super::uncached::read_all(&path).and_then(|bytes| decode_identity(&path, &bytes)) {
-        Err(error @ Error::Corrupt { .. }) => {
-            tracing::error!(%error, "the member's identity is damaged; writing it again");
-            write_whole(member, IDENTITY, encode_identity(identity).as_bytes())
-        }
-        read => read.map(drop),
-    }
+pub(crate) fn scrub_identity(member: &Path, identity: &Identity, is_upgraded: bool) -> Result<()> {
+    let content = encode_identity_as(if is_upgraded { FORMAT_VERSION } else { 1 }, identity);
+    scrub_whole(member, IDENTITY, content.as_bytes(), |found| decode_identity(Path::new(IDENTITY), found).is_ok())
+}
+
+/// Verifies that the disk holds the result of [`set_peers`], and writes it again otherwise.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn scrub_peers(member: &Path, peers: &[(u64, Vec<String>)]) -> Result<()> {
+    let content = encode_peers(peers).into_bytes();
+    scrub_whole(member, PEERS, &content, |found| found == content)
+}
+
+/// Verifies that the disk holds the result of [`set_lost_entries`], and writes it again otherwise.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn scrub_lost_entries(member: &Path, id: (u64, u64)) -> Result<()> {
+    let content = encode_lost_entries(id).into_bytes();
+    scrub_whole(member, LOST_ENTRIES, &content, |found| found == content)
 }
 
 /// Upgrades a `member` directory to this release's format, so that earlier releases refuse it.
@@ -372,12 +385,14 @@ fn damaged_states(member: &Path) -> Result<Vec<(u64, PathBuf)>> {
 }
 
 fn encode_identity(identity: &Identity) -> String {
+    encode_identity_as(FORMAT_VERSION, identity)
+}
+
+fn encode_identity_as(version: u32, identity: &Identity) -> String {
     let Identity { cluster_id, member_id, name, joined, incarnation } = identity;
     let joined = if *joined { "joined yes\n" } else { "" };
     let incarnation = if *incarnation == 0 { String::new() } else { format!("incarnation {incarnation:016x}\n") };
-    with_checksum(format!(
-        "quorate {FORMAT_VERSION}\ncluster {cluster_id:016x}\nmember {member_id:016x}\nname {name}\n{joined}{incarnation}"
-    ))
+    with_checksum(format!("quorate {version}\ncluster {cluster_id:016x}\nmember {member_id:016x}\nname {name}\n{joined}{incarnation}"))
 }
 
 /// The term and index that [`set_lost_entries`] has stored.
@@ -399,9 +414,13 @@ pub(crate) fn lost_entries(member: &Path) -> Result<Option<(u64, u64)>> {
 pub(crate) fn set_lost_entries(member: &Path, id: Option<(u64, u64)>) -> Result<()> {
     let path = member.join(LOST_ENTRIES);
     match id {
-        Some((term, index)) => write_whole(member, LOST_ENTRIES, with_checksum(format!("{term} {index}\n")).as_bytes()),
+        Some(id) => write_whole(member, LOST_ENTRIES, encode_lost_entries(id).as_bytes()),
         None => super::files::if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err)),
     }
+}
+
+fn encode_lost_entries((term, index): (u64, u64)) -> String {
+    with_checksum(format!("{term} {index}\n"))
 }
 
 fn encode_peers(peers: &[(u64, Vec<String>)]) -> String {
@@ -512,6 +531,28 @@ mod tests {
         upgrade(&member).unwrap();
         assert!(is_upgraded(&member).unwrap());
         assert_eq!(identity_in(&member).unwrap(), Some(sample()));
+    }
+
+    #[test]
+    fn damaged_identity_is_rewritten_in_its_format() {
+        let dir = tempfile::tempdir().unwrap();
+        for was_upgraded in [false, true] {
+            fs::write(dir.path().join(IDENTITY), "damaged").unwrap();
+            scrub_identity(dir.path(), &sample(), was_upgraded).unwrap();
+            assert_eq!(identity_in(dir.path()).unwrap(), Some(sample()));
+            assert_eq!(is_upgraded(dir.path()).unwrap(), was_upgraded);
+        }
+
+        scrub_identity(dir.path(), &sample(), false).unwrap();
+        assert!(is_upgraded(dir.path()).unwrap(), "an intact file is left alone");
+    }
+
+    #[test]
+    fn damaged_record_of_lost_entries_is_rewritten() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(LOST_ENTRIES), "damaged").unwrap();
+        scrub_lost_entries(dir.path(), (3, 70)).unwrap();
+        assert_eq!(lost_entries(dir.path()).unwrap(), Some((3, 70)));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
+use super::uncached;
 use crate::error::{Error, Result};
 
 /// How long a start waits for a locked directory, and how often it tries. A server that was dropped first hands over its leadership and
@@ -141,6 +142,19 @@ pub(crate) fn read_existing(path: &Path) -> io::Result<Option<Vec<u8>>> {
 /// Replaces a file atomically and durably: after a power cut it has its old content or the new one.
 pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> {
     write_whole_with(dir, name, |file| file.write_all(content))
+}
+
+/// Reads a small file from the disk itself, and writes `content` if the file is missing, unreadable or not intact.
+pub(super) fn scrub_whole(dir: &Path, name: &str, content: &[u8], is_intact: impl FnOnce(&[u8]) -> bool) -> Result<()> {
+    let path = dir.join(name);
+    match uncached::read_all(&path).map(|bytes| is_intact(&bytes)) {
+        Ok(true) => Ok(()),
+        Ok(false) | Err(Error::Corrupt { .. }) => {
+            tracing::error!(path = %path.display(), "a file is damaged; writing it again");
+            write_whole(dir, name, content)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// As [`write_whole`], for content that `fill` writes incrementally.

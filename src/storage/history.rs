@@ -422,7 +422,7 @@ impl History {
     /// Records damaged content, and returns its error.
     pub(crate) fn damaged(&self, what: String) -> Error {
         let error = open::corrupt(&*self.backend, what);
-        self.damage.report(&error);
+        self.damage.report_permanent(&error);
         error
     }
 

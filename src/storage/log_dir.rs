@@ -14,14 +14,14 @@
 //!   error explains which files to move.
 //! - Directories written by the first release have neither file; both files are created at the next start.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::files::{DirLock, if_existing, lock_dir_itself, move_into, read_existing, resolved, sync_dir, write_whole};
+use super::files::{DirLock, if_existing, lock_dir_itself, move_into, read_existing, resolved, scrub_whole, sync_dir, write_whole};
 use super::wal::{GUARD_NAME, OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
 
@@ -134,6 +134,21 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
         write_whole(member, POINTER, wal.as_os_str().as_bytes())?;
     }
     Ok(())
+}
+
+/// Verifies the files that [`claim`] has written, and writes damaged ones again.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn scrub(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
+    // A directory without a log is the mount point of a disk that has gone.
+    if is_same(wal, &member.join(INSIDE)) || !has_log(wal)? {
+        return Ok(());
+    }
+
+    let owner = encode(owner);
+    scrub_whole(wal, OWNER_NAME, &owner, |found| found == owner)?;
+    scrub_whole(member, POINTER, wal.as_os_str().as_bytes(), |found| Path::new(OsStr::from_bytes(found)) == wal)
 }
 
 /// Removes a log that was never used. The directory, which may be a mount point, and any other files in it are kept.

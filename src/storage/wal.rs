@@ -400,6 +400,7 @@ impl Wal {
             state: Mutex::new(state),
             work: Condvar::new(),
             space: Condvar::new(),
+            damage_found: tokio::sync::Notify::new(),
             #[cfg(feature = "simulation")]
             stepper: None,
         };
@@ -554,9 +555,14 @@ impl Wal {
     /// first entry.
     ///
     /// # Errors
-    /// [`Error::Io`], or [`Error::Corrupt`] if an entry on disk is damaged.
+    /// [`Error::Io`], or [`Error::Corrupt`] if an entry on disk is damaged or unreadable.
     pub fn entries(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<LogEntry>> {
         read::entries(&self.shared, range.start, range.end, max_bytes)
+    }
+
+    /// The log's directory.
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.shared.disk.path("").components().collect()
     }
 
     /// The log's state including all accepted requests, durable or not.

@@ -29,20 +29,34 @@ struct Volume {
     home: TempDir,
 }
 
-/// Starts a cluster whose first members have file systems of these sizes in MiB.
-async fn start_on(builder: Builder, kind: &str, sizes: &[u64]) -> (Vec<Volume>, Cluster) {
-    let mut cluster = builder.build();
-    let mount = |(member, mib): (&Member, &u64)| {
+impl Volume {
+    /// Mounts a file system as the data directory of a member that has not started yet.
+    fn mount(member: &Member, kind: &str, mib: u64) -> Volume {
         let home = tempfile::tempdir().unwrap();
         let mount = disk::file_system(home.path(), kind, mib * MIB).unwrap();
         std::os::unix::fs::symlink(&mount.path, member.data_dir()).unwrap();
         Volume { mount, home }
-    };
-    let volumes = cluster.iter().zip(sizes).map(mount).collect();
+    }
+}
 
+/// Starts a cluster whose first members have file systems of these sizes in MiB.
+async fn start_on(builder: Builder, kind: &str, sizes: &[u64]) -> (Vec<Volume>, Cluster) {
+    let mut cluster = builder.build();
+    let volumes = cluster.iter().zip(sizes).map(|(member, mib)| Volume::mount(member, kind, *mib)).collect();
+    start(&mut cluster).await;
+    (volumes, cluster)
+}
+
+async fn start(cluster: &mut Cluster) {
     cluster.iter_mut().for_each(Member::spawn);
     cluster.wait_until_ready().await;
-    (volumes, cluster)
+}
+
+/// Gives the first member a log outside its data directory, and returns the log's directory.
+fn separate_log(cluster: &mut Cluster) -> PathBuf {
+    let wal = cluster.path("wal");
+    cluster[0].add_flag(format!("--wal-dir={}", wal.display()));
+    wal
 }
 
 /// The member's files whose path contains `part`.
@@ -77,6 +91,10 @@ fn metric(member: &Member, name: &str) -> u64 {
 
 fn rebuilds(member: &Member) -> u64 {
     metric(member, "quorate_state_rebuilds_total")
+}
+
+async fn until_logged(member: &Member, text: &str) {
+    harness::until(&format!("{} logs {text:?}", member.name), async || member.log().contains(text)).await;
 }
 
 async fn until_health_is(member: &Member, status: u16) {

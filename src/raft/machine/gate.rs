@@ -13,6 +13,7 @@
 //! - The state never moves backwards, and applies each entry at most once. If it is ahead of Raft, entries pass until Raft reaches it.
 //! - The position that openraft may purge up to is beyond neither the durable state nor Raft's own.
 //! - A halted state is neither read, written nor sent. Only its replacement opens the gate again.
+//! - The gate stays closed while the state lacks an entry that could not be applied or read.
 //! - The gate changes only on the thread that applies entries.
 
 use std::sync::Mutex;
@@ -31,12 +32,12 @@ pub(super) struct Gate {
     is_closed: AtomicBool,
     is_halted: AtomicBool,
     is_discarded: AtomicBool,
-    /// The index of the last entry that could be applied only in part.
+    /// The index of the last entry that could be applied only in part, or could not be read from the log.
     failed_index: AtomicU64,
     /// Raft's position, if it differs from the state's.
     passed: Mutex<Option<Position>>,
     /// Held while the state is replaced or discarded.
-    switching: tokio::sync::Mutex<()>,
+    pub(super) switching: tokio::sync::Mutex<()>,
 }
 
 impl StateMachine {
@@ -48,6 +49,11 @@ impl StateMachine {
     /// Whether the state is unusable, because it holds a part of an entry or was discarded. A halted state is also paused.
     pub fn is_halted(&self) -> bool {
         self.gate.is_halted.load(Ordering::SeqCst)
+    }
+
+    /// Whether the state cannot continue from the log, because it is halted or an entry that it lacks is damaged.
+    pub fn is_blocked(&self) -> bool {
+        self.is_halted() || self.applied_log_id().map_or(0, |id| id.index) < self.required_index()
     }
 
     /// Whether the files of a halted state were removed.
@@ -75,12 +81,22 @@ impl StateMachine {
     /// # Errors
     /// `error`, unless it is damage that a peer's state can repair.
     pub(in crate::raft) fn halt_at(&self, index: u64, error: Error) -> Result<()> {
+        self.pause_through(index, error.clone())?;
+        self.halt();
+        self.store().history().damage().report(&error);
+        Ok(())
+    }
+
+    /// Pauses the state until it includes the entry at `index`, after an `error` has kept that entry from it.
+    ///
+    /// # Errors
+    /// `error`, unless it is damage that a peer's state can repair.
+    pub fn pause_through(&self, index: u64, error: Error) -> Result<()> {
         if !matches!(error, Error::Corrupt { .. }) || !self.is_replaceable() {
             return Err(error);
         }
-        self.halt();
-        self.gate.failed_index.store(index, Ordering::SeqCst);
-        self.store().history().damage().report(&error);
+        self.pause();
+        self.gate.failed_index.fetch_max(index, Ordering::SeqCst);
         Ok(())
     }
 
@@ -120,10 +136,10 @@ impl StateMachine {
         std::cmp::min_by_key(self.durable(), self.raft_position(), |position| position.log_id)
     }
 
-    /// Opens the gate, unless the state is halted or lacks entries that have passed. Returns whether the gate is open.
+    /// Opens the gate, unless the state is blocked or lacks entries that have passed. Returns whether the gate is open.
     pub fn resume(&self) -> bool {
         let position = self.raft_position();
-        if self.is_halted() || self.applied_log_id() < position.log_id {
+        if self.is_blocked() || self.applied_log_id() < position.log_id {
             return false;
         }
         self.set_raft_position(position);
@@ -138,6 +154,11 @@ impl StateMachine {
     /// As [`Backend::activate`](crate::storage::Backend::activate). The member must stop.
     pub async fn install(&self, prepared: PreparedState, is_from_raft: bool) -> Result<bool> {
         let _switching = self.gate.switching.lock().await;
+        self.switch_to(prepared, is_from_raft).await
+    }
+
+    /// As [`install`](Self::install), for a caller that holds `switching`.
+    pub(super) async fn switch_to(&self, prepared: PreparedState, is_from_raft: bool) -> Result<bool> {
         if prepared.meta().last_log_id.map_or(0, |id| id.index) < self.required_index() {
             return Ok(false);
         }
@@ -170,6 +191,6 @@ impl StateMachine {
     }
 }
 
-async fn on_blocking_thread(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+pub(super) async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     environment::spawn_blocking(&tokio::runtime::Handle::current(), work).await.map_err(Error::failed)?
 }

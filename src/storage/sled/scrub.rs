@@ -12,15 +12,18 @@ use super::values::Pointer;
 use super::{CHUNK_BYTES, CHUNK_ENTRIES, Sled};
 use crate::error::{Error, Result};
 use crate::storage::damage::damaged;
-use crate::storage::{ScrubCursor, uncached};
+use crate::storage::{Backend, ScrubCursor, uncached};
 use crate::util::sync::lock;
 
 impl Sled {
     pub(super) fn scrub_step(&self, cursor: &mut ScrubCursor) -> Result<bool> {
         if cursor.database_offset == u64::MAX {
-            let (bytes, next) = self.confirmed(|| self.verify_values(&cursor.key))?;
+            let (bytes, next) = self.confirmed(|| self.verify_values(&cursor.key, cursor.reads_cache))?;
             cursor.bytes += bytes;
-            let Some(next) = next else { return Ok(false) };
+            let Some(next) = next else {
+                // The values were read by path, which would not reveal that a file in use was replaced, or an unused one removed.
+                return self.confirmed(|| self.check_files()).map(|()| false);
+            };
             cursor.key = next;
             return Ok(true);
         }
@@ -62,9 +65,12 @@ impl Sled {
     }
 
     /// Verifies the values of some keys from `start` on. Returns their size, and the key to continue from.
-    fn verify_values(&self, start: &[u8]) -> Result<(u64, Option<Vec<u8>>)> {
+    fn verify_values(&self, start: &[u8], reads_cache: bool) -> Result<(u64, Option<Vec<u8>>)> {
         let Chunk { entries, bytes, next } = self.read().live()?.chunk(start, &[], CHUNK_ENTRIES, CHUNK_BYTES)?;
         let pointers: Vec<Pointer> = entries.iter().filter_map(|(key, entry)| Pointer::decode(key, entry)).collect();
+        if reads_cache {
+            pointers.iter().try_for_each(|pointer| self.values.read(*pointer).map(drop))?;
+        }
         Ok((bytes as u64 + self.values.verify_uncached(&pointers)?, next))
     }
 }

@@ -1,11 +1,14 @@
 //! Reading entries, from the cache and from segment files.
 
+use std::io::ErrorKind;
+
 use super::LogEntry;
 use super::disk::Disk;
 use super::frame::{LogRecord, decode_record, seed_of};
 use super::index::RecordLocation;
 use super::state::{Segment, WalShared};
 use crate::error::{Error, Result};
+use crate::storage::damage::{damaged, retry_read};
 use bytes::Bytes;
 
 /// The maximum size of one file read, unless a single entry is larger. Longer ranges take several reads.
@@ -32,7 +35,13 @@ impl EntryRun {
         let start = u64::from(head.offset);
         let end = u64::from(tail.offset) + u64::from(tail.len);
         let mut bytes = vec![0; end.saturating_sub(start) as usize];
-        self.segment.file.read_at(&mut bytes, start).map_err(|e| Error::io("read", path(), e))?;
+        retry_read(|| {
+            self.segment.file.read_at(&mut bytes, start).map_err(|err| match err.kind() {
+                ErrorKind::UnexpectedEof => damaged(&path(), "the file is too short"),
+                _ => Error::io("read", path(), err),
+            })
+        })?;
+
         let bytes = Bytes::from(bytes);
         let seed = seed_of(self.segment.salt);
         for (location, index) in self.locations.iter().zip(self.first..) {
@@ -85,16 +94,17 @@ pub(super) fn entries(shared: &WalShared, start: u64, end: u64, max_bytes: usize
             return Ok(cached);
         }
         let mut entries = Vec::with_capacity(runs.iter().map(|run| run.locations.len()).sum::<usize>() + cached.len());
-        match runs.iter().try_for_each(|run| run.read(&*shared.disk, &mut entries)) {
+        match runs.iter().try_for_each(|run| run.read(&*shared.disk, &mut entries).map_err(|error| (run, error))) {
             Ok(()) => {
                 entries.append(&mut cached);
                 return Ok(entries);
             }
-            Err(error) => {
+            Err((failed, error)) => {
                 // A purge may have recycled a file during the read: retry in that case. Sequence numbers are never reused, so a recycled
                 // segment is no longer in the map.
                 let state = shared.lock();
                 if runs.iter().all(|run| state.segments.contains_key(&run.segment.sequence)) {
+                    shared.report_damage(state, &failed.segment, &error);
                     return Err(error);
                 }
             }

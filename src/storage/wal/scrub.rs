@@ -62,18 +62,21 @@ impl Wal {
         }
 
         let Err(error) = cursor.verify(&self.shared.disk.path(&segment.name()), &segment, end) else { return Ok(true) };
-        let mut state = self.shared.lock();
+        let state = self.shared.lock();
         // The file may have been recycled during the read.
         if !state.stored_segments().any(|stored| stored.salt == segment.salt) {
             return Ok(true);
         }
-        if matches!(error, Error::Corrupt { .. }) {
-            state.damaged = state.damaged.max(Some(segment.sequence));
-        }
+        self.shared.report_damage(state, &segment, &error);
         Err(error)
     }
 
-    /// Whether the log still has a segment in which a scrub has found damage.
+    /// Waits until damage is found in a further segment, unless that has happened since the last call. Only one task may wait.
+    pub(crate) async fn until_damaged(&self) {
+        self.shared.damage_found.notified().await;
+    }
+
+    /// Whether the log still has a segment in which a read or a scrub has found damage.
     pub(crate) fn is_damaged(&self) -> bool {
         let state = self.shared.lock();
         state.segments.first_key_value().is_some_and(|(oldest, _)| Some(*oldest) <= state.damaged)

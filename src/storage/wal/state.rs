@@ -133,7 +133,7 @@ pub(super) struct WalState {
     pub(super) is_blocked: bool,
     /// Whether the spares are to be removed, because their space is needed.
     pub(super) drops_spares: bool,
-    /// The newest segment in which a [scrub](super::scrub) has found damage.
+    /// The newest segment in which a read or a [scrub](super::scrub) has found damage.
     pub(super) damaged: Option<u64>,
     /// Purged segments to recycle or remove, oldest first.
     pub(super) purged: VecDeque<Segment>,
@@ -159,6 +159,8 @@ pub(super) struct WalShared {
     pub(super) work: Condvar,
     /// Wakes the thread that prepares segments.
     pub(super) space: Condvar,
+    /// Wakes the caller of [`Wal::until_damaged`](super::Wal::until_damaged).
+    pub(super) damage_found: tokio::sync::Notify,
     /// Notifies the simulation that there is work. The simulation does that work step by step, in place of the threads.
     #[cfg(feature = "simulation")]
     pub(super) stepper: Option<tokio::sync::Notify>,
@@ -200,6 +202,19 @@ impl WalShared {
         return self.stepper.is_some();
         #[cfg(not(feature = "simulation"))]
         false
+    }
+
+    /// Marks a segment as damaged, if the error says so.
+    pub(super) fn report_damage(&self, mut state: MutexGuard<'_, WalState>, segment: &Segment, error: &Error) {
+        let is_new = matches!(error, Error::Corrupt { .. }) && state.damaged < Some(segment.sequence);
+        if !is_new || !state.accepted {
+            return;
+        }
+
+        state.damaged = Some(segment.sequence);
+        drop(state);
+        tracing::error!(%error, "the log is damaged; do not restart this member until the damaged segment is purged");
+        self.damage_found.notify_one();
     }
 
     /// Marks the log as failed; only the first error is kept.

@@ -520,7 +520,9 @@ fn reads_from_cache_and_disk() {
     // A read reports corruption.
     wal.shared.lock().locations.get(7).unwrap();
     disk.tamper(&segment_one(), |bytes| bytes[200..2000].fill(1));
+    assert!(!wal.is_damaged());
     assert!(matches!(wal.entries(7..8, 1), Err(Error::Corrupt { .. })));
+    assert!(wal.is_damaged());
 }
 
 fn segment_one() -> String {
@@ -560,7 +562,8 @@ fn invalid_calls_fail_without_effect() {
 #[test]
 fn queue_is_bounded() {
     let disk = SimDisk::new(10);
-    let (wal, _) = open(&disk, options(1 << 28)).unwrap();
+    // A write may wait for the next segment to be filled with zeros, which is slow on the simulated disk.
+    let (wal, _) = open(&disk, options(4 << 20)).unwrap();
     let answers = Answers::new();
     disk.hold_syncs(true);
     let megabyte = Bytes::from(vec![0; 1 << 20]);

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use harness::pb::request_op::Request;
-use harness::pb::{MoveLeaderRequest, PutRequest, RequestOp};
+use harness::pb::{MoveLeaderRequest, PutRequest, RequestOp, TxnRequest};
+use harness::watch::Watch;
 use harness::{Cluster, Member, TIMEOUT, binary, build, eventually, until};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 use tonic::Code;
 
-use super::{assert_recovers, files, flip, metric, places, rebuilds, seeds, start_on, until_health_is};
+use super::{assert_recovers, files, flip, metric, places, rebuilds, seeds, separate_log, start, start_on, until_health_is, until_logged};
 
 const KEYS: usize = 24;
 const SCRUB: &str = "--scrub-interval=1s";
@@ -106,15 +107,17 @@ async fn assert_intact(member: &mut Member) {
     assert!(inspection.status.success(), "{inspection:?}");
 }
 
+/// A write that reads the value of [`LARGE`]. If that fails, its first put has been applied already.
+fn write_that_reads() -> TxnRequest {
+    let puts = [build::put("first", "1"), PutRequest { ignore_value: true, ..build::put(&key(LARGE), "") }];
+    build::txn(puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }))
+}
+
 /// Damages a value, sends a write that needs it, and waits for the repair.
 async fn fail_to_apply(member: &Member) {
     flip_value(member, LARGE);
-
-    // The first put is applied before the second one fails.
-    let puts = [build::put("first", "1"), PutRequest { ignore_value: true, ..build::put(&key(LARGE), "") }];
-    let txn = build::txn(puts.map(|put| RequestOp { request: Some(Request::RequestPut(put)) }));
     until("the state is replaced", async || {
-        let _ = member.clients().await.kv.txn(txn.clone()).await;
+        let _ = member.clients().await.kv.txn(write_that_reads()).await;
         rebuilds(member) > 0
     })
     .await;
@@ -190,6 +193,96 @@ async fn damage_on_all_members_costs_only_the_damaged_value() {
     // One disk recovers, and the other members repair themselves from it.
     all.iter().filter(|(path, _)| path.starts_with(cluster[0].data_dir())).for_each(|(path, at)| flip(path, *at));
     assert_recovers(&cluster).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn members_that_all_halt_recover_once_one_disk_does() {
+    let mut cluster = Cluster::builder(binary()).start().await;
+    populate(&cluster).await;
+    let (leader, _) = cluster.roles().await;
+    let of_leader = places(&cluster[leader], "/values-", &mark(LARGE));
+    cluster.iter().for_each(|member| flip_value(member, LARGE));
+
+    until("the leader halts", async || {
+        let _ = cluster[leader].clients().await.kv.txn(write_that_reads()).await;
+        metric(&cluster[leader], "quorate_disk_damaged") == 1
+    })
+    .await;
+    for member in cluster.iter() {
+        until_logged(member, "failed to reload").await;
+        until_health_is(member, 503).await;
+    }
+
+    of_leader.iter().for_each(|(path, at)| flip(path, *at));
+    assert_recovers(&cluster).await;
+    assert!(cluster[leader].log().contains("was reloaded"));
+    for member in cluster.iter() {
+        assert_values(member).await;
+        assert_eq!(member.client().get("first").await.unwrap(), Some("1".into()));
+    }
+    assert_intact(&mut cluster[leader]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn failed_repair_keeps_the_watches() {
+    let cluster = Cluster::builder(binary()).start().await;
+    populate(&cluster).await;
+    let member = &cluster[cluster.roles().await.1[0]];
+    let mut watch = Watch::confirmed(member.client().channel(), build::watch("watched", "", 0), false).await;
+
+    // The peers find their damage only when they are asked for their states.
+    cluster.iter().for_each(|member| flip_value(member, LARGE));
+    assert_eq!(member.client().get_serializable(&key(LARGE)).await.unwrap_err().code(), Code::DataLoss);
+    for member in cluster.iter() {
+        until("the damage is found", async || metric(member, "quorate_disk_damaged") == 1).await;
+    }
+    until_logged(member, "failed to replace the state").await;
+
+    eventually("a put", TIMEOUT, async || member.client().put("watched", "").await).await;
+    let response = watch.answers.message().await.unwrap().unwrap();
+    assert!(!response.events.is_empty(), "{response:?}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn follower_gets_a_snapshot_in_place_of_a_damaged_entry() {
+    let mut cluster = Cluster::builder(binary()).flag("--scrub-interval=0s").start().await;
+    cluster[2].stop().await;
+    let put =
+        async |key: &str, value: Bytes| eventually("a put", TIMEOUT, async || cluster[0].client().put(key, value.clone()).await).await;
+    put(&key(0), value(0)).await;
+    // These evict the first entry from the log's cache.
+    for _ in 0..17 {
+        put("filler", vec![1; 1 << 20].into()).await;
+    }
+    for member in cluster.iter().take(2) {
+        places(member, "01.log", &mark(0)).iter().for_each(|(path, at)| flip(path, *at));
+    }
+
+    cluster[2].launch().await;
+    assert_recovers(&cluster).await;
+    assert_eq!(cluster[2].client().get(&key(0)).await.unwrap(), Some(value(0)));
+    let finder = (0..2).find(|at| cluster[*at].log().contains("the log is damaged")).expect("the leader reads the entry");
+    assert_intact(&mut cluster[finder]).await;
+}
+
+#[tokio::test]
+async fn small_files_are_written_again() {
+    let mut cluster = Cluster::builder(binary()).size(2).flag(SCRUB).build();
+    let wal = separate_log(&mut cluster);
+    start(&mut cluster).await;
+    let member = &cluster[0];
+    until_scrubbed(member).await;
+    assert!(!member.log().contains("damaged"), "a false alarm");
+
+    let dir = member.data_dir().join("member");
+    let files = [dir.join("identity"), dir.join("peers"), dir.join("wal-dir"), wal.join("owner")];
+    let contents = || files.iter().map(|path| fs::read(path).unwrap()).collect::<Vec<_>>();
+    let intact = contents();
+    files.iter().for_each(|path| flip(path, 3));
+    until("the files are intact", async || contents() == intact).await;
 }
 
 #[tokio::test]

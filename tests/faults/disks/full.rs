@@ -10,7 +10,7 @@ use rand::prelude::*;
 use rand::rngs::StdRng;
 use tonic::Status;
 
-use super::{assert_recovers, metric, rebuilds, seeds, start_on};
+use super::{Volume, assert_recovers, metric, rebuilds, seeds, separate_log, start, start_on};
 
 /// A transaction that puts `count` keys.
 #[derive(Clone, Copy)]
@@ -135,6 +135,36 @@ async fn puts_stop_with_the_second_full_disk_and_the_first_fetches_a_new_state()
     // It removes its state first, unless purging its log has made room for a snapshot from the leader.
     assert!(cluster[0].log().contains("the state was replaced"));
     assert!(!cluster[1].log().contains("removing the state"));
+}
+
+#[tokio::test]
+#[ignore = "needs root to mount a tmpfs"]
+async fn full_follower_removes_its_state_once_the_others_have_compacted() {
+    // The log has another disk, so that purging it makes no room for a second state.
+    let mut cluster = Cluster::builder(binary()).build();
+    let volume = Volume::mount(&cluster[0], "tmpfs", 100);
+    separate_log(&mut cluster);
+    start(&mut cluster).await;
+
+    let put = async || eventually("a put", TIMEOUT, async || cluster[1].client().put("key", Bytes::from(vec![1; 1 << 20])).await).await;
+    for _ in 0..20 {
+        put().await;
+    }
+    cluster[0].until_serving().await;
+    until("the state is written", async || metric(&cluster[0], "quorate_tail_bytes") == 0).await;
+
+    disk::fill(&volume.mount.path.join("ballast"));
+    put().await;
+    until("the disk is full", async || metric(&cluster[0], "quorate_disk_full") == 1).await;
+    until("another member leads", async || cluster.roles().await.0 != 0).await;
+    // The follower refuses this entry, and so cannot reach the compaction.
+    put().await;
+    assert_eq!(rebuilds(&cluster[0]), 0, "the others have freed nothing yet");
+
+    compact(&cluster).await;
+    assert_recovers(&cluster).await;
+    assert!(cluster[0].log().contains("removing the state"));
+    assert_eq!(rebuilds(&cluster[0]), 1);
 }
 
 #[tokio::test]
