@@ -118,6 +118,7 @@ pub use error::{ApplyError, Error, ErrorKind, Result};
 #[doc(hidden)]
 pub use mvcc::model;
 pub use server::Server;
+pub use status::Readiness;
 
 #[cfg(fuzzing)]
 #[doc(hidden)]

@@ -27,6 +27,7 @@
 //! | [`refusals`] | stopping when peers refuse this member |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; handing over and stepping down; a log that was rolled back |
+//! | [`health`] | the snapshot that health checks and the status page render |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
@@ -44,7 +45,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::peer::Transport;
-use crate::proto::etcdserverpb::{AlarmType, ResponseHeader};
+use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Raft;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
@@ -91,6 +92,7 @@ mod context;
 mod corruption;
 mod election;
 mod fitness;
+mod health;
 mod heartbeat;
 mod leader_check;
 mod leader_client;
@@ -372,19 +374,6 @@ impl Member {
     /// Whether the state disk or the log disk is too full for puts.
     pub fn is_disk_full(&self) -> bool {
         self.fitness.is_disk_full()
-    }
-
-    /// The reason why a put would fail now, based on local knowledge.
-    pub fn write_refusal(&self) -> Option<&'static str> {
-        let causes = [
-            (!self.leadership.has_leader(), "there is no leader"),
-            (self.is_quarantined() || self.machine.is_all_corrupt(), "the CORRUPT alarm is raised"),
-            (self.machine.has_alarm(AlarmType::Nospace), "the NOSPACE alarm is raised"),
-            (self.is_disk_full(), "this member's disk is full"),
-            (self.fitness.is_quorum_full(), "too many members' disks are full"),
-            (self.ctx.check_not_shedding().is_err(), "this member has fallen behind"),
-        ];
-        causes.into_iter().find_map(|(holds, cause)| holds.then_some(cause))
     }
 
     pub fn controls(&self) -> &NodeControls {

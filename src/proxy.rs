@@ -35,7 +35,7 @@ use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::status::StatusSource;
+use crate::status::{LocalHealth, StatusSource};
 
 pub(crate) mod in_process;
 mod renewals;
@@ -142,16 +142,8 @@ impl ProxyPorts {
 
 /// The proxy is live as long as it responds, and healthy as long as the store responds.
 impl Checks for Proxy {
-    fn alarms(&self) -> Vec<i32> {
-        Vec::new()
-    }
-
-    fn has_leader(&self) -> bool {
-        true
-    }
-
-    fn is_learner(&self) -> bool {
-        false
+    fn local_health(&self) -> LocalHealth {
+        LocalHealth::default()
     }
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {

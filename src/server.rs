@@ -40,7 +40,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
 use crate::metrics::Metrics;
-use crate::status::{NotesSource, StatusSource};
+use crate::status::{Check, NotesSource, Readiness, StatusSource};
 use crate::tls::Tls;
 use crate::util::sync::lock;
 
@@ -64,6 +64,7 @@ mod election;
 mod force_new_cluster;
 mod from_etcd;
 mod gauges;
+mod leader_log;
 mod listen;
 mod lock;
 mod member;
@@ -140,7 +141,8 @@ pub(crate) struct NodeHooks {
 type Shutdown = (Result<()>, Vec<&'static str>);
 
 impl Server {
-    /// Starts a member and returns when it serves clients.
+    /// Starts a member and returns when it accepts clients. A member with peers does not wait for a leader, because they may start later:
+    /// see [`readiness`](Self::readiness).
     ///
     /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member. A
     /// data directory of etcd is converted, as soon as a majority of its cluster runs quorate.
@@ -233,6 +235,11 @@ impl Server {
     /// The index of the last applied log entry.
     pub(crate) fn applied(&self) -> u64 {
         self.running.member.machine.applied_log_id().map_or(0, |id| id.index)
+    }
+
+    /// Whether the member is ready to serve, and why not. It calls no other member, and is cheap enough to poll.
+    pub fn readiness(&self) -> Readiness {
+        self.running.member.local_health().readiness()
     }
 
     /// Returns once the member's thread has responded or exited. It needs no quorum, so a host's watchdog can use it to detect a hang.
@@ -383,9 +390,8 @@ async fn run(
     }
     // Scripts wait for this line and then write, which needs a leader, or query the learner status, which a joining member gets from the
     // leader.
-    let leadership = &opened.member.leadership;
-    let is_ready = || leadership.has_leader() && leadership.is_member();
-    let announced = async {
+    let is_ready = || listeners.status.observe().obstacle(Check::Ready).is_none();
+    let observed = async {
         if !is_ready() {
             tracing::info!(clients = ?listeners.client_addrs, peers = ?listeners.peer_addrs, "listening, and waiting for a leader");
         }
@@ -402,14 +408,17 @@ async fn run(
             peers = ?listeners.peer_addrs,
             "ready to serve client requests"
         );
-        std::future::pending::<()>().await;
+        loop {
+            opened.member.next_health_poll().await;
+            listeners.status.observe();
+        }
     };
     let mut health = opened.member.health();
     tokio::select! {
         () = stop.cancelled() => {}
         // A failed member closes its ports immediately, so that clients fail over to other members.
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
-        () = announced => {}
+        () = observed => {}
         () = listeners.status.sample() => {}
     }
     let failed = match &*health.borrow() {

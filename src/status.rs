@@ -1,10 +1,16 @@
-//! The status page: one node's view of its cluster, with the problems found and their remedies.
+//! The health model: a snapshot of facts, pure functions from it to obstacles and problems, and the status page that renders them.
 //!
 //! ```text
-//! StatusSource ──> Status ──> problems ──> html, at /status
-//!  a member, or     servers, access,  '──> json, at /status.json
-//!  a client node    backups, history
+//! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, the log of leaders
+//!      │
+//!      │ + the servers' answers, space, backups, a node's notes
+//!      v
+//!    Status ────> problems ───> html, at /status
+//!                 with remedies json, at /status.json, which the commands print
 //! ```
+//!
+//! The snapshot has two parts because health checks are frequent and must not wait: a [`LocalHealth`] is taken at once, and a [`Status`]
+//! adds the answers of the other servers. Code outside this module collects facts or renders conclusions, and draws none of its own.
 //!
 //! # Invariants
 //! - Collecting a status needs no quorum, and waits at most [`SERVER_TIMEOUT`] for any server, because operators read the page during
@@ -19,6 +25,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::member_ids::member_label;
 use crate::metrics::backups::BackupState;
 use crate::metrics::node::WriteAccess;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
@@ -28,6 +35,7 @@ pub(crate) mod format;
 pub(crate) mod history;
 mod html;
 mod json;
+mod local;
 mod notes;
 mod plot;
 mod problems;
@@ -35,6 +43,8 @@ mod problems;
 mod tests;
 
 pub(crate) use format::unix_ms;
+pub use local::Readiness;
+pub(crate) use local::{Check, Leader, LocalHealth, Obstacle, alarm_name};
 pub(crate) use notes::{NodeNotes, NodeWarning, NotesSource};
 
 /// How long a server may take to report its state. After this the page shows it as not answering.
@@ -49,6 +59,8 @@ pub(crate) struct Status {
     pub at: SystemTime,
     pub name: String,
     pub role: NodeRole,
+    /// The health of this node's member. A client has only the alarms of its servers.
+    pub health: LocalHealth,
     pub access: WriteAccess,
     pub servers: Vec<ServerStatus>,
     /// The store status from one server: this node, or else the leader, or else any other server that responds.
@@ -101,6 +113,11 @@ impl ServerStatus {
         if self.member.name.is_empty() { self.address() } else { &self.member.name }
     }
 
+    /// The server as logs and commands name it.
+    fn label(&self) -> String {
+        member_label(self.member.id, &self.member.name, self.member.peer_urls.first().map_or(self.address(), String::as_str))
+    }
+
     fn applied(&self) -> Option<u64> {
         self.answer.as_ref().ok()?.applied
     }
@@ -126,6 +143,16 @@ impl Status {
             member if self.leader() == Some(member.id) => "leader",
             _ if server.answer.is_ok() && self.leader().is_some() => "follower",
             _ => "voter",
+        }
+    }
+
+    /// Why a server that answers is unfit. For this node's own server it is the cause that `/health` reports, if there is one.
+    fn unfit_cause_of(&self, server: &ServerStatus) -> Option<Problem> {
+        let answer = server.answer.as_ref().ok()?;
+        let is_own = answer.round_trip.is_none();
+        match self.health.obstacle(Check::Routing) {
+            Some(Obstacle::Unfit(cause)) if is_own => Some(cause),
+            _ => answer.problem,
         }
     }
 

@@ -38,6 +38,7 @@ use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::peer::Transport;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem;
+use crate::status::{self as model, LocalHealth, Obstacle, alarm_name};
 
 mod access;
 mod status;
@@ -57,24 +58,8 @@ const CORS: [(HeaderName, HeaderValue); 2] = [
 
 /// The member state that the endpoints report.
 pub(crate) trait Checks: Send + Sync + 'static {
-    /// The active alarms, as `AlarmType` values, sorted by type as in etcd.
-    fn alarms(&self) -> Vec<i32>;
-
-    /// Whether this member has recently heard from a leader or, as the leader, from a quorum. Always true for a node without a server.
-    fn has_leader(&self) -> bool;
-
-    /// Whether this member is a learner.
-    fn is_learner(&self) -> bool;
-
-    /// A local problem that keeps this member from serving, even if the cluster is healthy.
-    fn problem(&self) -> Option<Problem> {
-        None
-    }
-
-    /// Why this member has not started yet, if it is waiting.
-    fn startup_delay(&self) -> Option<String> {
-        None
-    }
+    /// The snapshot that the endpoints render.
+    fn local_health(&self) -> LocalHealth;
 
     /// Whether clients may authenticate by certificate.
     fn knows_users_by_certificate(&self) -> bool {
@@ -124,17 +109,15 @@ impl Check {
         }
     }
 
-    async fn run(self, member: &dyn Checks) -> Result<(), String> {
+    async fn run(self, member: &dyn Checks, health: &LocalHealth) -> Result<(), String> {
         let read = match self {
-            Check::DataCorruption if member.alarms().contains(&(AlarmType::Corrupt as i32)) => {
-                return Err("alarm activated: CORRUPT".into());
-            }
+            Check::DataCorruption if health.has_alarm(AlarmType::Corrupt) => return Err("alarm activated: CORRUPT".into()),
             // etcd's wording.
-            Check::NonLearner if member.is_learner() => return Err("not supported for learner".into()),
+            Check::NonLearner if health.is_learner => return Err("not supported for learner".into()),
             Check::DataCorruption | Check::NonLearner => return Ok(()),
             Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
-            Check::LinearizableRead if let Some(why) = member.startup_delay() => return Err(why),
+            Check::LinearizableRead if let Some(why) = &health.startup_delay => return Err(why.clone()),
             Check::LinearizableRead => member.read(false).await,
         };
         read.map_err(|err| err.to_string())
@@ -353,8 +336,9 @@ impl Http {
         let mut lines = String::new();
         let mut failed = false;
         let requested = values(query, "redundant").next().filter(|_| path == "/readyz").map(|_| &Check::Redundant);
+        let health = self.checks.local_health();
         for check in checks.iter().chain(requested).filter(|check| !excluded.contains(check.name())) {
-            let outcome = check.run(&*self.checks).await;
+            let outcome = check.run(&*self.checks, &health).await;
             self.metrics.health_checks().record(list, check.name(), outcome.is_ok());
             // Writing to a String does not fail.
             let _ = match outcome {
@@ -374,30 +358,31 @@ impl Http {
     }
 }
 
-/// The reason why `/health` fails, if it does. It checks for alarms, then for a local problem, then for a leader, and finally performs a
-/// read.
+/// The reason why `/health` fails, if it does: the first obstacle that the query does not exclude, or else the failure of a read.
 pub(crate) async fn health_failure(checks: &dyn Checks, serializable: bool, excluded: &BTreeSet<String>) -> Option<String> {
-    let alarms = checks.alarms();
-    let alarm = alarms.iter().map(|alarm| alarm_name(*alarm)).find(|name| !excluded.contains(name));
-    // Ignore local problems if `serializable` is set, because liveness probes set it and a restart would not fix these problems.
-    let is_counted = |problem: &Problem| !serializable && (*problem != Problem::DiskFull || !excluded.contains("NOSPACE"));
-    match alarm {
-        Some(name) => Some(format!("ALARM {name}")),
-        None if let Some(problem) = checks.problem().filter(is_counted) => Some(format!("UNFIT {}", problem.label())),
-        None if !serializable && let Some(why) = checks.startup_delay() => Some(format!("WAITING: {why}")),
-        None if !serializable && !checks.has_leader() => Some("RAFT NO LEADER".into()),
-        None => checks.read(serializable).await.err().map(|err| format!("RANGE ERROR:{err}")),
+    let reason = |obstacle: Obstacle<'_>| match obstacle {
+        Obstacle::Alarm(alarm) if excluded.contains(&alarm_name(alarm)) => None,
+        Obstacle::Alarm(alarm) => Some(format!("ALARM {}", alarm_name(alarm))),
+        // Liveness probes set `serializable`, and a restart would not remove the other obstacles.
+        _ if serializable => None,
+        Obstacle::Unfit(Problem::DiskFull) if excluded.contains("NOSPACE") => None,
+        Obstacle::Unfit(cause) => Some(format!("UNFIT {}", cause.label())),
+        Obstacle::NoLeader(_) => Some("RAFT NO LEADER".into()),
+        obstacle => Some(format!("WAITING: {obstacle}")),
+    };
+    let health = checks.local_health();
+    let failure = health.obstacles().filter(|obstacle| obstacle.fails(model::Check::Health)).find_map(reason);
+    if failure.is_some() {
+        return failure;
     }
+
+    checks.read(serializable).await.err().map(|err| format!("RANGE ERROR:{err}"))
 }
 
 /// Finds a check in the list by name. `name` includes the leading slash.
 fn named<'a>(list: &'a [Check], name: &str) -> &'a [Check] {
     let at = list.iter().position(|check| name.strip_prefix('/') == Some(check.name()));
     at.and_then(|at| list.get(at..=at)).unwrap_or_default()
-}
-
-fn alarm_name(alarm: i32) -> String {
-    AlarmType::try_from(alarm).map_or_else(|_| alarm.to_string(), |alarm| alarm.as_str_name().to_owned())
 }
 
 /// All values of a parameter in the query.

@@ -22,10 +22,11 @@ use crate::error::{ApplyError, Error};
 use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
+    AlarmMember, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use crate::proto::{EncodedKv, KeyValue};
+use crate::status::{Leader, LocalHealth};
 
 /// The largest message that the test server accepts.
 pub const LIMIT: usize = 2 << 20;
@@ -48,16 +49,14 @@ pub struct State {
 }
 
 impl Checks for State {
-    fn alarms(&self) -> Vec<i32> {
-        self.alarms.lock().unwrap().clone()
-    }
-
-    fn has_leader(&self) -> bool {
-        !self.leaderless.load(Ordering::Relaxed)
-    }
-
-    fn is_learner(&self) -> bool {
-        self.learner.load(Ordering::Relaxed)
+    fn local_health(&self) -> LocalHealth {
+        let is_leaderless = self.leaderless.load(Ordering::Relaxed);
+        LocalHealth {
+            alarms: self.alarms.lock().unwrap().iter().map(|&alarm| AlarmMember { member_id: 1, alarm }).collect(),
+            leader: if is_leaderless { Leader::Missing { unreachable: Vec::new() } } else { Leader::Live { id: 1, term: 1 } },
+            is_learner: self.learner.load(Ordering::Relaxed),
+            ..LocalHealth::default()
+        }
     }
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<(), Error>> {

@@ -5,7 +5,7 @@
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
 //! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe. A node that is due to succeed a server is ready once it votes, or that has failed |
 //! | `/readyz?redundant` | also whether the cluster has all its servers, and no change is due |
-//! | `/health` | the same check as `/readyz`, in the format of etcd's older check |
+//! | `/health` | the same check as `/readyz`, in the format of etcd's older check. It also fails while the node has to use its own unfit server |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
 //! | `/status`, `/status.json` | the [status page](crate::status) |
 //! | `/metrics`, `/version` | the server's metrics, or those of a client |
@@ -48,7 +48,7 @@ use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
 use crate::metrics::node::WriteAccess;
 use crate::metrics::{Metrics, TEXT_TYPE};
-use crate::status::{NodeNotes, NodeRole, NodeWarning, Status, StatusSource, unix_ms};
+use crate::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
 
 /// The state of a node.
@@ -205,7 +205,7 @@ impl Report {
 
     /// The node's additions to the status page.
     pub fn notes(&self) -> NodeNotes {
-        let NodeFacts { cluster, node, backend_switch, server_failure, mirror, .. } = self.facts();
+        let NodeFacts { cluster, node, backend_switch, server_failure, mirror, router, .. } = self.facts();
         let node = node.upgrade();
         let older = node.as_ref().and_then(|node| node.read_only_reason());
         let warnings = [
@@ -225,7 +225,15 @@ impl Report {
             foreign_nodes: self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect(),
             zones: reports.map(|(member, report)| (member, report.zone)).filter(|(_, zone)| !zone.is_empty()).collect(),
             warnings: warnings.into_iter().flatten().chain(misread).chain(of_cluster).collect(),
+            uses_other_servers: router.is_some_and(|router| !router.uses_member()),
         }
+    }
+
+    /// The readiness of the node's server, unless the node does not depend on it.
+    pub fn readiness(&self) -> Readiness {
+        let NodeFacts { checks, mirror, .. } = self.facts();
+        let server = checks.map(|server| server.local_health()).unwrap_or_default().readiness();
+        Readiness { is_ready: server.is_ready || mirror.is_some() || self.availability.borrow().kv_write, ..server }
     }
 
     /// Describes which nodes are missing, and why, while this node belongs to no cluster.
@@ -255,17 +263,9 @@ impl Report {
 }
 
 impl Checks for Report {
-    fn alarms(&self) -> Vec<i32> {
-        // A client reports alarms as the reason that it cannot write.
-        self.checks().map_or(Vec::new(), |server| server.alarms())
-    }
-
-    fn has_leader(&self) -> bool {
-        self.checks().is_none_or(|server| server.has_leader())
-    }
-
-    fn is_learner(&self) -> bool {
-        self.checks().is_some_and(|server| server.is_learner())
+    fn local_health(&self) -> LocalHealth {
+        // A client's only obstacle is the outcome of its last probe, which `read` reports.
+        self.checks().map(|server| server.local_health()).unwrap_or_default()
     }
 
     fn redundancy(&self) -> Result<(), String> {
@@ -316,7 +316,8 @@ impl StatusSource for Report {
             let at = SystemTime::now();
             let history = self.client_status.history.samples();
             let backups = metrics.counters.backups.state(at);
-            Status { at, name: self.name.clone(), role, access, servers, store, backups, history, notes: self.notes() }
+            let health = store.as_ref().map(LocalHealth::from_status).unwrap_or_default();
+            Status { at, name: self.name.clone(), role, health, access, servers, store, backups, history, notes: self.notes() }
         })
     }
 }

@@ -196,6 +196,13 @@ impl Node {
         self.running.report.to_json()
     }
 
+    /// Whether the node is ready, for a service manager. A server is [ready](crate::Server::readiness) once it has a leader, or can write
+    /// through the other servers. A client, and a node with a mirror, are ready from their start: a host must be able to start during an
+    /// outage.
+    pub fn readiness(&self) -> crate::Readiness {
+        self.running.report.readiness()
+    }
+
     /// Returns the latency of each server except the server in this process. Latencies are measured every two seconds, and the list is
     /// empty until the first measurement.
     pub fn peers(&self) -> Vec<Peer> {

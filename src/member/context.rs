@@ -26,6 +26,7 @@ use super::node_controls::NodeControls;
 use crate::auth::TokenProvider;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
+use crate::member_ids::member_label;
 use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::raft::machine::StateMachine;
@@ -36,6 +37,7 @@ use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
 use crate::util::backoff::Backoff;
 use crate::util::environment;
+use crate::util::sync::lock;
 use crate::util::timetable::until_multiple;
 
 /// The delay before a request retries the leader.
@@ -199,6 +201,20 @@ impl MemberContext {
     /// The id of this member.
     pub fn id(&self) -> u64 {
         self.identity.member_id
+    }
+
+    /// The name of any member, for an operator.
+    pub fn label(&self, id: u64) -> String {
+        let stored = self.raft.metrics().borrow_watched().membership_config.clone();
+        let listed = stored.membership().get_node(&id);
+        let url = listed.and_then(|member| member.peer_urls.first()).map_or("", String::as_str);
+        if id == self.id() {
+            return member_label(id, &self.identity.name, url);
+        }
+
+        let members = lock(&self.machine.members);
+        let name = members.attributes(id).map(|published| &published.name).or(listed.map(|member| &member.name));
+        member_label(id, name.map_or("", String::as_str), url)
     }
 
     /// The current store. A snapshot may replace it, so call this once for a group of related reads.

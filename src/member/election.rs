@@ -302,6 +302,7 @@ impl Election {
         }
         if request.transfer {
             rpc.leadership_transfer_from = Some(own_vote);
+            self.ctx.leadership.record_handover();
         } else {
             self.end_lease(own_vote).await?;
         }

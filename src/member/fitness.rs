@@ -351,10 +351,10 @@ impl Fitness {
             return;
         }
         for (id, problem) in problems.iter().filter(|(id, problem)| known.get(id) != Some(problem)) {
-            tracing::warn!(member = %format_args!("{id:x}"), cause = problem.label(), "a member is unfit: {}", problem.description());
+            tracing::warn!(member = %self.ctx.label(*id), cause = problem.label(), "a member is unfit: {}", problem.description());
         }
         for (id, problem) in known.iter().filter(|(id, _)| !problems.contains_key(id)) {
-            tracing::info!(member = %format_args!("{id:x}"), cause = problem.label(), "a member is no longer known to be unfit");
+            tracing::info!(member = %self.ctx.label(*id), cause = problem.label(), "a member is no longer known to be unfit");
         }
         self.ctx.counters().peers.set_unfit(problems.iter().map(|(id, problem)| (*id, problem.label())).collect());
         *known = problems;

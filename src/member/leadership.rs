@@ -53,6 +53,8 @@ pub(crate) struct LeaderTracker {
     adding_voters: AtomicUsize,
     /// The term in which this member has begun to transfer its leadership, and the successor.
     transferring: Mutex<Option<(u64, u64)>>,
+    /// The last term whose leader is known to give up its role, and the reason.
+    departure: Mutex<Option<(u64, &'static str)>>,
 }
 
 /// A member's role, at the level of detail that its timers need.
@@ -165,6 +167,7 @@ impl LeaderTracker {
             role: watch::Sender::new(Role::Leaderless),
             adding_voters: AtomicUsize::new(0),
             transferring: Mutex::default(),
+            departure: Mutex::default(),
         })
     }
 
@@ -249,7 +252,8 @@ impl LeaderTracker {
     }
 
     /// Whether there is a live leader: it was heard from within two election timeouts or, if this member leads, a quorum has responded
-    /// within that time. [`leader`](Self::leader) keeps the old leader's id until another is elected.
+    /// within that time. [`leader`](Self::leader) keeps the old leader's id until another is elected, and after a restart
+    /// names the leader of the stored vote, which may be long gone.
     pub fn has_leader(&self) -> bool {
         let recent = 2 * self.election_timeout;
         if self.is_sole_voter() {
@@ -257,7 +261,7 @@ impl LeaderTracker {
         } else if self.is_leader() {
             self.has_quorum_within(recent)
         } else {
-            self.leader() != 0 && self.heard().unwrap_or_else(|| self.network.transport.epoch()).elapsed() < recent
+            self.leader() != 0 && self.heard().is_some_and(|heard| heard.elapsed() < recent)
         }
     }
 
@@ -335,6 +339,33 @@ impl LeaderTracker {
 
     pub(super) fn begin_transfer(&self, to: u64) {
         *lock(&self.transferring) = Some((self.term(), to));
+        self.record_handover();
+    }
+
+    /// Records why the current leader gives up its role. The first reason of a term is kept, because it is the most specific.
+    pub(super) fn record_departure(&self, reason: &'static str) {
+        let term = self.term();
+        let mut departure = lock(&self.departure);
+        if departure.is_none_or(|(recorded, _)| recorded != term) {
+            *departure = Some((term, reason));
+        }
+    }
+
+    pub(super) fn record_handover(&self) {
+        self.record_departure("it has handed over");
+    }
+
+    /// Why the leader of a term has just ceased to be the live leader, as a clause whose subject is that leader.
+    pub fn departure_reason(&self, leader: u64, term: u64) -> &'static str {
+        let recorded = *lock(&self.departure);
+        let is_connected = || self.network.transport.get(leader).is_some_and(|link| link.is_connected());
+        match recorded {
+            Some((recorded, reason)) if recorded == term => reason,
+            _ if leader == self.id && self.term() == term => "it has no contact with a quorum",
+            _ if leader == self.id => "another member has begun a later term",
+            _ if is_connected() => "it has stopped sending heartbeats",
+            _ => "the connection to it is lost",
+        }
     }
 
     /// Waits until the leader changes or becomes unknown.

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use super::context::{LEADER_BACKOFF, LEADER_RETRY, MemberContext};
 use super::fitness::Fitness;
 use super::leader_client::{LeaderClient, Sent, refusal};
-use super::leadership::{Contact, is_learner, matched};
+use super::leadership::{Contact, matched};
 use super::{Proposer, ReadIndex};
 use crate::error::{ApplyError, Error, Result};
 use crate::member_ids::member_id;
@@ -161,17 +161,6 @@ impl ClusterMembership {
         let is_committed = now.membership_config.log_id() == now.committed_membership_config.log_id();
         let voters = membership.voter_ids().map(|id| (id, self.ctx.leadership.contact(&now, id))).collect();
         Some(VoterContact { term: now.current_term, is_changing: !is_committed || promotion::is_changing(membership), voters })
-    }
-
-    /// Waits until this member's learner status equals `wanted`.
-    pub async fn until_learner_is(&self, wanted: bool) {
-        let mut metrics = self.ctx.raft.metrics();
-        while is_learner(metrics.borrow_and_update().membership_config.membership(), self.ctx.id()) != wanted {
-            if metrics.changed().await.is_err() {
-                // Raft has stopped, so the status will never change.
-                std::future::pending::<()>().await;
-            }
-        }
     }
 
     /// Submits a change to the leader, and waits until this member has applied it too.

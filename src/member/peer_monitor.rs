@@ -61,9 +61,9 @@ impl DriftWarnings {
     }
 
     /// Warns about a member's drift. The message starts with etcd's wording, which operators search for.
-    fn report(&mut self, id: u64, drift_ms: i64) {
+    fn report(&mut self, ctx: &MemberContext, id: u64, drift_ms: i64) {
         if self.admit(id, drift_ms) {
-            let member = format!("{id:x}");
+            let member = ctx.label(id);
             let seconds_ahead = drift_ms as f64 / 1000.0;
             tracing::warn!(%member, seconds_ahead, "prober found high clock drift: the members disagree on when certificates and JWTs expire");
         }
@@ -117,7 +117,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_ping: impl Fn(u64, 
         on_ping(id, answer.as_ref().ok());
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
-            drift_warnings.report(id, drift_ms(asked, theirs, answered));
+            drift_warnings.report(&ctx, id, drift_ms(asked, theirs, answered));
         }
         match (&answer, peer) {
             (Ok(_), Some(peer)) => peer.answered(began.elapsed()),
@@ -154,12 +154,11 @@ pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
         for (&id, _) in membership.nodes() {
-            let member = format_args!("{id:x}");
             let is_active = ctx.leadership.contact(&now, id).recent;
             if is_active && silent.remove(&id) {
-                tracing::info!(%member, "a member is active again");
+                tracing::info!(member = %ctx.label(id), "a member is active again");
             } else if !is_active && silent.insert(id) {
-                tracing::warn!(%member, "a member does not respond: it is down, or cut off");
+                tracing::warn!(member = %ctx.label(id), "a member does not respond: it is down, or cut off");
             }
         }
         silent.retain(|id| membership.get_node(id).is_some());

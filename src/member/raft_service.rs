@@ -158,6 +158,7 @@ impl RaftService {
         if request.to == self.ctx.id() && !problem.may_lead() {
             return Ok(TransferLeaderResponse { refused: problem.description().into() });
         }
+        self.ctx.leadership.record_handover();
         let vote = vote_from_proto(request.vote.unwrap_or_default());
         let request = openraft::raft::TransferLeaderRequest::new(vote, request.to, request.last.map(log_id_from_proto));
         // Use a timeout, because the successor waits until it has the leader's whole log, which may never arrive.

@@ -21,6 +21,7 @@ use super::election::Election;
 use super::fitness::{Fitness, POLLS, Reason, Verdict};
 use super::proposal_queue::ProposalQueue;
 use crate::error::{ApplyError, Error, Result};
+use crate::proto::stream::Problem;
 
 /// The number of consecutive polls for which a verdict must hold before the leader acts. The delay gives replies time to arrive after this
 /// process was paused.
@@ -60,7 +61,7 @@ impl LeadershipTransfer {
             }
             if let Some(to) = leadership.transferring_to() {
                 if transfer_began.get_or_insert_with(Instant::now).elapsed() >= self.fitness.election_timeout_of(to) {
-                    tracing::warn!(to = %format_args!("{to:x}"), "the leadership transfer timed out; stepping down");
+                    tracing::warn!(to = %self.ctx.label(to), "the leadership transfer timed out; stepping down");
                     self.step_down(term).await;
                 }
                 continue;
@@ -80,6 +81,7 @@ impl LeadershipTransfer {
                 self.election.stand_last();
             }
             let why = reason.description();
+            leadership.record_departure(why);
             let Some(to) = successor else {
                 if reason == Reason::Removed {
                     tracing::info!(reason = why, "this leader steps down");
@@ -91,7 +93,7 @@ impl LeadershipTransfer {
                 }
                 continue;
             };
-            tracing::warn!(to = %format_args!("{to:x}"), reason = why, "this leader transfers its leadership");
+            tracing::warn!(to = %self.ctx.label(to), reason = why, "this leader transfers its leadership");
             if let Err(err) = self.transfer(to).await {
                 tracing::debug!(error = %err, "failed to transfer the leadership");
             }
@@ -120,6 +122,7 @@ impl LeadershipTransfer {
             return;
         }
         let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.successor) else { return };
+        self.ctx.leadership.record_departure(Problem::Stopping.description());
         if let Err(err) = self.ctx.within(limit, self.move_leader(to)).await.flatten() {
             tracing::info!(error = %err, "failed to hand over leadership before shutdown");
         }
@@ -144,7 +147,7 @@ impl LeadershipTransfer {
         if to == self.ctx.id() {
             return Ok(());
         }
-        tracing::info!(to = %format_args!("{to:x}"), "transferring leadership");
+        tracing::info!(to = %self.ctx.label(to), "transferring leadership");
         self.transfer(to).await?;
         let taken = async {
             while self.ctx.leadership.leader() != to {

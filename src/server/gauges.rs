@@ -28,12 +28,14 @@ pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at
         let (revision, compact_revision) = store.revisions();
         let applied = member.machine.applied_log_id().map_or(0, |id| id.index);
         let watches = member.machine.hub.figures();
+        let health = member.local_health();
+        let leader = health.live_leader().map(|(id, _)| id);
         Gauges {
             member_id: member.identity.member_id,
-            has_leader: member.leadership.has_leader(),
-            is_leader: member.leadership.is_leader() && member.leadership.has_leader(),
+            has_leader: leader.is_some(),
+            is_leader: leader == Some(member.identity.member_id),
             snapshot_apply_in_progress: member.snapshot_receiver.is_installing(),
-            is_learner: member.leadership.is_learner(),
+            is_learner: health.is_learner,
             proposals_committed: member.committed().max(applied),
             proposals_applied: applied,
             proposals_pending: member.waiting() as u64,
@@ -72,16 +74,16 @@ pub(super) fn write_gauges(member: &Arc<Member>) -> Arc<dyn Fn() -> WriteGauges 
     let member = Arc::downgrade(member);
     Arc::new(move || {
         let Some(member) = member.upgrade() else { return WriteGauges::default() };
-        let [nospace, corrupt] = [AlarmType::Nospace, AlarmType::Corrupt].map(|alarm| member.machine.has_alarm(alarm));
+        let health = member.local_health();
         let debts = member.debts().map(|(debt, bytes, limit)| (debt.label(), bytes, limit)).into();
         let (write_rate, write_delay) = member.background().pacing();
         let (compactions, compaction_steps) = member.background().compaction_times();
         let auth_revision = read(&member.machine.auth).revision();
         WriteGauges {
-            nospace,
-            corrupt,
-            disk_full: member.is_disk_full(),
-            damaged: member.fitness.is_damaged(),
+            nospace: health.has_alarm(AlarmType::Nospace),
+            corrupt: health.has_alarm(AlarmType::Corrupt),
+            disk_full: health.is_disk_full,
+            damaged: health.is_damaged,
             scrubbed_at: member.scrubber.completed_at(),
             scrubbed_bytes: member.scrubber.bytes(),
             debts,

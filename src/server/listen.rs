@@ -21,7 +21,7 @@ use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::Result;
 use crate::member::Member;
 use crate::metrics::Metrics;
-use crate::proto::stream::Problem;
+use crate::status::LocalHealth;
 
 /// The open listeners of a member.
 pub(super) struct Listeners {
@@ -219,20 +219,8 @@ fn addrs_of(urls: &[Url], listeners: &[Listener]) -> Vec<SocketAddr> {
 }
 
 impl Checks for Member {
-    fn alarms(&self) -> Vec<i32> {
-        self.machine.alarms().iter().map(|alarm| alarm.alarm).collect()
-    }
-
-    fn has_leader(&self) -> bool {
-        self.leadership.has_leader()
-    }
-
-    fn is_learner(&self) -> bool {
-        self.leadership.is_learner()
-    }
-
-    fn problem(&self) -> Option<Problem> {
-        self.fitness.serious_problem()
+    fn local_health(&self) -> LocalHealth {
+        Member::local_health(self)
     }
 
     fn knows_users_by_certificate(&self) -> bool {

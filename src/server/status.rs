@@ -1,15 +1,16 @@
-//! A member's data for the [status page](crate::status). It queries the other members at their peer ports.
+//! A member's [status](crate::status): follows its health over time, and queries the other members at their peer ports.
 
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use futures_util::future::{BoxFuture, join_all};
 
+use super::leader_log::LeaderLog;
 use crate::api::Api;
 use crate::metrics::Metrics;
 use crate::metrics::node::WriteAccess;
 use crate::status::history::{History, INTERVAL, Timed, Totals};
-use crate::status::{NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
+use crate::status::{Check, LocalHealth, NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
 use crate::util::sync::lock;
 
 /// Collects a member's status and samples its history.
@@ -19,20 +20,30 @@ pub(super) struct MemberStatus {
     /// Set if the member is a node's server.
     notes: Option<NotesSource>,
     history: History,
-    /// The write access as of the last sample or page view.
+    /// The write access as of the last snapshot.
     access: Mutex<Option<WriteAccess>>,
+    leaders: Mutex<LeaderLog>,
 }
 
 impl MemberStatus {
     pub fn new(api: Api, metrics: Arc<Metrics>, notes: Option<NotesSource>) -> Arc<MemberStatus> {
-        Arc::new(MemberStatus { api, metrics, notes, history: History::default(), access: Mutex::default() })
+        Arc::new(MemberStatus { api, metrics, notes, history: History::default(), access: Mutex::default(), leaders: Mutex::default() })
+    }
+
+    /// Takes a snapshot of the member's health, and records its changes. Call this on the member's thread, where the leader and the term
+    /// change together.
+    pub fn observe(&self) -> LocalHealth {
+        let health = self.api.member.local_health();
+        lock(&self.leaders).observe(&self.api.member, &health);
+        self.update_access(&health);
+        health
     }
 
     /// Takes samples until the future is dropped.
     pub async fn sample(&self) {
         let member = &self.api.member;
         loop {
-            self.observe_access();
+            self.observe();
             let wal = member.wal().metrics();
             self.history.record(Totals {
                 revision: Some(member.store().revision().unsigned_abs()),
@@ -44,12 +55,19 @@ impl MemberStatus {
         }
     }
 
-    fn observe_access(&self) -> WriteAccess {
-        let refusal = self.api.member.write_refusal().map(str::to_owned);
-        let own = WriteAccess::update(&mut lock(&self.access), refusal).clone();
-        // Prefer the embedded node's result. The node probes twice a second, so it knows more precisely when access changed, and its host
-        // relies on that precision.
-        self.metrics.counters.node.write_access().filter(|probed| probed.refusal.is_some() || own.refusal.is_none()).unwrap_or(own)
+    fn update_access(&self, health: &LocalHealth) -> WriteAccess {
+        let refusal = health.obstacle(Check::Writes).map(|obstacle| obstacle.to_string());
+        WriteAccess::update(&mut lock(&self.access), refusal).clone()
+    }
+
+    /// The write access of the embedded node, if there is one, because its host relies on that. The node tolerates a short outage, so the
+    /// member's own refusal comes first while the node uses the member.
+    fn access(&self, health: &LocalHealth, uses_other_servers: bool) -> WriteAccess {
+        let own = self.update_access(health);
+        match self.metrics.counters.node.write_access() {
+            Some(probed) if probed.refusal.is_some() || own.refusal.is_none() || uses_other_servers => probed,
+            _ => own,
+        }
     }
 }
 
@@ -69,17 +87,21 @@ impl StatusSource for MemberStatus {
             });
             let mut servers = join_all(servers).await;
             servers.sort_by(|a, b| a.member.name.cmp(&b.member.name));
+
             let at = SystemTime::now();
+            let health = local.local_health();
+            let notes = self.notes.as_ref().map(|notes| notes()).unwrap_or_default();
             Status {
                 at,
                 name: local.identity.name.clone(),
                 role: if self.notes.is_some() { NodeRole::Server } else { NodeRole::Member },
-                access: self.observe_access(),
+                access: self.access(&health, notes.uses_other_servers),
+                health,
                 servers,
                 store: Some(self.api.status_now()),
                 backups: self.metrics.counters.backups.state(at),
                 history: self.history.samples(),
-                notes: self.notes.as_ref().map(|notes| notes()).unwrap_or_default(),
+                notes,
             }
         })
     }

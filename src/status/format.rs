@@ -1,4 +1,4 @@
-//! Human-readable numbers and times.
+//! Human-readable numbers and times, and the words of commands.
 
 use std::time::{Duration, SystemTime};
 
@@ -46,4 +46,11 @@ pub(super) fn number(value: f64) -> String {
 
 pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     part.saturating_mul(100).checked_div(whole).unwrap_or(0)
+}
+
+/// A name or a URL as an argument of a printed command. It comes from another machine, so `placeholder` stands in for one that a shell
+/// would interpret, or that would be taken for a flag.
+pub(super) fn argument<'a>(text: &'a str, placeholder: &'a str) -> &'a str {
+    let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_.:/[]".contains(char));
+    if is_plain && !text.is_empty() && !text.starts_with('-') { text } else { placeholder }
 }

@@ -7,7 +7,7 @@
 use super::format::{bytes, number, past, percent, time};
 use super::history::{INTERVAL, SERIES};
 use super::plot::plot;
-use super::problems::{LAG_MAX, Problem, SPACE_WARNING_PERCENT, Severity};
+use super::problems::{Problem, SPACE_WARNING_PERCENT, Severity};
 use super::{NodeRole, ServerStatus, Status};
 
 const STYLE: &str = include_str!("page.css");
@@ -16,13 +16,8 @@ impl Status {
     /// Renders the page. Auto-refresh is opt-in, because a refresh takes the focus away from keyboard users.
     pub fn to_html(&self, refreshes: bool) -> String {
         let problems = self.problems();
-        let worst = problems.first().map(|problem| problem.severity);
-        let state = worst.map_or("healthy", Severity::name);
-        let (verdict, writes) = match (&self.access.refusal, worst) {
-            (Some(_), _) => ("Writes are stopped", "Metadata has not been writable"),
-            (None, Some(_)) => ("Needs attention", "Metadata has been writable"),
-            (None, None) => ("Healthy", "Metadata has been writable"),
-        };
+        let (state, verdict) = self.verdict(&problems);
+        let writes = if self.access.refusal.is_some() { "Metadata has not been writable" } else { "Metadata has been writable" };
         let role = match self.role {
             NodeRole::Member | NodeRole::Server => "a server",
             NodeRole::Client => "a client",
@@ -70,15 +65,8 @@ impl Status {
     }
 
     fn server_html(&self, server: &ServerStatus) -> String {
-        let (class, state) = match self.lag_of(server) {
-            _ if server.answer.is_err() => ("critical", "Does not answer".into()),
-            None => ("healthy", "Answers".into()),
-            // Without a leader, unreachable servers may have more entries.
-            Some(0) if self.leader().is_none() => ("healthy", "Answers".into()),
-            Some(0) => ("healthy", "Up to date".into()),
-            Some(1) => ("healthy", "1 entry behind".into()),
-            Some(lag) => (if lag > LAG_MAX { "warning" } else { "healthy" }, format!("{lag} entries behind")),
-        };
+        let (severity, state) = self.state_of(server);
+        let class = severity.map_or("healthy", Severity::name);
         let note = match server.answer.as_ref().map(|answer| answer.round_trip) {
             Ok(Some(took)) => format!("answers in {} ms", number(took.as_secs_f64() * 1000.0)),
             Ok(None) => "this node".into(),

@@ -5,10 +5,12 @@ use serde_json::{Value, json};
 use super::history::{SERIES, Sample};
 use super::problems::Problem;
 use super::{NodeRole, ServerStatus, Status, unix_ms};
+use crate::proto::stream::Problem as Cause;
 
 impl Status {
     pub fn to_json(&self) -> Value {
         let problems = self.problems();
+        let (state, verdict) = self.verdict(&problems);
         let role = match self.role {
             NodeRole::Member | NodeRole::Server => Some("server"),
             NodeRole::Client | NodeRole::EtcdClient => Some("client"),
@@ -24,7 +26,8 @@ impl Status {
             "clusterId": self.cluster_id(),
             "etcdClusterId": self.etcd_cluster_id(),
             "version": env!("CARGO_PKG_VERSION"),
-            "state": problems.first().map_or("healthy", |worst| worst.severity.name()),
+            "state": state,
+            "verdict": verdict,
             "problems": problems.iter().map(problem).collect::<Value>(),
             "writable": self.access.refusal.is_none(),
             "reason": self.access.refusal,
@@ -41,7 +44,10 @@ impl Status {
         json!({
             "id": (server.member.id != 0).then(|| format!("{:x}", server.member.id)),
             "name": server.name(),
+            "label": server.label(),
             "address": server.address(),
+            "state": self.state_of(server).1,
+            "unfit": self.unfit_cause_of(server).map(Cause::label),
             "role": self.role_of(server),
             "zone": self.zone_of(server),
             "error": server.answer.as_ref().err(),

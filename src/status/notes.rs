@@ -17,6 +17,8 @@ pub(crate) struct NodeNotes {
     /// The zone of each server that has reported one, by member id.
     pub zones: BTreeMap<u64, String>,
     pub warnings: Vec<NodeWarning>,
+    /// Whether the node's client avoids the server in this process.
+    pub uses_other_servers: bool,
 }
 
 /// A condition of a node that needs an operator's attention. Each variant holds a description.

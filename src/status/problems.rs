@@ -1,10 +1,13 @@
-//! Detects problems and suggests remedies. Text between backquotes is a command or a setting.
+//! Derives the problems of a [`Status`], with their remedies.
+//!
+//! Text between backquotes is a command or a setting. A command is complete, except for the words in capitals, which the operator replaces.
 //!
 //! A cause is reported instead of its effects. For example, a lost quorum is reported as one problem, not as one problem per server and
 //! another for the failing writes.
 
-use super::format::{bytes, past, percent};
-use super::{NodeRole, NodeWarning, ServerStatus, Status};
+use super::format::{argument, bytes, past, percent};
+use super::{Check, NodeRole, NodeWarning, Obstacle, ServerStatus, Status};
+use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem as Cause;
 
 /// The quota usage, in percent, at which the page shows a warning.
@@ -12,7 +15,7 @@ pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
 
 /// The number of log entries by which a server may lag before the page reports a problem. Servers respond at slightly different times, so
 /// under load there is always some lag.
-pub(super) const LAG_MAX: u64 = 1000;
+const LAG_MAX: u64 = 1000;
 
 /// The severity of a problem. The variants are ordered from worst to mildest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +51,11 @@ fn critical(id: &'static str, title: impl Into<String>, detail: impl Into<String
     Problem { severity: Severity::Critical, ..warning(id, title, detail, action) }
 }
 
-fn node_problem(found: &NodeWarning) -> Problem {
+fn replace_command(server: &str) -> String {
+    format!("`quorate node replace {} CLIENT_HOST`", argument(server, "SERVER"))
+}
+
+fn node_problem(node: &str, found: &NodeWarning) -> Problem {
     let (id, text) = found.parts();
     let detail = format!("Reason: {text}.");
     match found {
@@ -71,7 +78,7 @@ fn node_problem(found: &NodeWarning) -> Problem {
             warning(id, "This node's mirror is stale", detail, action)
         }
         NodeWarning::ServerFailed(_) => {
-            let action = "The node uses the other servers, and retries. Remove the cause, or run `quorate node replace`.";
+            let action = format!("The node uses the other servers, and retries. Remove the cause, or run {}.", replace_command(node));
             warning(id, "This node's server does not run", detail, action)
         }
         NodeWarning::SettingMisread(_) => {
@@ -117,20 +124,69 @@ impl Status {
         let has_server_problem = !problems.is_empty();
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
         let is_effect = |found: &NodeWarning| matches!(found, NodeWarning::NotRedundant(_)) && has_server_problem;
-        problems.extend(self.notes.warnings.iter().filter(|found| !is_effect(found)).map(node_problem));
-        if let Some(reason) = self.access.refusal.as_ref().filter(|_| problems.iter().all(|found| found.severity != Severity::Critical)) {
-            let action = "An election finishes within seconds: refresh this page. If this persists, read the servers' logs, and check \
-                          the free space on their disks and the network between them (docs/recovery.md).";
-            problems.push(critical("read-only", "Writes fail", format!("Reason: {reason}."), action));
+        problems.extend(self.notes.warnings.iter().filter(|found| !is_effect(found)).map(|found| node_problem(&self.name, found)));
+        if problems.iter().all(|found| found.severity != Severity::Critical) {
+            problems.extend(self.failing_writes());
         }
         problems.sort_by_key(|problem| problem.severity);
         problems
     }
 
-    /// The `--endpoints` flag that points a command at a reachable server.
+    /// The overall state for programs, and the verdict for people, given this status's problems.
+    pub(super) fn verdict(&self, problems: &[Problem]) -> (&'static str, &'static str) {
+        let state = problems.first().map_or("healthy", |worst| worst.severity.name());
+        let verdict = match (&self.access.refusal, problems) {
+            (Some(_), _) => "Writes are stopped",
+            (None, [_, ..]) => "Needs attention",
+            (None, []) => "Healthy",
+        };
+        (state, verdict)
+    }
+
+    /// The state of a server in a few words, and its severity unless it is healthy.
+    pub(super) fn state_of(&self, server: &ServerStatus) -> (Option<Severity>, String) {
+        if server.answer.is_err() {
+            return (Some(Severity::Critical), "Does not answer".into());
+        }
+        if self.is_named_corrupt(server) {
+            return (Some(Severity::Critical), "Data differs".into());
+        }
+        if let Some(cause) = self.unfit_cause_of(server) {
+            return (Some(Severity::Warning), format!("Unfit: {}", cause.description()));
+        }
+
+        match self.lag_of(server) {
+            None => (None, "Answers".into()),
+            // Without a leader, unreachable servers may have more entries.
+            Some(0) if self.leader().is_none() => (None, "Answers".into()),
+            Some(0) => (None, "Up to date".into()),
+            Some(1) => (None, "1 entry behind".into()),
+            Some(lag) => ((lag > LAG_MAX).then_some(Severity::Warning), format!("{lag} entries behind")),
+        }
+    }
+
+    /// The problem of writes that fail for a reason that no other critical problem explains.
+    fn failing_writes(&self) -> Option<Problem> {
+        let reason = self.access.refusal.as_ref()?;
+        let action = match self.health.obstacle(Check::Writes) {
+            Some(Obstacle::Unfit(Cause::DiskFull) | Obstacle::QuorumFull) => {
+                "Free up space on the full disks; writes resume automatically (docs/recovery.md)."
+            }
+            Some(Obstacle::Shedding) => "Use the other servers until this one has caught up. If it does not, check its disk and network.",
+            _ => {
+                "An election finishes within seconds: check again. If this persists, read the servers' logs, and check the free space on \
+                 their disks and the network between them (docs/recovery.md)."
+            }
+        };
+        Some(critical("read-only", "Writes fail", format!("Reason: {reason}."), action))
+    }
+
+    /// The `--endpoints` flag that points a command at a reachable voter, and at a healthy one if there is any.
     fn endpoints(&self) -> String {
-        let server = self.servers.iter().find(|server| server.answer.is_ok() && !server.member.is_learner);
-        format!("--endpoints {}", server.and_then(|server| server.member.client_urls.first()).map_or("URL", String::as_str))
+        let voters = self.servers.iter().filter(|server| server.answer.is_ok() && !server.member.is_learner);
+        let server = voters.min_by_key(|server| self.state_of(server).0.is_some());
+        let url = server.and_then(|server| server.member.client_urls.first()).map_or("", String::as_str);
+        format!("--endpoints {}", argument(url, "URL"))
     }
 
     /// The number of reachable voters, and the total number of voters.
@@ -150,12 +206,18 @@ impl Status {
         if up > all / 2 || all == 0 || self.leader().is_some() {
             return None;
         }
-        let unreachable: Vec<&str> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::name).collect();
+        let unreachable: Vec<String> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::label).collect();
         let last_resort = match self.role {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
             NodeRole::Member => "start the remaining member with `--force-new-cluster` (docs/recovery.md)",
-            _ if up == 0 => "restore the newest backup with `quorate restore FILE --node` (docs/recovery.md)",
-            _ => "stop the last server, save it with `quorate inspect --data-dir DIR --save FILE`, and restore FILE (docs/recovery.md)",
+            _ if up == 0 => {
+                "stop a node, run `quorate restore FILE --node --rejoin` with its variables and the newest backup, and start it \
+                 (docs/recovery.md)"
+            }
+            _ => {
+                "stop the last server, run `quorate inspect --data-dir DIR --save FILE` and `quorate restore FILE --node --rejoin` with its \
+                 variables, and start it (docs/recovery.md)"
+            }
         };
         let action = format!(
             "Restart them with their data directories; writes resume automatically. If they are running, check this node's network \
@@ -167,8 +229,8 @@ impl Status {
     }
 
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
-        let name = server.name();
-        if let Some(cause) = server.answer.as_ref().ok().and_then(|answer| answer.problem) {
+        let name = server.label();
+        if let Some(cause) = self.unfit_cause_of(server) {
             let effect =
                 if cause.may_lie_with_leader() { "Its clients are not served" } else { "It does not lead as long as another server can" };
             let detail = format!("Reason: {}. {effect}.", cause.description());
@@ -176,7 +238,7 @@ impl Status {
                 Cause::DiskFull => "Free up space on its disk; it recovers automatically.",
                 Cause::LogStalled | Cause::StateStalled => "Check its disk, and the other programs that use it.",
                 Cause::Damaged | Cause::Rebuilding => {
-                    "It repairs itself if another server has intact data. Read its log and docs/recovery.md."
+                    "Do not restart it: it repairs itself if another server has intact data. Read its log and docs/recovery.md."
                 }
                 Cause::LostEntries => "It catches up automatically. Do not restore a single member from a copy of its files.",
                 _ => "Read its log, and check its disk, CPU and network.",
@@ -192,7 +254,7 @@ impl Status {
         let (up, all) = self.voters();
         let risk = if up <= all / 2 + 1 { " If one more fails, writes stop." } else { "" };
         let replace = match self.role {
-            NodeRole::Server | NodeRole::Client => format!("promote a client in its place: `quorate node replace {name} CLIENT_HOST`"),
+            NodeRole::Server | NodeRole::Client => format!("promote a client in its place: {}", replace_command(&server.member.name)),
             _ if server.member.id == 0 => "remove it from `KV_ADDR`".into(),
             _ => format!("remove it with `etcdctl member remove {:x} {}`, and add a new member", server.member.id, self.endpoints()),
         };
@@ -205,29 +267,38 @@ impl Status {
         ))
     }
 
-    /// Whether the named alarm is raised. etcd's status response lists alarms as text.
-    fn has_alarm(&self, name: &str) -> bool {
-        self.store.iter().flat_map(|store| &store.errors).any(|error| error.contains(name))
+    fn is_named_corrupt(&self, server: &ServerStatus) -> bool {
+        let id = server.member.id;
+        id != 0 && self.health.alarms.iter().any(|raised| raised.alarm == AlarmType::Corrupt as i32 && raised.member_id == id)
     }
 
     fn corruption(&self) -> Option<Problem> {
-        let action = "`etcdctl alarm list` names the member. Stop it, move its `member/state` aside, start it, and run \
-                      `etcdctl alarm disarm` (docs/clusters.md).";
-        self.has_alarm("CORRUPT").then(|| critical("corrupt", "Servers have inconsistent data", "The CORRUPT alarm is raised.", action))
+        if !self.health.has_alarm(AlarmType::Corrupt) {
+            return None;
+        }
+
+        let named: Vec<String> = self.servers.iter().filter(|server| self.is_named_corrupt(server)).map(ServerStatus::label).collect();
+        let named = if named.is_empty() { "an unknown server".into() } else { named.join(", ") };
+        let action = format!(
+            "If the other servers are a majority, stop the named one, move its `member/state` aside, start it, and run \
+             `etcdctl alarm disarm {}`. Otherwise keep all data directories, and decide which is right (docs/clusters.md).",
+            self.endpoints()
+        );
+        Some(critical("corrupt", "Servers have inconsistent data", format!("The CORRUPT alarm is raised for {named}."), action))
     }
 
     fn space_problem(&self) -> Option<Problem> {
         let revision = self.store.as_ref()?.header.as_ref()?.revision;
         let at = self.endpoints();
         let rest = match self.role {
-            NodeRole::EtcdClient => "Then run `etcdctl defrag` on each member, and `etcdctl alarm disarm`.",
-            NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.",
-            _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.",
+            NodeRole::EtcdClient => format!("Then run `etcdctl defrag --cluster {at}` and `etcdctl alarm disarm {at}`."),
+            NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.".into(),
+            _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.".into(),
         };
         let action = format!(
-            "Delete keys that are not needed, refresh this page, and discard the history: `etcdctl compact {revision} {at}`. {rest}"
+            "Delete keys that are not needed, get this status again, and discard the history: `etcdctl compact {revision} {at}`. {rest}"
         );
-        if self.has_alarm("NOSPACE") {
+        if self.health.has_alarm(AlarmType::Nospace) {
             let detail = "The NOSPACE alarm is raised: puts and new leases are refused. Reads and deletes work.";
             return Some(critical("no-space", "The quota is used up", detail, action));
         }

@@ -2,12 +2,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::history::{History, INTERVAL, Timed, Totals};
 use super::*;
-use crate::proto::etcdserverpb::ResponseHeader;
+use crate::proto::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 
 fn healthy() -> Status {
     let server = |id| ServerStatus {
-        member: Member { id, name: format!("n{id}"), ..Member::default() },
-        answer: Ok(ServerAnswer { round_trip: None, applied: Some(5000), problem: None }),
+        member: Member { id, name: format!("n{id}"), client_urls: vec![format!("http://n{id}:1")], ..Member::default() },
+        answer: Ok(ServerAnswer { round_trip: (id != 1).then_some(Duration::ZERO), applied: Some(5000), problem: None }),
     };
     let header = Some(ResponseHeader::default());
     let store = StatusResponse { header, leader: 1, db_size: 900, db_size_in_use: 799, db_size_quota: 1000, ..StatusResponse::default() };
@@ -15,6 +15,7 @@ fn healthy() -> Status {
         at: SystemTime::UNIX_EPOCH,
         name: "n1".into(),
         role: NodeRole::Server,
+        health: LocalHealth { leader: Leader::Live { id: 1, term: 1 }, ..LocalHealth::default() },
         access: WriteAccess { refusal: None, since: SystemTime::UNIX_EPOCH },
         servers: (1..=3).map(server).collect(),
         store: Some(store),
@@ -47,7 +48,7 @@ fn unfit_server_is_named_with_its_cause() {
     let mut status = healthy();
     status.servers[1].answer = Ok(ServerAnswer { round_trip: None, applied: Some(0), problem: Some(Problem::NotReplicating) });
     let [problem] = &status.problems()[..] else { panic!("its lag must not be reported as a second problem") };
-    assert_eq!((problem.id, &problem.title), ("server-unfit", &format!("Server {} is unfit", status.servers[1].name())));
+    assert_eq!((problem.id, problem.title.as_str()), ("server-unfit", "Server n2 (2) is unfit"));
     assert!(problem.detail.contains("takes no entries"), "{}", problem.detail);
 }
 
@@ -59,6 +60,7 @@ fn cause_is_reported_instead_of_effects() {
             status.access.refusal = Some("no leader".into());
             let store = status.store.as_mut().unwrap();
             (store.leader, store.errors) = (0, vec![alarm.into()]);
+            status.health = LocalHealth::from_status(store);
         })
     };
     assert_eq!(without_leader(1, ""), ["read-only", "server-away"]);
@@ -66,6 +68,60 @@ fn cause_is_reported_instead_of_effects() {
     assert_eq!(without_leader(3, ""), ["no-server"]);
     assert_eq!(without_leader(0, "memberID:1 alarm:CORRUPT "), ["corrupt"]);
     assert_eq!(without_leader(0, "memberID:1 alarm:NOSPACE "), ["no-space"]);
+}
+
+fn alarm(alarm: AlarmType, member_id: u64) -> Vec<AlarmMember> {
+    vec![AlarmMember { member_id, alarm: alarm.into() }]
+}
+
+#[test]
+fn failed_checks_have_a_problem_on_the_page() {
+    use Check::{Health, Ready, Routing, Serving, Writes};
+
+    let well = || healthy().health;
+    let cases: [(LocalHealth, &[Check], &[&str]); 11] = [
+        (well(), &[], &[]),
+        (LocalHealth { is_learner: true, ..well() }, &[Serving], &[]),
+        (LocalHealth { leader: Leader::Missing { unreachable: Vec::new() }, ..well() }, &[Ready, Health, Writes], &["read-only"]),
+        (LocalHealth { alarms: alarm(AlarmType::Nospace, 2), ..well() }, &[Health, Writes], &["no-space"]),
+        (LocalHealth { alarms: alarm(AlarmType::Corrupt, 2), ..well() }, &[Health], &["corrupt"]),
+        (LocalHealth { alarms: alarm(AlarmType::Corrupt, 1), is_quarantined: true, ..well() }, &[Health, Serving, Writes], &["corrupt"]),
+        (LocalHealth::of_client(alarm(AlarmType::Corrupt, 0)), &[Health, Writes], &["corrupt"]),
+        (LocalHealth { unfit: Some(Problem::Damaged), ..well() }, &[Health, Routing], &["server-unfit"]),
+        (LocalHealth { is_disk_full: true, ..well() }, &[Health, Writes, Routing], &["read-only", "server-unfit"]),
+        (LocalHealth { is_quorum_full: true, ..well() }, &[Writes], &["read-only"]),
+        (LocalHealth { is_shedding: true, ..well() }, &[Ready, Serving, Writes], &["read-only"]),
+    ];
+    for (health, checks, ids) in cases {
+        let failed: Vec<Check> =
+            [Ready, Health, Serving, Writes, Routing].into_iter().filter(|it| health.obstacle(*it).is_some()).collect();
+        assert_eq!(failed, checks, "{health:?}");
+
+        let found = problems(|status| {
+            status.access.refusal = health.obstacle(Writes).map(|obstacle| obstacle.to_string());
+            status.health = health.clone();
+        });
+        assert_eq!(found, ids, "{health:?}");
+    }
+}
+
+#[test]
+fn corrupt_server_is_named_and_not_used_as_the_endpoint() {
+    let status = Status { health: LocalHealth::of_client(alarm(AlarmType::Corrupt, 1)), ..healthy() };
+    let [problem] = &status.problems()[..] else { panic!("expected one problem") };
+    assert_eq!(problem.detail, "The CORRUPT alarm is raised for n1 (1).");
+    assert!(problem.action.contains("`etcdctl alarm disarm --endpoints http://n2:1`"), "{}", problem.action);
+}
+
+#[test]
+fn name_that_a_shell_would_interpret_stays_out_of_commands() {
+    for name in ["a; b", "$(a)", "a`b", "--even-alive", ""] {
+        let mut status = healthy();
+        status.servers[2].member.name = name.into();
+        status.servers[2].answer = Err("down".into());
+        let action = &status.problems()[0].action;
+        assert!(action.contains("`quorate node replace SERVER CLIENT_HOST`"), "{action}");
+    }
 }
 
 #[test]

@@ -278,16 +278,8 @@ fn html_characters_are_escaped() {
 struct CertificateAuth(Arc<State>);
 
 impl Checks for CertificateAuth {
-    fn alarms(&self) -> Vec<i32> {
-        self.0.alarms()
-    }
-
-    fn has_leader(&self) -> bool {
-        self.0.has_leader()
-    }
-
-    fn is_learner(&self) -> bool {
-        self.0.is_learner()
+    fn local_health(&self) -> crate::status::LocalHealth {
+        self.0.local_health()
     }
 
     fn knows_users_by_certificate(&self) -> bool {

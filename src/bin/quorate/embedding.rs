@@ -93,7 +93,6 @@ pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'st
         never = systemd::feed_watchdog(async || {}) => match never {},
         started = Node::supervise(config) => started?,
     };
-    systemd::notify("READY=1");
     let stopped = tokio::select! {
         biased;
         never = log_role(&node) => match never {},
@@ -103,6 +102,7 @@ pub async fn run(config: EmbedConfig, shutdown_signal: impl Future<Output = &'st
             systemd::notify("STOPPING=1");
             Ok(())
         }
+        never = systemd::report(|| node.readiness()) => match never {},
         never = systemd::feed_watchdog(async || node.ping().await) => match never {},
         never = log_health(&node) => match never {},
     };

@@ -42,9 +42,6 @@ const EXIT_USAGE: u8 = 2;
 /// on disk.
 const START_GRACE: Duration = Duration::from_secs(10);
 
-/// How often to poll for a leader.
-const READY_POLL: Duration = Duration::from_millis(100);
-
 /// Raises the open file limit to the hard limit, as the Go runtime does for etcd, because each client needs a file descriptor. The library
 /// leaves this to the host program.
 fn raise_open_files() {
@@ -185,18 +182,11 @@ async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static st
             };
         }
     };
-    let client = server.client();
-    let ready = async {
-        while client.last_status().leader == 0 {
-            tokio::time::sleep(READY_POLL).await;
-        }
-        systemd::notify("READY=1");
-        systemd::feed_watchdog(async || server.ping().await).await
-    };
     tokio::select! {
         biased;
         result = server.stopped() => return result,
-        never = ready => match never {},
+        never = systemd::report(|| server.readiness()) => match never {},
+        never = systemd::feed_watchdog(async || server.ping().await) => match never {},
         signal = shutdown_signal => tracing::info!(signal = signal.unwrap_or("none"), "received signal, shutting down"),
     }
     systemd::notify("STOPPING=1");

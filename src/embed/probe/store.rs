@@ -29,7 +29,7 @@ use crate::embed::cluster::pace::Slowdown;
 use crate::member::Member;
 use crate::metrics::Counters;
 use crate::metrics::node::EndpointFigures;
-use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
+use crate::status::{Check, LocalHealth, Obstacle};
 use crate::util::sync::lock;
 
 /// How often the latency of each server is measured.
@@ -211,11 +211,11 @@ impl StoreProber {
                                 tracing::warn!(server = %endpoint, ?p99, "a server responds slowly: the store may soon appear unavailable");
                             }
                             if let Some(alarms) = alarms {
-                                self.alarms = refusal(&alarms);
+                                self.alarms = LocalHealth::of_client(alarms).obstacle(Check::Writes).map(refusal);
                             }
                             self.last = Some(endpoint);
                             let fence = self.targets.node.as_ref().and_then(|node| node.read_only_reason());
-                            fence.map(Probe::Refused).or_else(|| self.alarms.clone()).unwrap_or(Probe::Good)
+                            fence.map(Probe::Refused).or_else(|| self.alarms.clone()).or_else(|| self.full_quorum()).unwrap_or(Probe::Good)
                         }
                         Err(failure) => failure,
                     };
@@ -271,7 +271,7 @@ impl StoreProber {
         let member = self.targets.node.as_ref().and_then(|node| node.member());
         let fault = match &local.found {
             Ok(_) => member.and_then(|member| reason_to_avoid(&member)),
-            Err(_) => Some("it does not reach a quorum"),
+            Err(_) => Some("it does not reach a quorum".into()),
         };
         self.well_for = if fault.is_none() { self.well_for.saturating_add(1) } else { 0 };
         let router = &self.targets.router;
@@ -281,11 +281,17 @@ impl StoreProber {
         if router.uses_member() != remote.is_none() {
             router.use_member(remote.is_none());
             match remote {
-                Some(_) => tracing::warn!(reason = fault, "this node's client uses the other servers instead of its own"),
+                Some(_) => tracing::warn!(reason = fault.as_deref(), "this node's client uses the other servers instead of its own"),
                 None => tracing::info!("this node's client uses its own server"),
             }
         }
         remote.unwrap_or(local)
+    }
+
+    /// The refusal by servers whose disks are full, which raise no alarm. Only a server knows of it.
+    fn full_quorum(&self) -> Option<Probe> {
+        let member = self.targets.node.as_ref()?.member()?;
+        member.local_health().is_quorum_full.then(|| refusal(Obstacle::QuorumFull))
     }
 
     /// Measures the latency of each server except the one in this process.
@@ -297,23 +303,19 @@ impl StoreProber {
 }
 
 /// The reason, if any, why a responsive member should not serve its own node's client.
-fn reason_to_avoid(member: &Member) -> Option<&'static str> {
+fn reason_to_avoid(member: &Member) -> Option<String> {
     let own = member.identity.member_id;
     let is_leaving = member.membership.members().1.values().any(|other| other.member.replaces.contains(&own));
-    member.fitness.serious_problem().map(|problem| problem.description()).or(is_leaving.then_some("it is being replaced"))
+    let obstacle = member.local_health().obstacle(Check::Routing).map(|obstacle| obstacle.to_string());
+    obstacle.or_else(|| is_leaving.then(|| "it is being replaced".into()))
 }
 
 async fn in_time(probe: impl Future<Output = ProbeOutcome>) -> ProbeOutcome {
     timeout(PROBE_TIMEOUT, probe).await.unwrap_or_else(|_| ProbeOutcome::failed(format!("no answer within {PROBE_TIMEOUT:?}")))
 }
 
-/// Returns the refusal that these alarms cause, if they block writes.
-fn refusal(alarms: &[AlarmMember]) -> Option<Probe> {
-    let raised = |alarm: AlarmType| alarms.iter().any(|raised| raised.alarm == alarm as i32);
-    if raised(AlarmType::Corrupt) {
-        return Some(Probe::Refused("the CORRUPT alarm is raised: servers differ in their data".into()));
-    }
-    raised(AlarmType::Nospace).then(|| Probe::Refused("the NOSPACE alarm is raised: the space quota is used up".into()))
+fn refusal(obstacle: Obstacle<'_>) -> Probe {
+    Probe::Refused(obstacle.to_string())
 }
 
 async fn probe_local(client: Client) -> ProbeOutcome {

@@ -20,6 +20,7 @@ use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::metrics::{Gauges, Metrics, WriteGauges};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
+use crate::status::LocalHealth;
 use crate::tls::Tls;
 use crate::util::sync::lock;
 
@@ -108,20 +109,8 @@ fn peer_app(etcd: &EtcdDirectory) -> App {
 
 /// Liveness probes pass, because a restart would not end the wait, and would repeat a conversion.
 impl Checks for Mutex<Reason> {
-    fn alarms(&self) -> Vec<i32> {
-        Vec::new()
-    }
-
-    fn has_leader(&self) -> bool {
-        false
-    }
-
-    fn is_learner(&self) -> bool {
-        false
-    }
-
-    fn startup_delay(&self) -> Option<String> {
-        Some(lock(self).text.clone())
+    fn local_health(&self) -> LocalHealth {
+        LocalHealth { startup_delay: Some(lock(self).text.clone()), ..LocalHealth::default() }
     }
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {

@@ -4,44 +4,19 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use harness::nodes::{configs_with, put, start, start_all, stop_all};
+use harness::nodes::{put, start, start_all, stop_all};
 use harness::ports::url;
 use harness::raw::http_get;
 use harness::users::User;
-use harness::{Cluster, Kind, Member, TIMEOUT, http1, reference, retry, until};
+use harness::{Cluster, Kind, Member, binary, http1, reference, run, until};
 use quorate::backup::BackupConfig;
-use quorate::embed::{Backend, EmbedConfig, Role};
+use quorate::embed::{Backend, Role};
 use quorate::proto::etcdserverpb::AuthenticateRequest;
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
 use crate::observability::ports::free_port;
-use crate::observability::quorate;
-
-fn configs(dir: &tempfile::TempDir, count: usize) -> Vec<EmbedConfig> {
-    configs_with(dir.path(), count, |config| {
-        config.join.truncate(3);
-        config.health_port = Some(free_port());
-    })
-}
-
-fn page_of(config: &EmbedConfig) -> String {
-    url(config.health_port.unwrap())
-}
-
-/// Returns the value of `key` from each item of a list.
-fn column<'a>(list: &'a Value, key: &str) -> Vec<&'a str> {
-    list.as_array().into_iter().flatten().filter_map(|item| item[key].as_str()).collect()
-}
-
-/// Waits for a status that has exactly these problems and satisfies `holds`.
-async fn until_status(at: &str, problems: &[&str], holds: impl Fn(&Value) -> bool) -> Value {
-    let read = async || {
-        let status: Value = serde_json::from_str(&http_get(at, "/status.json").unwrap_or_default()).unwrap_or_default();
-        if status.is_object() && column(&status["problems"], "id") == problems && holds(&status) { Ok(status) } else { Err(status) }
-    };
-    retry(TIMEOUT, Duration::from_millis(200), read).await.unwrap_or_else(|status| panic!("expected {problems:?}: {status:#}"))
-}
+use crate::observability::{column, commands, configs, page_of, quorate, until_status};
 
 /// Waits for a page with this text.
 async fn until_page(at: &str, screenshot: &str, text: &str) {
@@ -99,7 +74,9 @@ async fn servers_and_clients_report_unreachable_servers() {
     nodes.remove(1).shutdown().await.unwrap();
     until_status(&client, &["no-quorum"], |status| status["writable"] == false).await;
     until_status(&server, &["no-quorum"], |status| status["changedAt"].as_u64() > before["changedAt"].as_u64()).await;
-    until_page(&server, "no-quorum", "No answer from: node-1, node-2").await;
+    let missing = column(&before["servers"], "label")[1..].join(", ");
+    assert!(missing.starts_with("node-1 ("), "{missing}");
+    until_page(&server, "no-quorum", &format!("No answer from: {missing}")).await;
 
     nodes.remove(0).shutdown().await.unwrap();
     until_page(&client, "no-server", "No server answers").await;
@@ -143,7 +120,11 @@ async fn missed_backup_is_shown_with_its_cause() {
     until_status(&at, &[], |status| status["backups"]["newestAt"].is_u64()).await;
     // A backup may recreate the directory at any moment.
     until("a file in the store's place", async || std::fs::remove_dir_all(&mount).and_then(|()| std::fs::write(&mount, "")).is_ok()).await;
-    until_status(&at, &["backup-overdue"], |status| status["backups"]["error"].as_str().is_some_and(|why| why.contains("mount"))).await;
+    let has_cause = |status: &Value| status["backups"]["error"].as_str().is_some_and(|why| why.contains("mount"));
+    let status = until_status(&at, &["backup-overdue"], has_cause).await;
+    let manual = tempfile::tempdir().unwrap();
+    run(std::process::Command::new(binary()).args(&commands(&status, "quorate", &[("DIR", manual.path().to_str().unwrap())])[0]));
+    assert!(!harness::disk::files_below(manual.path()).is_empty());
     until_page(&at, "backup-too-old", "One was due at").await;
     std::fs::remove_file(&mount).unwrap();
     until_status(&at, &[], |status| status["backups"]["error"].is_null()).await;

@@ -1,0 +1,60 @@
+//! Takes the snapshot of a member's health, from which the [checks](crate::status::Check) and the status page are derived.
+
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::Member;
+use super::fitness::IDLE_POLLS;
+use crate::status::{Leader, LocalHealth};
+
+impl Member {
+    pub fn local_health(&self) -> LocalHealth {
+        let leadership = &self.leadership;
+        let leader = if leadership.has_leader() {
+            Leader::Live { id: leadership.leader(), term: leadership.term() }
+        } else {
+            Leader::Missing { unreachable: self.unreachable_voters() }
+        };
+
+        LocalHealth {
+            is_stopped: self.ctx.check_running().is_err(),
+            startup_delay: None,
+            leader,
+            is_joining: !leadership.is_member(),
+            is_learner: leadership.is_learner(),
+            alarms: self.machine.alarms(),
+            is_quarantined: self.is_quarantined(),
+            is_diverged: self.machine.is_all_corrupt(),
+            unfit: self.fitness.serious_problem(),
+            is_damaged: self.fitness.is_damaged(),
+            is_disk_full: self.is_disk_full(),
+            is_quorum_full: self.fitness.is_quorum_full(),
+            is_shedding: self.ctx.check_not_shedding().is_err(),
+        }
+    }
+
+    fn unreachable_voters(&self) -> Vec<String> {
+        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
+        let is_connected = |id: u64| id == self.ctx.id() || self.transport().get(id).is_some_and(|link| link.is_connected());
+        let mut labels: Vec<String> = stored.voter_ids().filter(|id| !is_connected(*id)).map(|id| self.label(id)).collect();
+        labels.sort();
+        labels
+    }
+
+    /// The name of any member, for an operator.
+    pub fn label(&self, id: u64) -> String {
+        self.ctx.label(id)
+    }
+
+    /// Waits until the leader changes, or until the next poll of the member's fitness. A member without peers is not woken.
+    pub async fn next_health_poll(&self) {
+        let tick = async {
+            self.leadership.peers().await;
+            self.ctx.next_tick(self.options.election_timeout / IDLE_POLLS).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.leadership.changed() => {}
+            () = tick => {}
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! The health of one process, and the one table of the obstacles that fail each check.
+//!
+//! ```text
+//! LocalHealth ──> obstacles ──> Check::Ready      the log line "ready to serve", systemd
+//!                           ──> Check::Health     /health
+//!                           ──> Check::Serving    grpc.health.v1
+//!                           ──> Check::Writes     `writable` on the status page, a node's availability
+//!                           ──> Check::Routing    whether a node's client uses its own server
+//! ```
+//!
+//! The checks differ because their clients do: a load balancer must avoid a member without a leader, but gRPC's clients, as with etcd, keep
+//! it for serializable reads.
+//!
+//! # Invariants
+//! - Taking a [`LocalHealth`] calls no other process and waits for no disk, so that a check answers during any outage.
+//! - An obstacle that fails `/health` or the writes of a running member is also a [problem](super::problems) on its status page.
+
+use std::fmt;
+
+use crate::proto::etcdserverpb::{AlarmMember, AlarmType, StatusResponse};
+use crate::proto::stream::Problem as Cause;
+
+/// The facts that a process knows about itself. The default describes a process that has no member, such as a proxy.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalHealth {
+    pub is_stopped: bool,
+    /// Why the member has not started yet, if it is waiting.
+    pub startup_delay: Option<String>,
+    pub leader: Leader,
+    /// Whether the member has yet to receive the entry that adds it.
+    pub is_joining: bool,
+    pub is_learner: bool,
+    /// The raised alarms, sorted by type as in etcd.
+    pub alarms: Vec<AlarmMember>,
+    /// Whether the member's state differs from the majority's.
+    pub is_quarantined: bool,
+    /// Whether the members' states differ, and none is known to be that of a majority.
+    pub is_diverged: bool,
+    /// The most serious reason why the member cannot serve, even if the cluster is healthy.
+    pub unfit: Option<Cause>,
+    pub is_damaged: bool,
+    pub is_disk_full: bool,
+    /// Whether the connected voters are a quorum only with one whose disk is full.
+    pub is_quorum_full: bool,
+    pub is_shedding: bool,
+}
+
+/// A process's knowledge of the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Leader {
+    /// The process has no member, and leaves elections to the servers.
+    #[default]
+    Untracked,
+    /// The leader was heard from recently or, if this member leads, a quorum was.
+    Live { id: u64, term: u64 },
+    /// `unreachable` has the labels of the voters to which there is no connection.
+    Missing { unreachable: Vec<String> },
+}
+
+/// A question about a process's health. The [module docs](self) say who asks each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Check {
+    Ready,
+    Health,
+    Serving,
+    Writes,
+    Routing,
+}
+
+/// A reason why a process fails some checks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Obstacle<'a> {
+    Stopped,
+    Quarantined,
+    Diverged,
+    /// With the `AlarmType`, which may be unknown.
+    Alarm(i32),
+    Unfit(Cause),
+    Waiting(&'a str),
+    /// With the unreachable voters.
+    NoLeader(&'a [String]),
+    QuorumFull,
+    Shedding,
+    Joining,
+    Learner,
+}
+
+impl Obstacle<'_> {
+    pub fn fails(self, check: Check) -> bool {
+        use Check::{Health, Ready, Routing, Serving, Writes};
+
+        let failed: &[Check] = match self {
+            // `/health` also performs a read, and reports the error of that as etcd does.
+            Obstacle::Stopped | Obstacle::Shedding => &[Ready, Serving, Writes],
+            // The member counts as ready, because its alarm is disarmed only after it has been restarted.
+            Obstacle::Quarantined => &[Serving, Writes],
+            Obstacle::Diverged | Obstacle::QuorumFull => &[Writes],
+            Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => &[Health, Writes],
+            Obstacle::Alarm(_) => &[Health],
+            Obstacle::Unfit(Cause::DiskFull) => &[Health, Writes, Routing],
+            Obstacle::Unfit(_) => &[Health, Routing],
+            Obstacle::Waiting(_) | Obstacle::NoLeader(_) => &[Ready, Health, Writes],
+            Obstacle::Joining => &[Ready],
+            Obstacle::Learner => &[Serving],
+        };
+        failed.contains(&check)
+    }
+}
+
+impl fmt::Display for Obstacle<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Obstacle::Stopped => f.write_str("this member has stopped"),
+            Obstacle::Quarantined => f.write_str("the CORRUPT alarm is raised: this member's data differs from the majority's"),
+            Obstacle::Diverged => f.write_str("the CORRUPT alarm is raised: servers differ in their data"),
+            Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => {
+                f.write_str("the NOSPACE alarm is raised: the space quota is used up")
+            }
+            Obstacle::Alarm(alarm) => write!(f, "the {} alarm is raised", alarm_name(alarm)),
+            Obstacle::Unfit(cause) => write!(f, "this member is unfit: {}", cause.description()),
+            Obstacle::Waiting(why) => f.write_str(why),
+            Obstacle::NoLeader([]) => f.write_str("there is no leader"),
+            Obstacle::NoLeader(unreachable) => write!(f, "there is no leader, and no connection to {}", unreachable.join(", ")),
+            Obstacle::QuorumFull => f.write_str("too many members' disks are full"),
+            Obstacle::Shedding => f.write_str("this member has fallen behind"),
+            Obstacle::Joining => f.write_str("this member has not received the member list yet"),
+            Obstacle::Learner => f.write_str("this member is a learner"),
+        }
+    }
+}
+
+impl LocalHealth {
+    /// The health of a client whose servers report these alarms. It cannot tell whether a majority agrees, so it assumes that none does.
+    pub fn of_client(alarms: Vec<AlarmMember>) -> LocalHealth {
+        let health = LocalHealth { alarms, ..LocalHealth::default() };
+        LocalHealth { is_diverged: health.has_alarm(AlarmType::Corrupt), ..health }
+    }
+
+    /// As [`of_client`](Self::of_client), from a server's status, which lists an alarm as `memberID:1 alarm:NOSPACE`.
+    pub fn from_status(status: &StatusResponse) -> LocalHealth {
+        let parse = |error: &String| {
+            let field = |name: &str| error.split_whitespace().find_map(|word| word.strip_prefix(name));
+            let alarm = AlarmType::from_str_name(field("alarm:")?)?;
+            let member_id = field("memberID:").and_then(|id| id.parse().ok()).unwrap_or(0);
+            Some(AlarmMember { member_id, alarm: alarm.into() })
+        };
+        LocalHealth::of_client(status.errors.iter().filter_map(parse).collect())
+    }
+
+    pub fn has_alarm(&self, alarm: AlarmType) -> bool {
+        self.alarms.iter().any(|raised| raised.alarm == alarm as i32)
+    }
+
+    /// The id and the term of the leader, if there is a live one.
+    pub fn live_leader(&self) -> Option<(u64, u64)> {
+        match self.leader {
+            Leader::Live { id, term } => Some((id, term)),
+            Leader::Untracked | Leader::Missing { .. } => None,
+        }
+    }
+
+    /// All obstacles, causes before their effects. As in etcd, `/health` reports an alarm before a missing leader.
+    pub fn obstacles(&self) -> impl Iterator<Item = Obstacle<'_>> {
+        let no_leader = match &self.leader {
+            Leader::Missing { unreachable } => Some(Obstacle::NoLeader(unreachable)),
+            Leader::Untracked | Leader::Live { .. } => None,
+        };
+        let before_alarms = [
+            self.is_stopped.then_some(Obstacle::Stopped),
+            self.is_quarantined.then_some(Obstacle::Quarantined),
+            self.is_diverged.then_some(Obstacle::Diverged),
+        ];
+        let alarms = self.alarms.iter().map(|raised| Obstacle::Alarm(raised.alarm));
+        let after_alarms = [
+            self.unfit.map(Obstacle::Unfit),
+            // A more serious cause hides a full disk, which still refuses writes.
+            (self.is_disk_full && self.unfit != Some(Cause::DiskFull)).then_some(Obstacle::Unfit(Cause::DiskFull)),
+            self.startup_delay.as_deref().map(Obstacle::Waiting),
+            no_leader,
+            self.is_quorum_full.then_some(Obstacle::QuorumFull),
+            self.is_shedding.then_some(Obstacle::Shedding),
+            self.is_joining.then_some(Obstacle::Joining),
+            self.is_learner.then_some(Obstacle::Learner),
+        ];
+        before_alarms.into_iter().flatten().chain(alarms).chain(after_alarms.into_iter().flatten())
+    }
+
+    /// The first obstacle that fails a check; `None` if the check passes.
+    pub fn obstacle(&self, check: Check) -> Option<Obstacle<'_>> {
+        self.obstacles().find(|obstacle| obstacle.fails(check))
+    }
+
+    pub fn readiness(&self) -> Readiness {
+        let obstacle = [Check::Ready, Check::Health, Check::Writes].into_iter().find_map(|check| self.obstacle(check));
+        Readiness { is_ready: self.obstacle(Check::Ready).is_none(), reason: obstacle.map(|obstacle| obstacle.to_string()) }
+    }
+}
+
+/// The state of a member or a node, for a service manager.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Readiness {
+    /// Whether it belongs to a cluster, hears from its leader, and accepts clients.
+    pub is_ready: bool,
+    /// Why it is not ready or, if it is, why it is unhealthy, as with a full disk. The text may change between releases.
+    pub reason: Option<String>,
+}
+
+/// The name of an `AlarmType`, or its number if it is unknown.
+pub(crate) fn alarm_name(alarm: i32) -> String {
+    AlarmType::try_from(alarm).map_or_else(|_| alarm.to_string(), |alarm| alarm.as_str_name().to_owned())
+}
