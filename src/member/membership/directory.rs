@@ -65,6 +65,7 @@ impl ClusterMembership {
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let is_disk_full = self.fitness.is_disk_full();
+        let condition = Some(self.ctx.network.transport.encoded_condition());
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
             // A joining process refuses to be a voter, which may have run before. An added voter may count before its first start.
@@ -74,7 +75,17 @@ impl ClusterMembership {
         });
         let dir::Identity { cluster_id, member_id, .. } = self.ctx.identity;
         let unix_ms = wall_clock_ms();
-        Ok(MembersResponse { cluster_id, member_id, members: members.collect(), newest, knows_users: true, applied, unix_ms, is_disk_full })
+        Ok(MembersResponse {
+            cluster_id,
+            member_id,
+            members: members.collect(),
+            newest,
+            knows_users: true,
+            applied,
+            unix_ms,
+            is_disk_full,
+            condition,
+        })
     }
 
     /// Asks another member how much of the log it has applied.
