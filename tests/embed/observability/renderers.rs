@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use harness::raw::http_get;
-use harness::{Client, Cluster, Fleet, TIMEOUT, binary, disk, eventually, retry, until, until_some};
+use harness::{Client, Cluster, Fleet, TIMEOUT, binary, disk, eventually, outcome, retry, until, until_some};
 use quorate::proto::etcdserverpb::DefragmentRequest;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::proto::health::HealthCheckRequest;
@@ -138,6 +139,18 @@ impl Trio {
         Client::at(self.url(at).trim_start_matches("http://").parse().unwrap())
     }
 
+    /// Runs `quorate status`, which finds the cluster as an operator of this mode would. Returns its exit code and its output.
+    fn run_status(&self, flags: &[&str]) -> (i32, String) {
+        let mut command = Command::new(binary());
+        command.env_clear().arg("status").args(flags);
+        match &self.processes {
+            Processes::Members(_) => command.args(["--endpoints", &ALL.map(|at| self.url(at)).join(",")]),
+            Processes::Nodes(fleet) => command.envs(fleet.variables()),
+        };
+        let (code, stdout, _) = outcome(&mut command);
+        (code, stdout)
+    }
+
     /// The entries of a server's log that have this message.
     fn logged(&self, at: usize, message: &str) -> Vec<Value> {
         let log = match &self.processes {
@@ -197,9 +210,14 @@ impl Trio {
         let status = status_of(&url);
         check_status("/status.json", &status)?;
         let page = get("/status");
-        for text in column(&status["problems"], "title").into_iter().chain(status["verdict"].as_str()) {
-            check("/status", page.contains(text), &page)?;
+        check("/status", status["verdict"].as_str().is_some_and(|verdict| page.contains(verdict)), &page)?;
+        let (code, printed) = self.run_status(&[]);
+        check("quorate status", code == i32::from(!expected.problems.is_empty()), &format!("exit code {code}: {printed}"))?;
+        for title in column(&status["problems"], "title") {
+            check("/status", page.contains(title), &page)?;
+            check("quorate status", printed.contains(title), &printed)?;
         }
+        check_status("quorate status --json", &serde_json::from_str(&self.run_status(&["--json"]).1).unwrap_or_default())?;
 
         let health = get("/health");
         check("/health", health.contains(&format!(r#""reason":"{}""#, expected.health)), &health)?;
