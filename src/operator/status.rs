@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 
 use crate::error::{Error, Result};
+use crate::member_ids::member_label;
 use crate::status::format::{bytes, past, percent};
 
 /// The ids of the problems that stand for a lost quorum.
@@ -75,6 +76,9 @@ impl ClusterStatus {
         if let Some(worst) = problems.first() {
             basis["state"] = worst["severity"].clone();
         }
+        if items(&basis["problems"]).is_empty() && !problems.is_empty() {
+            basis["verdict"] = "Another node has a problem".into();
+        }
         basis["problems"] = problems.into();
         if let Some(keys) = basis.as_object_mut() {
             keys.remove("history");
@@ -106,8 +110,10 @@ impl ClusterStatus {
 
     /// The verdict and the problems, with a blank line after each.
     pub fn verdict(&self) -> String {
-        let writes = self.write_refusal().map_or_else(|| "writes are accepted".into(), |reason| format!("writes fail: {reason}"));
-        let mut lines = vec![format!("{}: {writes}", text(&self.0["state"])), String::new()];
+        // Releases up to 0.1.4 publish no verdict.
+        let verdict = self.0["verdict"].as_str().unwrap_or_else(|| text(&self.0["state"]));
+        let reason = self.write_refusal().map(|reason| format!(": {reason}")).unwrap_or_default();
+        let mut lines = vec![format!("{verdict}{reason}"), String::new()];
         for problem in items(&self.0["problems"]) {
             let reporter = problem["reportedBy"].as_str().map(|name| format!(" (reported by {name})")).unwrap_or_default();
             lines.push(format!("[{}] {}{reporter}", text(&problem["severity"]), text(&problem["title"])));
@@ -118,15 +124,17 @@ impl ClusterStatus {
         lines.iter().map(|line| printable(line) + "\n").collect()
     }
 
-    /// The name, role, state, lag in log entries, address and id of each member.
-    pub fn members(&self) -> impl Iterator<Item = [String; 6]> {
-        items(&self.0["servers"]).iter().map(|server| {
-            let unreported = if server["error"].is_null() { "up" } else { "down" };
-            let state = server["state"].as_str().unwrap_or(unreported);
+    /// The label, role, state, lag in log entries, and address of each member.
+    pub fn members(&self) -> Vec<[String; 5]> {
+        let row = |server: &Value| {
+            // Releases up to 0.1.4 publish neither a label nor a state.
+            let id = u64::from_str_radix(text(&server["id"]), 16).unwrap_or(0);
+            let label = server["label"].as_str().map_or_else(|| member_label(id, text(&server["name"]), ""), str::to_owned);
+            let state = server["state"].as_str().unwrap_or(if server["error"].is_null() { "Answers" } else { "Does not answer" });
             let lag = server["lagEntries"].as_u64().map(|lag| lag.to_string()).unwrap_or_default();
-            [text(&server["name"]), text(&server["role"]), state, lag.as_str(), text(&server["address"]), text(&server["id"])]
-                .map(printable)
-        })
+            [label.as_str(), text(&server["role"]), state, lag.as_str(), text(&server["address"])].map(printable)
+        };
+        items(&self.0["servers"]).iter().map(row).collect()
     }
 
     /// The space, the last backup and the source of the status, each with a label.
@@ -139,7 +147,7 @@ impl ClusterStatus {
         let time = |ms: &Value| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms.as_u64()?));
         let backup = match time(&self.0["backups"]["newestAt"]).zip(time(&self.0["at"])) {
             Some((newest, now)) => past(newest, now),
-            None if self.0["backups"].is_null() => "unknown: the cluster makes no backups by itself".into(),
+            None if self.0["backups"].is_null() => "unknown".into(),
             None => "none".into(),
         };
         [("space", space), ("last backup", backup), ("reported by", printable(text(&self.0["name"])))]
@@ -178,7 +186,8 @@ mod tests {
         let status =
             ClusterStatus::from_answers(vec![report("a", true, &[]), report("b", true, &stale), report("c", true, &stale)]).unwrap();
         assert!(!status.is_healthy());
-        assert_eq!(status.verdict(), "warning: writes are accepted\n\n[warning] mirror-stale (reported by b)\n  a?b\n  Remedy: \n\n");
+        assert_eq!(status.as_json()["state"], "warning");
+        assert_eq!(status.verdict(), "Another node has a problem\n\n[warning] mirror-stale (reported by b)\n  a?b\n  Remedy: \n\n");
     }
 
     #[test]

@@ -29,6 +29,12 @@ pub fn run(command: &StatusCommand) -> ExitCode {
 }
 
 fn as_text(status: &ClusterStatus) -> String {
-    let members = table(["NAME", "ROLE", "STATE", "LAG", "ADDRESS", "ID"], status.members());
-    format!("{}{members}\n\n{}", status.verdict(), as_columns(&status.facts()))
+    let mut text = status.verdict();
+    let members = status.members();
+    // A node that is waiting for its cluster knows no members.
+    if !members.is_empty() {
+        text += &table(["MEMBER", "ROLE", "STATE", "LAG", "ADDRESS"], members.into_iter());
+        text += "\n\n";
+    }
+    text + &as_columns(&status.facts())
 }

@@ -38,9 +38,9 @@ async fn status_follows_an_outage() {
     let lost = status_with(dir, &variables, Some("no-quorum")).await;
     let (code, text, _) = run(dir, &variables, "status");
     assert_eq!(code, 1);
-    assert_contains(&text, "critical: writes fail");
+    assert_contains(&text, "[critical] There is no quorum");
     assert_contains(&text, lost["problems"][0]["action"].as_str().unwrap());
-    assert_contains(text.lines().find(|line| line.starts_with("m1 ")).unwrap(), " down ");
+    assert_contains(text.lines().find(|line| line.starts_with("m1 (")).unwrap(), "Does not answer");
 
     members.clear();
     assert_fails(run(dir, &variables, "status"), 2, &urls[2]);
@@ -71,7 +71,7 @@ async fn status_logs_in() {
     let line = format!("status --endpoints {url}");
     assert_fails(run(dir, &[], &line), 2, "ETCDCTL_USER");
     assert_fails(run(dir, &[("ETCDCTL_USER", "root:wrong".into())], &line), 2, "ETCDCTL_USER");
-    assert_contains(&succeeds(dir, &[("ETCDCTL_USER", "root:a:b".into())], &line), "healthy: writes are accepted");
+    assert_contains(&succeeds(dir, &[("ETCDCTL_USER", "root:a:b".into())], &line), "reported by  m0");
 }
 
 #[tokio::test]
