@@ -29,6 +29,7 @@ impl Cursor {
 
     /// Records that a source at `revision` has created the watch.
     pub fn record_creation(&mut self, revision: i64) {
+        // A watch of current changes gets its position from the first source, so that later sources leave no gap.
         if self.next() == 0 {
             self.request.start_revision = revision + 1;
         }
@@ -44,6 +45,7 @@ impl Cursor {
             WatchMessage::Events(_) | WatchMessage::Progress { .. } => self.request.start_revision = self.next().max(next),
             WatchMessage::Compacted { .. } => {}
         }
+
         self.seen.record(message);
         true
     }

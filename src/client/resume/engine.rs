@@ -131,9 +131,11 @@ struct StreamState {
     /// The watches to create, each with its [`Creation::is_from_now`].
     unsent: VecDeque<(WatchId, bool)>,
     creations: VecDeque<Creation>,
+    /// The number of watch IDs that were requested.
     requested_ids: i64,
     /// Whether the server uses requested IDs. Only such servers are known to confirm creations in order; etcd's proxy does neither.
     is_pipelined: bool,
+    /// The open watches, by their ID on this stream.
     open: BTreeMap<i64, WatchId>,
     cancellations: VecDeque<i64>,
     /// The open watches that started after the server's revision.
@@ -141,17 +143,21 @@ struct StreamState {
     /// The open watches whose callers wait for progress.
     wanting: BTreeSet<WatchId>,
     progress: ProgressRequests,
-    /// The store's revision at the last refresh, whether its request is unsent, and whether the next response advances all watches.
+    /// The store's revision at the last [refresh](Engine::refresh).
     refreshed_at: i64,
+    /// Whether a refresh still needs its progress request.
     is_refresh_unsent: bool,
+    /// Whether the next progress response advances all watches, and not only those that have asked for it.
     is_refreshing: bool,
-    /// The highest revision in a response, and the last compaction that one has reported.
+    /// The highest revision in a response.
     revision: i64,
+    /// The last compaction that a response has reported.
     compacted: i64,
 }
 
 /// The calls of a watch's owner.
 impl Engine {
+    /// Adds a watch that starts or continues at the cursor. If `is_notified` is set, it gets the progress of each [refresh](Self::refresh).
     pub fn add(&mut self, cursor: Cursor, is_notified: bool) -> WatchId {
         self.last_id += 1;
         let inbox = Inbox::default();
@@ -183,9 +189,12 @@ impl Engine {
     /// The next message of a watch that has not returned its last one.
     pub fn poll_next(&mut self, id: WatchId, waker: &Waker) -> Poll<Result<WatchMessage>> {
         let Some(watch) = self.watches.get_mut(&id) else { return Poll::Ready(Err(Error::Stopped)) };
+
         let before = watch.inbox.bytes();
         let message = watch.inbox.pop();
         self.unread_bytes -= before - watch.inbox.bytes();
+
+        // A paused watch resumes once its caller has read all events. Its history needs another check only if the stream has changed.
         if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 {
             watch.state = State::Waiting;
             if watch.cursor.seen.origin == Origin::Stream(self.stream.number) {
@@ -194,6 +203,7 @@ impl Engine {
                 self.stream.admit(id, &watch.cursor);
             }
         }
+
         match message {
             Some(message) => Poll::Ready(message),
             None if self.is_stopped => Poll::Ready(Err(Error::Stopped)),
@@ -204,6 +214,7 @@ impl Engine {
         }
     }
 
+    /// Asks for a progress notification. The request of a watch that is not open is sent once it is.
     pub fn request_progress(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         watch.wants_progress.get_or_insert(self.stream.progress.sent + 1);
@@ -238,7 +249,7 @@ impl Engine {
 
     /// The time at which [`next_request`](Self::next_request) repeats a progress request.
     pub fn deadline(&self) -> Option<Instant> {
-        self.stream.progress.retry_at.filter(|_| self.stream.needs_progress())
+        if self.stream.needs_progress() { self.stream.progress.retry_at } else { None }
     }
 
     /// A key that the stream's user may read.
@@ -250,6 +261,8 @@ impl Engine {
     /// Forgets the stream. All watches continue on the next one.
     pub fn restart(&mut self) {
         self.stream = StreamState { number: self.stream.number + 1, ..StreamState::default() };
+
+        // A paused watch joins the new stream later, when its caller has read its events.
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !matches!(watch.state, State::Paused | State::Ended)) {
             watch.state = State::Waiting;
             self.stream.admit(*id, &watch.cursor);
@@ -259,12 +272,13 @@ impl Engine {
     /// Makes every watch fail with `Stopped` once its messages are read.
     pub fn stop(&mut self) {
         self.is_stopped = true;
-        self.watches.values_mut().filter_map(|watch| watch.waker.take()).for_each(Waker::wake);
+        self.watches.values_mut().for_each(Watch::wake);
     }
 
     /// Advances all watches with the next progress response, so that a watch of keys that rarely change does not fall behind compaction.
     /// `revision` is the newest one that the client knows of.
     pub fn refresh(&mut self, revision: i64) {
+        // An idle store needs no refresh, unless the last one is still unanswered.
         if revision != self.stream.refreshed_at || self.stream.is_refreshing {
             self.stream.refreshed_at = revision;
             self.stream.is_refresh_unsent = true;
@@ -274,6 +288,7 @@ impl Engine {
 
     /// The next check, with the watches that wait for its [result](Self::finish_check).
     pub fn next_check(&mut self) -> Option<(Vec<WatchId>, HistoryCheck)> {
+        // The loop skips the groups whose watches have all been removed.
         loop {
             let (_, ids) = self.stream.unchecked.pop_first()?;
             let cursors = ids.iter().filter_map(|id| self.watches.get(id)).map(|watch| &watch.cursor);
@@ -290,7 +305,7 @@ impl Engine {
             match &divergence {
                 Ok(None) => self.stream.unsent.push_back((id, false)),
                 Ok(Some(revision)) => self.end(id, Ok(WatchMessage::Compacted { revision: *revision })),
-                // The user may have lost the permission for only some of the watches.
+                // The user may have lost the permission for only some of the watches, so check each one on its own.
                 Err(Error::Apply(ApplyError::PermissionDenied)) if is_shared => {
                     self.stream.unchecked.insert((Origin::Unknown, 0, id), vec![id]);
                 }
@@ -299,22 +314,26 @@ impl Engine {
         }
     }
 
+    /// The next request for the stream: cancellations first, then creations, and then a progress request if one is due.
     pub fn next_request(&mut self, now: Instant) -> Option<RequestUnion> {
         let is_progress_due = self.stream.needs_progress() && self.stream.progress.may_send(now);
         if is_progress_due {
             self.recreate_future_watches();
         }
+
         if let Some(watch_id) = self.stream.cancellations.pop_front() {
             return Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }));
         }
         if let Some(request) = self.next_creation() {
             return Some(RequestUnion::CreateRequest(request));
         }
-        is_progress_due.then(|| {
-            self.stream.is_refresh_unsent = false;
-            self.stream.progress.record_request(now);
-            RequestUnion::ProgressRequest(WatchProgressRequest {})
-        })
+        if !is_progress_due {
+            return None;
+        }
+
+        self.stream.is_refresh_unsent = false;
+        self.stream.progress.record_request(now);
+        Some(RequestUnion::ProgressRequest(WatchProgressRequest {}))
     }
 
     /// Handles a definitive error of the whole stream. The remaining watches need a [`restart`](Self::restart).
@@ -323,9 +342,15 @@ impl Engine {
             Error::Refused { code, .. } => *code == tonic::Code::OutOfRange as i32,
             other => matches!(other, Error::Apply(ApplyError::RequestTooLarge)),
         };
+
+        // One oversized create request fails the whole stream. The error does not name it, but the largest one must be too large.
         let size = |id: &WatchId| self.watches.get(id).map(|watch| watch.cursor.request.encoded_len());
-        let largest = self.stream.creations.iter().map(|creation| creation.watch).max_by_key(size).filter(|_| is_too_large);
-        for id in largest.map_or_else(|| self.watches.keys().copied().collect(), |id| vec![id]) {
+        if is_too_large && let Some(largest) = self.stream.creations.iter().map(|creation| creation.watch).max_by_key(size) {
+            return self.end(largest, Err(error.clone()));
+        }
+
+        let ids: Vec<WatchId> = self.watches.keys().copied().collect();
+        for id in ids {
             self.end(id, Err(error.clone()));
         }
     }
@@ -349,6 +374,7 @@ impl Engine {
     fn close(&mut self, id: WatchId, next: State) -> bool {
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| !matches!(watch.state, State::Ended)) else { return false };
         self.active -= usize::from(matches!(next, State::Ended));
+
         if let State::Open(open) = std::mem::replace(&mut watch.state, next) {
             self.stream.open.remove(&open.stream_id);
             self.stream.cancellations.push_back(open.stream_id);
@@ -358,6 +384,8 @@ impl Engine {
         true
     }
 
+    /// Replaces each watch that starts in the future, and so blocks progress responses, by a watch of current changes. Its events before
+    /// the start are then dropped like replayed ones.
     fn recreate_future_watches(&mut self) {
         for id in std::mem::take(&mut self.stream.future) {
             if matches!(self.watches.get(&id), Some(Watch { state: State::Open(open), .. }) if open.start > self.stream.revision) {
@@ -367,14 +395,20 @@ impl Engine {
         }
     }
 
+    /// The create request of the next waiting watch, if the limit of creations in flight allows one.
     fn next_creation(&mut self) -> Option<WatchCreateRequest> {
         let stream = &mut self.stream;
-        while stream.creations.len() < if stream.is_pipelined { CREATIONS_MAX } else { 1 } {
+        let creations_max = if stream.is_pipelined { CREATIONS_MAX } else { 1 };
+        while stream.creations.len() < creations_max {
             let (id, is_from_now) = stream.unsent.pop_front()?;
             let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Waiting)) else { continue };
             watch.state = State::Creating;
+
+            // Start early, to replay history for the detection of a restore, but not within history that is known to be compacted. Never
+            // start after `next`: if that revision was compacted too, the server has to report it.
             let next = watch.cursor.next();
             let start = watch.cursor.seen.replay_from(next).max(stream.compacted.min(next));
+
             let requested_id = FIRST_STREAM_ID + stream.requested_ids;
             stream.requested_ids += 1;
             stream.creations.push_back(Creation {
@@ -398,6 +432,7 @@ impl StreamState {
         if seen.revision == 0 {
             return self.unsent.push_back((id, false));
         }
+
         let group = (seen.origin, seen.cluster, if seen.can_share_check() { 0 } else { id });
         self.unchecked.entry(group).or_default().push(id);
     }
@@ -410,7 +445,13 @@ impl StreamState {
 impl Watch {
     fn push(&mut self, message: Result<WatchMessage>) {
         self.inbox.push(message);
-        self.waker.take().into_iter().for_each(Waker::wake);
+        self.wake();
+    }
+
+    fn wake(&mut self) {
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
+        }
     }
 
     /// Takes a progress notification. `is_synced` means that the server has also sent all replayed events.
@@ -419,6 +460,8 @@ impl Watch {
         if !self.cursor.advance(&message) {
             return;
         }
+
+        // The replay is over, so the listing no longer excuses unseen events.
         if is_synced {
             self.cursor.seen.listed = 0;
         }

@@ -89,7 +89,11 @@ impl Write {
             Err(err) if err.kind() == ErrorKind::Compacted => return Ok(None),
             response => response?.kvs.first().map(decode).transpose()?,
         };
-        Ok(Some(found.map(|kv| (kv.mod_revision, crc32c::crc32c(&kv.value))) == self.checksum.map(|checksum| (self.revision, checksum))))
+
+        // After a deletion, both are `None`.
+        let actual = found.map(|kv| (kv.mod_revision, crc32c::crc32c(&kv.value)));
+        let expected = self.checksum.map(|checksum| (self.revision, checksum));
+        Ok(Some(actual == expected))
     }
 }
 
@@ -121,8 +125,10 @@ impl SeenHistory {
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.
     pub fn record_start(&mut self, start: i64, revision: i64) {
+        // Only the first creation counts. The start may be in the past or in the future, so the watch relies on the lower revision.
         if self.revision == 0 {
-            (self.revision, self.quiet_after) = (revision.min(start - 1), self.quiet_after.max(start - 1));
+            self.revision = revision.min(start - 1);
+            self.quiet_after = self.quiet_after.max(start - 1);
         }
     }
 
@@ -146,7 +152,11 @@ impl SeenHistory {
 
     /// The start revision for a watch whose first undelivered revision is `next`.
     pub fn replay_from(&self, next: i64) -> i64 {
-        if self.revision == 0 { next } else { (self.quiet_after + 1).max(next - REPLAY_REVISIONS_MAX).min(next) }
+        if self.revision == 0 {
+            return next;
+        }
+        let after_last_event = self.quiet_after + 1;
+        after_last_event.max(next - REPLAY_REVISIONS_MAX).min(next)
     }
 
     /// Records events that a resumed watch has read again, and returns whether the watch knew of them.
@@ -167,6 +177,7 @@ impl SeenHistory {
             let read_at = if unchanged_at.is_some() { self.quiet_after.max(write.revision) } else { write.revision };
             Some(ExpectedWrite { write, read_at, unchanged_at })
         };
+
         HistoryCheck { key: first_key(&watch.key), cluster: self.cluster, revision: self.revision, writes: writes.map(expect) }
     }
 }
@@ -194,6 +205,7 @@ struct ExpectedWrite {
 impl HistoryCheck {
     /// Combines the checks of two watches that have seen the same history.
     pub fn merge(mut self, other: HistoryCheck) -> HistoryCheck {
+        // Keep the newer write of each kind: a restore that has lost the older one has lost the newer one too.
         let revision = |expected: &Option<ExpectedWrite>| expected.as_ref().map(|expected| expected.write.revision);
         self.revision = self.revision.max(other.revision);
         for (own, other) in self.writes.iter_mut().zip(other.writes) {
@@ -217,6 +229,8 @@ impl HistoryCheck {
         if header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
             return Ok(Some(header.revision));
         }
+
+        // A write whose revisions are all compacted cannot be checked, and passes.
         for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
             let mut matches = write.is_last_at(&read, *read_at).await?;
             if let (None, Some(revision)) = (matches, unchanged_at) {

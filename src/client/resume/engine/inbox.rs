@@ -72,6 +72,7 @@ impl Fragments {
     pub fn join(&mut self, mut events: Vec<WatchEvent>, is_continued: bool) -> Result<Vec<WatchEvent>> {
         self.bytes += size_of_events(&events);
         self.events.append(&mut events);
+
         let complete = match self.events.last().map(|last| last.kv.mod_revision) {
             // The events are sorted by revision.
             Some(last) if is_continued => self.events.partition_point(|event| event.kv.mod_revision < last),
@@ -82,6 +83,7 @@ impl Fragments {
             events = std::mem::replace(&mut self.events, rest);
             self.bytes -= size_of_events(&events);
         }
+
         if self.bytes > REVISION_BYTES_MAX { Err(ApplyError::ResponseTooLarge.into()) } else { Ok(events) }
     }
 }

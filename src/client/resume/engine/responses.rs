@@ -1,7 +1,5 @@
 //! Handles the server's responses: confirmations, cancellations, events and progress.
 
-use std::task::Waker;
-
 use super::super::history::Origin;
 use super::inbox::Fragments;
 use super::{Creation, Engine, OpenWatch, Reaction, State, WatchId};
@@ -17,9 +15,11 @@ pub(super) const INBOX_BYTES_MAX: usize = 4 << 20;
 pub(super) const TOTAL_BYTES_MAX: usize = 256 << 20;
 
 impl Engine {
+    /// Handles a response of the stream, and returns the driver's next step.
     pub fn receive(&mut self, response: WatchResponse) -> Reaction {
         let revision = revision_of(&response.header);
         self.stream.revision = self.stream.revision.max(revision);
+
         if response.created {
             return self.receive_creation(response);
         }
@@ -35,6 +35,7 @@ impl Engine {
         }
     }
 
+    /// Handles the answer to the oldest create request in flight.
     fn receive_creation(&mut self, response: WatchResponse) -> Reaction {
         let stream = &mut self.stream;
         let Some(Creation { watch: id, requested_id, start, is_from_now, progress_horizon }) = stream.creations.pop_front() else {
@@ -43,15 +44,18 @@ impl Engine {
         if response.canceled {
             return self.receive_cancellation(id, response);
         }
+
         let header = response.header.unwrap_or_default();
         let stream_id = response.watch_id;
         stream.is_pipelined = stream_id == requested_id;
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Creating)) else {
+            // The watch was removed, or has ended, while its creation was in flight.
             stream.cancellations.push_back(stream_id);
             return Reaction::Continue;
         };
+
         if is_from_now && header.revision >= start {
-            // The store has reached the start in the meantime.
+            // The store has reached the start in the meantime, so a watch of current changes would skip events. Create it from its start.
             watch.state = State::Waiting;
             stream.cancellations.push_back(stream_id);
             stream.unsent.push_back((id, false));
@@ -60,8 +64,10 @@ impl Engine {
         if !is_from_now && start > header.revision {
             stream.future.insert(id);
         }
+
+        // The caller may be waiting in `poll_start`.
         if watch.cursor.start.is_none() {
-            watch.waker.take().into_iter().for_each(Waker::wake);
+            watch.wake();
         }
         watch.cursor.record_creation(header.revision);
         watch.cursor.seen.cluster = header.cluster_id;
@@ -76,6 +82,8 @@ impl Engine {
             fragments: Fragments::default(),
         }));
         stream.open.insert(stream_id, id);
+
+        // The progress requests that were sent so far do not cover this watch.
         if let Some(serial) = &mut watch.wants_progress {
             *serial = stream.progress.sent + 1;
             stream.wanting.insert(id);
@@ -83,12 +91,14 @@ impl Engine {
         Reaction::Continue
     }
 
+    /// Handles a watch that the server has cancelled, or has refused to create.
     fn receive_cancellation(&mut self, id: WatchId, response: WatchResponse) -> Reaction {
         let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
         let compacted = response.compact_revision;
-        let has_delivered = matches!(&watch.state, State::Open(open) if open.start < compacted && compacted <= watch.cursor.next());
+        let lacks_only_replay = matches!(&watch.state, State::Open(open) if open.start < compacted && compacted <= watch.cursor.next());
+
         // A cancellation with a reason comes from a test server, and is meant to end the watch.
-        if has_delivered && response.cancel_reason.is_empty() {
+        if lacks_only_replay && response.cancel_reason.is_empty() {
             // Only replayed history is gone. A proxy reports a restore in the same way, so the history is checked again.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
@@ -111,6 +121,8 @@ impl Engine {
         let revision = revision_of(&response.header);
         let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
         let State::Open(open) = &mut watch.state else { return Reaction::Continue };
+
+        // A response without events is a progress notification for this watch, unless it is part of a fragmented revision.
         if response.events.is_empty() && open.fragments.is_empty() && !response.fragment {
             let is_wanted = watch.wants_progress.take().is_some();
             let is_delivered = is_wanted || watch.cursor.request.progress_notify;
@@ -121,6 +133,9 @@ impl Engine {
             }
             return Reaction::Continue;
         }
+
+        // Events below the floor are not delivered. They are replayed to detect a restore, which shows as an event that the watch has not
+        // seen.
         let joined = response.events.iter().map(decode_event).collect::<Result<Vec<_>>>().and_then(|mut replayed| {
             let events = replayed.split_off(replayed.partition_point(|event| event.kv.mod_revision < open.floor));
             Ok((replayed, open.fragments.join(events, response.fragment)?))
@@ -133,14 +148,17 @@ impl Engine {
             }
             Ok((_, events)) if events.is_empty() => {}
             Ok((_, events)) => {
+                // The new events do not count, so that one large message does not pause a caller that keeps up.
                 let unread = watch.inbox.bytes();
-                let is_full =
-                    unread > INBOX_BYTES_MAX || (self.unread_bytes > TOTAL_BYTES_MAX && unread > TOTAL_BYTES_MAX / self.active.max(1));
+                let equal_share = TOTAL_BYTES_MAX / self.active.max(1);
+                let is_full = unread > INBOX_BYTES_MAX || (self.unread_bytes > TOTAL_BYTES_MAX && unread > equal_share);
+
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
                 watch.cursor.seen.listed = 0;
                 watch.push(Ok(message));
                 self.unread_bytes += watch.inbox.bytes() - unread;
+
                 if is_full {
                     self.close(id, State::Paused);
                 }
@@ -155,16 +173,21 @@ impl Engine {
         stream.progress.answered += 1;
         stream.progress.finish_request();
         stream.is_refresh_unsent = false;
+
         let is_refresh = std::mem::take(&mut stream.is_refreshing);
         let ids: Vec<WatchId> = if is_refresh { stream.open.values().copied().collect() } else { stream.wanting.iter().copied().collect() };
         for id in ids {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             let State::Open(open) = &watch.state else { continue };
-            // etcd's confirmation of a watch can overtake an earlier progress response, which says nothing about that watch.
+
+            // etcd's confirmation of a watch can overtake an earlier progress response, which says nothing about that watch. The response
+            // covers the watch if it is newer than the creation, if the watch has nothing to send up to its revision, or if all earlier
+            // responses have arrived. Otherwise it must not move the watch forward.
             let is_synced = revision > open.created_at || revision < open.start || stream.progress.answered > open.progress_horizon;
             if !is_synced && revision >= watch.cursor.next() {
                 continue;
             }
+
             let is_wanted = watch.wants_progress.take_if(|serial| *serial <= stream.progress.sent).is_some();
             if is_wanted {
                 stream.wanting.remove(&id);
