@@ -171,11 +171,14 @@ impl Mirror {
         let namespace = client.namespace.clone();
         let mut prefixes: Vec<Bytes> =
             prefixes.into_iter().map(|prefix| namespace.as_ref().map_or(prefix.clone(), |namespace| namespace.prefixed(&prefix))).collect();
+
+        // After sorting, a prefix precedes all longer ones that it covers.
         prefixes.sort();
         prefixes.dedup_by(|prefix, earlier| prefix.starts_with(earlier));
         if prefixes.is_empty() {
             return Err(Error::Config("a mirror needs a prefix; an empty prefix means all keys".into()));
         }
+
         let shared = Shared {
             client: Client { backend: client.backend.clone(), namespace: None, gate: None },
             prefixes,
@@ -197,7 +200,9 @@ impl Mirror {
 
     pub(crate) fn start(&self) {
         // Install an in-process member right away, so that the first read succeeds immediately.
-        self.shared.client.own_member().map(|member| self.shared.install(Source::Member(member), false));
+        if let Some(member) = self.shared.client.own_member() {
+            self.shared.install(Source::Member(member), false);
+        }
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
     }
 
@@ -209,11 +214,14 @@ impl Mirror {
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<MirrorRead<Option<KeyValue>>> {
         let key = key.as_ref();
         let confirmed = self.shared.confirmed();
+
+        // The copy's hash table has only some of the pairs, so a miss says nothing.
         if let Source::Copy(copy) = &*read(&self.shared.source)
             && let Some((kv, revision)) = copy.replica.get_quickly(self.prefixed(key).as_deref().unwrap_or(key))
         {
             return Ok(MirrorRead { value: Some(self.strip(kv)), revision, confirmed });
         }
+
         self.stamped(|store| {
             loop {
                 let revision = store.revision();
@@ -272,6 +280,7 @@ impl Mirror {
         if is_done() {
             return Ok(());
         }
+
         let shared = &self.shared;
         let mut updated = self.shared.updated.subscribe();
         let done = async {
@@ -285,6 +294,7 @@ impl Mirror {
             }
             Ok(())
         };
+
         // Request progress notifications, because a revision that changed only other keys produces no event.
         let refresh = async {
             let mut backoff = PROGRESS_BACKOFF;
@@ -293,6 +303,7 @@ impl Mirror {
                 shared.client.sleep(backoff.next_delay()).await?;
             }
         };
+
         tokio::select! {
             biased;
             done = done => done,
@@ -324,7 +335,7 @@ impl Mirror {
         Ok(MirrorRead { value, revision, confirmed })
     }
 
-    /// Pins a revision; 0 means the newest.
+    /// Pins a revision; 0 means the newest. The read's `revision` is always the newest one, as in the header of a response.
     fn pin(&self, revision: i64) -> Result<MirrorRead<Pin>> {
         self.stamped(|store| {
             let pin = store.pin(revision)?;
@@ -359,7 +370,10 @@ impl Mirror {
 
     /// Serves a serializable Range whose keys include the namespace. Returns `None` if the request has to go to the store.
     pub(super) async fn answer(&self, request: &RangeRequest) -> Option<RangeResponse> {
-        let MirrorRead { value: pin, revision, .. } = self.can_answer(request).then(|| self.pin(request.revision))?.ok()?;
+        if !self.can_answer(request) {
+            return None;
+        }
+        let MirrorRead { value: pin, revision, .. } = self.pin(request.revision).ok()?;
         self.answer_at(pin, revision, request).await
     }
 
@@ -369,6 +383,7 @@ impl Mirror {
 
     /// `revision` is the revision for the response header.
     async fn answer_at(&self, pin: Pin, revision: i64, request: &RangeRequest) -> Option<RangeResponse> {
+        // One key is quick to read, but a range may take long enough to stall the runtime.
         let response = if request.range_end.is_empty() {
             scan(&pin, request).ok()?
         } else {
@@ -479,6 +494,7 @@ fn not_mirrored(key: &[u8]) -> Error {
 
 impl Shared {
     fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
+        // As in etcd, an end of `\0` means that the range has no end.
         let reaches_end = |prefix: &Bytes| match (range_end, &prefix_end(prefix)[..]) {
             (_, [0]) => true,
             ([0], _) => false,
@@ -502,7 +518,11 @@ impl Shared {
 
     fn set_error(&self, error: Option<Error>) {
         let before = std::mem::replace(&mut *lock(&self.error), error.clone());
-        if let Some(err) = error.filter(|err| !err.is_transient() && before.is_none_or(|before| before.kind() != err.kind())) {
+        // Log a permanent error when it first occurs, and not at every retry.
+        if let Some(err) = error
+            && !err.is_transient()
+            && before.is_none_or(|before| before.kind() != err.kind())
+        {
             tracing::warn!(error = %err, "failed to update the mirror");
         }
         self.updated.send_replace(());

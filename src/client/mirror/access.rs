@@ -62,6 +62,7 @@ impl PublicAccess {
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
         let is_outdated = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY) || last.public.max(last.changed) < changed;
+        // A check that has already run for this long is unlikely to be answered, so calls stop waiting for it.
         is_outdated && last.next_began.is_none_or(|began| began.elapsed() < CALL_TIMEOUT)
     }
 
@@ -71,13 +72,21 @@ impl PublicAccess {
         lock(&self.last).next_began = Some(Instant::now());
         let answer = read_anonymously(shared, 0).await;
         let refusal = answer.as_ref().err().filter(|err| is_lasting(err));
+
         let mut last = lock(&self.last);
-        if let Some(err) = refusal.filter(|_| last.public > 0 || last.ended.is_none()) {
+        let is_new_refusal = last.public > 0 || last.ended.is_none();
+        if is_new_refusal && let Some(err) = refusal {
             tracing::info!(error = %err, "the store has refused a read without a login: calls are forwarded, not answered from the mirror");
         }
-        let public = if refusal.is_some() { 0 } else { last.public.max(*answer.as_ref().unwrap_or(&0)) };
+        let public = match &answer {
+            Ok(revision) => last.public.max(*revision),
+            Err(_) if refusal.is_some() => 0,
+            // The store did not respond, so the last result still applies.
+            Err(_) => last.public,
+        };
         *last = LastCheck { ended: Some(Instant::now()), changed, public, next_began: None };
         drop(last);
+
         shared.updated.send_replace(());
         refusal.is_some()
     }
@@ -94,6 +103,7 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
     if !shared.checks_access {
         return std::future::pending().await;
     }
+
     let mut changes = shared.changes.subscribe();
     loop {
         changes.mark_unchanged();
@@ -103,6 +113,8 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
             is_refused = copy.access.check(shared).await;
             is_behind = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
         }
+
+        // After the pause, check again as soon as there is an unchecked change. After a refusal, changes do not matter: nothing is shown.
         let due = async {
             shared.client.sleep(CHECK_PAUSE).await?;
             tokio::select! {
@@ -125,6 +137,8 @@ impl LocalCopy {
         if !shared.checks_access {
             return newest;
         }
+
+        // If no key has changed since the public revision, later revisions show nothing new, and are public too.
         let mut last = lock(&self.access.last);
         if last.public >= self.access.changed.load(Ordering::SeqCst) {
             last.public = last.public.max(newest);
@@ -138,6 +152,7 @@ impl LocalCopy {
         if self.public_revision(shared) == 0 {
             return None;
         }
+
         let changed = self.access.changed.load(Ordering::SeqCst);
         let mut updated = shared.updated.subscribe();
         let is_refused = async {
@@ -150,6 +165,8 @@ impl LocalCopy {
             // The copy may still have history that the store has compacted, so ask the store about a past revision.
             (1..self.replica.store().revision()).contains(&past) && read_anonymously(shared, past).await.is_err_and(|err| is_lasting(&err))
         };
+
+        // Without a timely answer from the store, the result of the last check applies.
         let is_refused = !is_store_lost
             && tokio::select! {
                 biased;
@@ -170,7 +187,11 @@ impl Shared {
 impl Mirror {
     /// As [`answer`](Self::answer), for any caller of a proxy.
     pub(in crate::client) async fn answer_publicly(&self, request: &RangeRequest, is_store_lost: bool) -> Option<RangeResponse> {
-        let copy = self.shared.copy().filter(|_| self.can_answer(request))?;
+        let copy = self.shared.copy()?;
+        if !self.can_answer(request) {
+            return None;
+        }
+
         let public = copy.admit(&self.shared, request.revision, is_store_lost).await.filter(|public| request.revision <= *public)?;
         let pin = copy.replica.store().pin(if request.revision > 0 { request.revision } else { public }).ok()?;
         self.answer_at(pin, public, request).await

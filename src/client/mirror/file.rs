@@ -75,7 +75,10 @@ impl Frame {
         head.put_u32_le(u32::try_from(body.len()).map_err(|_| io::ErrorKind::FileTooLarge)?);
         head.put_u32_le(crc32c(&body));
         head.put_u32_le(crc32c(&head));
-        file.write_all(&head).and_then(|()| file.write_all(&body)).map(|()| (HEAD_BYTES + body.len()) as u64)
+
+        file.write_all(&head)?;
+        file.write_all(&body)?;
+        Ok((HEAD_BYTES + body.len()) as u64)
     }
 }
 
@@ -109,6 +112,7 @@ impl FrameReader {
         if self.offset + HEAD_BYTES as u64 > self.len {
             return Ok(None);
         }
+
         let head = self.read(HEAD_BYTES)?;
         let mut fields = &head[..];
         let len = fields.get_u32_le();
@@ -118,14 +122,17 @@ impl FrameReader {
             let is_torn = head.iter().all(|byte| *byte == 0) && self.is_rest_zero()?;
             return if is_torn { Ok(None) } else { Err(self.damaged("a frame header has a wrong checksum")) };
         }
+
         let end = self.offset + HEAD_BYTES as u64 + u64::from(len);
         if end > self.len {
             return Ok(None);
         }
         let body = self.read(len as usize)?;
         if crc32c(&body) != body_crc {
+            // Only the last frame can be torn.
             return if end == self.len { Ok(None) } else { Err(self.damaged("a frame has a wrong checksum")) };
         }
+
         self.offset = end;
         Frame::decode(body).map(Some).map_err(|err| self.damaged(err))
     }
@@ -151,6 +158,8 @@ pub(super) fn load(dir: &Path, origin: &[u8], bytes_max: usize) -> Result<Option
         return Err(frames.damaged("it is not a mirror in format 1"));
     }
     frames.offset = MAGIC.len() as u64;
+
+    // The listing ends with the first frame that has a stamp.
     let mut loader = ReplicaLoader::new(bytes_max)?;
     let mut is_first = true;
     let mut stamp = loop {
@@ -165,16 +174,22 @@ pub(super) fn load(dir: &Path, origin: &[u8], bytes_max: usize) -> Result<Option
         }
     };
     let replica = loader.finish(stamp.revision)?;
+
+    // The remaining frames are changes, which are applied one revision at a time.
     let mut tidied_at = frames.offset;
     while let Some(frame) = frames.next()? {
         stamp = frame.stamp.ok_or_else(|| frames.damaged("changes have no revision"))?;
-        frames.decode(frame.pairs)?.chunk_by(|a, b| a.mod_revision == b.mod_revision).try_for_each(|changes| replica.apply(changes))?;
+        let pairs = frames.decode(frame.pairs)?;
+        for changes in pairs.chunk_by(|a, b| a.mod_revision == b.mod_revision) {
+            replica.apply(changes)?;
+        }
         replica.advance(stamp.revision);
         if frames.offset - tidied_at > UNTIDY_BYTES_MAX {
             replica.tidy()?;
             tidied_at = frames.offset;
         }
     }
+
     if frames.offset < len {
         tracing::warn!(path = %frames.path.display(), revision = stamp.revision, "ignored the torn or damaged end of the mirror on disk");
     }
@@ -203,6 +218,7 @@ impl MirrorFile {
     pub fn create(dir: &Path, origin: Bytes, pin: &Pin, stamp: Stamp) -> Result<MirrorFile> {
         write_whole_with(dir, NAME, |file| {
             file.write_all(MAGIC)?;
+
             let mut frame = Frame { origin, ..Frame::default() };
             let mut bytes = 0;
             let mut request = RangeRequest::prefix("").with_limit(SCAN_KEYS_MIN);
@@ -211,18 +227,26 @@ impl MirrorFile {
                 let mut last = None;
                 for hit in scanned.hits {
                     bytes += hit.len;
-                    frame.pairs.push(last.insert(hit.fetch(Some(pin), false).map_err(io::Error::other)?).to_bytes());
+                    let pair = hit.fetch(Some(pin), false).map_err(io::Error::other)?;
+                    frame.pairs.push(pair.to_bytes());
+                    last = Some(pair);
                     if bytes >= LISTING_FRAME_BYTES {
                         std::mem::take(&mut frame).write(file)?;
                         bytes = 0;
                     }
                 }
-                let Some(last) = last.filter(|_| scanned.more) else { break };
+
+                if !scanned.more {
+                    break;
+                }
+                let Some(last) = last else { break };
                 request.key = successor(&last.decode()?.key);
                 request.limit = request.limit.max(scanned.count / SCANS_MAX);
             }
+
             Frame { stamp: Some(stamp), ..frame }.write(file).map(drop)
         })?;
+
         let path = dir.join(NAME);
         let file = OpenOptions::new().append(true).open(&path).map_err(|err| Error::io("open", &path, err))?;
         Ok(MirrorFile { path, file, appended_bytes: 0 })

@@ -53,6 +53,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
+/// Follows the store again and again: after an error, a compaction or a restore, and when the client's own member comes or goes.
 async fn keep_following(shared: &Shared) {
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -65,13 +66,16 @@ async fn keep_following(shared: &Shared) {
         if began.elapsed() > CONFIRM_INTERVAL {
             backoff.reset();
         }
+
         let is_too_large = matches!(outcome, Err(Error::MirrorTooLarge { .. }));
         if is_too_large {
             shared.install(Source::TooLarge, true);
         }
         shared.set_error(outcome.err());
+
+        let pause = if is_too_large { TOO_LARGE_PAUSE } else { backoff.next_jittered() };
         tokio::select! {
-            slept = shared.client.sleep(if is_too_large { TOO_LARGE_PAUSE } else { backoff.next_jittered() }) => if slept.is_err() { return },
+            slept = shared.client.sleep(pause) => if slept.is_err() { return },
             () = shared.client.own_member_changed(member.as_ref()) => {}
         }
     }
@@ -90,6 +94,8 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
             if shared.checks_access {
                 copy.access.check(shared).await;
             }
+
+            // The follower installs a source once it has caught up with the previous one, which a restored store may never do.
             let source = Source::Copy(copy);
             if is_restored {
                 tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: resetting the mirror to its revision");
@@ -98,22 +104,25 @@ async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
             (source, seen)
         }
     };
+
     let start = source.store_revision();
     let watch = |(prefix, seen)| {
         let request = WatchCreateRequest::prefix(prefix).with_start_revision(start + 1).with_progress_notify(true);
         PrefixWatch { watcher: shared.client.watch_after(request, seen), position: start, requested: 0, has_request: false }
     };
     let watches = shared.prefixes.iter().zip(seen).map(watch).collect();
+
+    // The listing was a linearizable read, so it is the first confirmation of a copy.
     let confirmation = matches!(source, Source::Copy(_)).then_some((began, start));
-    let (pending, pending_bytes) = Default::default();
-    let mut follower = Follower { shared, source: source.clone(), is_installed: false, watches, pending, pending_bytes, confirmation };
+    let mut follower =
+        Follower { shared, source: source.clone(), is_installed: false, watches, pending: BTreeMap::new(), pending_bytes: 0, confirmation };
     tokio::select! {
         outcome = follower.run() => outcome,
         Err(err) = tidy(shared, &source) => Err(err),
     }
 }
 
-/// Lists all prefixes at one revision.
+/// Lists all prefixes at one revision: that of the first listing. Also returns the history that each prefix's watch continues from.
 async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
     let mut loader = ReplicaLoader::new(shared.bytes_max)?;
     let mut seen = Vec::new();
@@ -129,6 +138,7 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
         seen.push(SeenHistory::of_listing(revision, newest.as_ref()));
     }
     shared.fetches.fetch_add(1, Ordering::Relaxed);
+
     let mut loader = blocking(move || {
         loader.sort();
         Ok(loader)
@@ -145,6 +155,7 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T>
     tokio::task::spawn_blocking(work).await.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::failed(err) })?
 }
 
+/// Trims a copy's history after changes. Returns only with an error.
 async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
     let Source::Copy(copy) = source else { return std::future::pending().await };
     let mut changes = shared.changes.subscribe();
@@ -190,8 +201,9 @@ struct PrefixWatch {
     watcher: Watcher,
     /// All events up to this revision were received.
     position: i64,
-    /// The revision that the last progress request was meant to reach, and whether that request is still unanswered.
+    /// The revision that the last progress request was meant to reach.
     requested: i64,
+    /// Whether that request is still unanswered.
     has_request: bool,
 }
 
@@ -209,19 +221,26 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
+    /// Applies the changes of the watches until the keys have to be fetched again.
     async fn run(&mut self) -> Result<()> {
         let shared = self.shared;
         let source = self.source.clone();
         let mut confirming = pin!(confirm(shared, &source, Duration::ZERO));
         let mut retry_backoff = PROGRESS_BACKOFF;
         let mut retry_at = None;
+
         let is_restored = loop {
             self.apply()?;
-            if !self.request_progress() {
-                (retry_backoff, retry_at) = (PROGRESS_BACKOFF, None);
+
+            // A server may drop a progress request, so it is repeated while any watch is behind.
+            let is_waiting = self.request_progress();
+            if !is_waiting {
+                retry_backoff = PROGRESS_BACKOFF;
+                retry_at = None;
             } else if retry_at.is_none() {
                 retry_at = Some(Instant::now() + retry_backoff.next_delay());
             }
+
             tokio::select! {
                 (index, message) = next_message(&mut self.watches) => if !self.receive(index, message.transpose()?) {
                     // A watch ends in the same way after a compaction and after a restore.
@@ -231,7 +250,10 @@ impl Follower<'_> {
                 slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
                     slept?;
                     retry_at = None;
-                    self.watches.iter_mut().for_each(|watch| (watch.requested, watch.has_request) = (0, false));
+                    for watch in &mut self.watches {
+                        watch.requested = 0;
+                        watch.has_request = false;
+                    }
                 }
                 confirmed = &mut confirming => {
                     match confirmed {
@@ -268,13 +290,17 @@ impl Follower<'_> {
         match message {
             Some(WatchMessage::Events(events)) => {
                 for event in events {
+                    // The replica recognises a deletion by its version 0.
                     let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
                     watch.position = event.kv.mod_revision;
                     self.pending_bytes += size_of_pair(&event.kv);
                     self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
                 }
             }
-            Some(WatchMessage::Progress { revision }) => (watch.position, watch.has_request) = (watch.position.max(revision), false),
+            Some(WatchMessage::Progress { revision }) => {
+                watch.position = watch.position.max(revision);
+                watch.has_request = false;
+            }
             Some(WatchMessage::Compacted { .. }) | None => return false,
         }
         true
@@ -284,36 +310,46 @@ impl Follower<'_> {
     fn apply(&mut self) -> Result<()> {
         let shared = self.shared;
         let reached = self.watches.iter().map(|watch| watch.position).min().unwrap_or_default();
+
         let mut changed = None;
         while let Some(entry) = self.pending.first_entry().filter(|entry| *entry.key() <= reached) {
             let (revision, changes) = entry.remove_entry();
             let bytes = changes.iter().map(size_of_pair).sum::<usize>();
             if let Source::Copy(copy) = &self.source {
+                // The sum is a cheap upper bound: it ignores the pairs that the changes replace.
                 if copy.replica.bytes() + bytes > shared.bytes_max {
                     shared.check_size(copy.replica.bytes_after(&changes)?)?;
                 }
+                // Record the change before it can be read, so that no caller of a proxy sees it without an access check.
                 copy.access.changed.store(revision, Ordering::SeqCst);
                 copy.replica.apply(&changes)?;
             }
-            (self.pending_bytes, changed) = (self.pending_bytes - bytes, Some(revision));
+            self.pending_bytes -= bytes;
+            changed = Some(revision);
         }
+
         if self.pending_bytes > shared.bytes_max {
             return Err(Error::Unavailable("the watch on one mirrored prefix lags too far behind the watch on another".into()));
         }
         if let Source::Copy(copy) = &self.source {
             copy.replica.advance(reached);
         }
+
+        // Until this source has caught up, reads go to the previous one, so there is nothing to announce.
         self.is_installed = self.is_installed || shared.install(self.source.clone(), false);
         if !self.is_installed {
             return Ok(());
         }
+
         // If the member in this process has fallen behind, the watches may have moved to another server.
         let readable = reached.min(self.source.store_revision());
         if let Some((at, _)) = self.confirmation.take_if(|(_, revision)| *revision <= readable) {
             shared.confirm(at);
             shared.set_error(None);
         }
-        changed.map(|revision| shared.changes.send_replace(revision));
+        if let Some(revision) = changed {
+            shared.changes.send_replace(revision);
+        }
         shared.updated.send_replace(());
         Ok(())
     }
@@ -322,12 +358,17 @@ impl Follower<'_> {
     fn request_progress(&mut self) -> bool {
         let newest = self.watches.iter().map(|watch| watch.position).max().unwrap_or_default();
         let pending = self.pending.last_key_value().map(|(revision, _)| *revision);
-        let wanted = pending.max(self.confirmation.map(|(_, revision)| revision)).max((!self.is_installed).then_some(newest + 1));
+        let to_confirm = self.confirmation.map(|(_, revision)| revision);
+        // A source that is not installed yet needs any progress, to catch up with the previous source.
+        let to_install = if self.is_installed { None } else { Some(newest + 1) };
+        let Some(wanted) = pending.max(to_confirm).max(to_install) else { return false };
+
         let mut is_waiting = false;
-        for (watch, wanted) in self.watches.iter_mut().filter_map(|watch| Some((watch, wanted?))) {
+        for watch in &mut self.watches {
             is_waiting |= watch.position < wanted;
             if watch.position.max(watch.requested) < wanted && !watch.has_request {
-                (watch.requested, watch.has_request) = (wanted, true);
+                watch.requested = wanted;
+                watch.has_request = true;
                 watch.watcher.request_progress();
             }
         }
@@ -339,8 +380,12 @@ impl Follower<'_> {
 async fn next_message(watches: &mut [PrefixWatch]) -> (usize, Option<Result<WatchMessage>>) {
     watches.sort_by_key(|watch| watch.position);
     poll_fn(|cx| {
-        let polled = watches.iter_mut().map(|watch| watch.watcher.poll_next_unpin(cx)).enumerate();
-        polled.map(|(index, poll)| poll.map(|message| (index, message))).find(Poll::is_ready).unwrap_or(Poll::Pending)
+        for (index, watch) in watches.iter_mut().enumerate() {
+            if let Poll::Ready(message) = watch.watcher.poll_next_unpin(cx) {
+                return Poll::Ready((index, message));
+            }
+        }
+        Poll::Pending
     })
     .await
 }
@@ -371,9 +416,11 @@ impl Shared {
         self.member_revision.store(revision, Ordering::Relaxed);
         let previous = std::mem::replace(&mut *current, source.clone());
         drop(current);
+
         match (previous, source) {
             (Source::Copy(previous), Source::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
             (Source::Copy(previous), source) => {
+                // A forced switch follows a restore, unless the keys have merely outgrown the limit.
                 if is_forced && !matches!(source, Source::TooLarge) {
                     previous.invalidated.cancel();
                 }
@@ -381,6 +428,7 @@ impl Shared {
             }
             _ => {}
         }
+
         self.changes.send_replace(revision);
         self.set_error(None);
         true

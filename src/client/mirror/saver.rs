@@ -67,6 +67,7 @@ impl MirrorSaver {
         for prefix in shared.prefixes.iter().filter(|prefix| prefix.ends_with(b"*") || [&b"true"[..], b"false"].contains(&&prefix[..])) {
             tracing::warn!(?prefix, "a mirror's prefix is taken literally; `all` stands for all keys");
         }
+
         let dir_lock = when_unlocked(|| lock_dir(&dir)).await?;
         let saver = blocking(move || {
             let saver = Saver { shared, _lock: dir_lock, dir, store: Mutex::new(store), saved: Mutex::default() };
@@ -77,6 +78,7 @@ impl MirrorSaver {
             Ok(Arc::new(saver))
         });
         let saver = saver.await?;
+
         let stop = CancellationToken::new();
         Ok(MirrorSaver { task: tokio::spawn(run(saver.clone(), stop.clone())), saver, stop: stop.drop_guard() })
     }
@@ -104,8 +106,10 @@ async fn run(saver: Arc<Saver>, stop: CancellationToken) {
             if let Some(unreported) = failures.admit() {
                 tracing::warn!(error = %err, unreported, "failed to save the mirror: it may be stale or missing after a restart");
             }
+            // Try again even if the mirror does not change.
             updated.mark_changed();
         }
+
         if is_last {
             return;
         }
@@ -114,6 +118,7 @@ async fn run(saver: Arc<Saver>, stop: CancellationToken) {
 }
 
 impl Saver {
+    /// Identifies the store and the prefixes, so that a file that was saved for others is not loaded.
     fn origin(&self) -> Bytes {
         let mut origin = lock(&self.store).clone().into_bytes();
         encode_repeated(1, &self.shared.prefixes, &mut origin);
@@ -124,6 +129,7 @@ impl Saver {
         let shared = &self.shared;
         let Some((replica, stamp)) = file::load(&self.dir, &self.origin(), shared.bytes_max)? else { return file::remove(&self.dir) };
         shared.check_size(replica.bytes())?;
+
         let copy = LocalCopy::new(replica, stamp.public);
         *lock(&self.saved) = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: None });
         shared.install(Source::Copy(copy), true);
@@ -132,37 +138,49 @@ impl Saver {
         Ok(())
     }
 
+    /// Brings the file up to date: appends the changes since the last save if possible, and otherwise writes a new file.
     fn save(&self, is_last: bool) -> Result<()> {
+        // Load this before the revision, because a later confirmation may refer to a later revision than the one that is saved.
         let confirmed = self.shared.confirmed.load(Ordering::Acquire);
         let source = read(&self.shared.source).clone();
         let mut saved = lock(&self.saved);
         let copy = match source {
             Source::Copy(copy) => copy,
             Source::Loading => return Ok(()),
+            // There is no copy any more, so the file would only grow stale.
             Source::Member(_) | Source::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
         };
         let pin = copy.replica.store().pin(0).map_err(Error::from)?;
         let stamp = Stamp { revision: pin.at(), confirmed, public: copy.public_revision(&self.shared).min(pin.at()) };
+
+        // Appending needs a file of the same copy, and that copy's history since the last save.
         if let Some(saved) = saved.as_mut().filter(|saved| saved.copy.as_ptr() == Arc::as_ptr(&copy))
             && let Ok(since) = copy.replica.store().pin(saved.stamp.revision)
         {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
+
+            // A stamp without changes is worth a sync only if it is the first confirmation, changes the keys that a proxy may show,
+            // replaces an old confirmation, or is the last save.
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
             let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);
             let is_needed = !changes.is_empty() || has_new_access || saved.stamp.confirmed == 0;
             if stamp == saved.stamp || !(is_needed || is_old || is_last) {
                 return Ok(());
             }
+
+            // The file is taken out, so that it is written anew after a failed append.
             let appended_max = APPENDED_BYTES_MIN.max(copy.replica.bytes() as u64);
             if let Some(mut file) = saved.file.take().filter(|file| file.appended_bytes < appended_max) {
                 file.append(changes, stamp)?;
-                (saved.file, saved.stamp) = (Some(file), stamp);
+                saved.file = Some(file);
+                saved.stamp = stamp;
                 return Ok(());
             }
         }
+
         // A proxy serves the public revision, so the file's listing must not be newer than that revision.
-        let earlier = (1..stamp.revision).contains(&stamp.public).then(|| copy.replica.store().pin(stamp.public).ok()).flatten();
+        let earlier = if (1..stamp.revision).contains(&stamp.public) { copy.replica.store().pin(stamp.public).ok() } else { None };
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,
             Some(earlier) => {
@@ -170,7 +188,8 @@ impl Saver {
                 let mut changes = Vec::new();
                 earlier.changes_upto(stamp.revision, |change| changes.push(change))?;
                 let mut file = MirrorFile::create(&self.dir, self.origin(), &earlier, first)?;
-                file.append(changes, stamp).map(|()| file)?
+                file.append(changes, stamp)?;
+                file
             }
         };
         *saved = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: Some(file) });

@@ -59,13 +59,15 @@ struct Updates {
     prefix: Bytes,
     /// Also signals a new source.
     changes: watch::Receiver<i64>,
+    /// The source that was listed last, and the watch that continues that listing. `None` if a new listing is due.
     followed: Option<(Source, Session)>,
 }
 
 impl Updates {
     async fn next(&mut self) -> Result<ListUpdate> {
         loop {
-            let update = match if self.followed.is_some() { self.receive().await } else { self.list().await } {
+            let outcome = if self.followed.is_some() { self.receive().await } else { self.list().await };
+            let update = match outcome {
                 // The member in this process will catch up, or the mirror will get another source.
                 Err(err) if err.is_behind() => {
                     self.followed = None;
@@ -74,15 +76,20 @@ impl Updates {
                 }
                 update => update?,
             };
+
             // Reading the revision keeps the mirror from switching to a source that is behind this update.
             let is_readable = self.mirror.revision().is_ok();
             self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));
-            if let Some(update) = update.filter(|_| self.followed.is_some()) {
+            // An update from a source that is no longer read is dropped: the next listing replaces it.
+            if self.followed.is_some()
+                && let Some(update) = update
+            {
                 return Ok(update);
             }
         }
     }
 
+    /// Lists the mirror's current source, and starts to watch it from the next revision.
     async fn list(&mut self) -> Result<Option<ListUpdate>> {
         let mirror = &self.mirror;
         mirror.wait_for(0).await?;
@@ -92,11 +99,16 @@ impl Updates {
             Source::Member(member) => member.watch(),
             Source::Loading | Source::TooLarge => return Ok(None),
         };
+
         let pin = session.store().pin(0)?;
         let revision = pin.at();
-        let request = WatchCreateRequest::prefix(&self.prefix).with_start_revision(revision + 1);
-        session.create(&mirror.namespace.iter().fold(request, |request, namespace| namespace.watch(request)));
+        let mut request = WatchCreateRequest::prefix(&self.prefix).with_start_revision(revision + 1);
+        if let Some(namespace) = &mirror.namespace {
+            request = namespace.watch(request);
+        }
+        session.create(&request);
         confirm_creation(&mut session)?;
+
         let kvs = MirrorView { mirror, pin }.list(&self.prefix)?;
         self.followed = Some((source, session));
         Ok(Some(ListUpdate::Snapshot(Listing { revision, kvs })))
@@ -111,8 +123,12 @@ impl Updates {
             _ = self.changes.changed() => return Ok(None),
             slept = self.mirror.shared.client.sleep(IDLE_SLEEP) => return slept.map(|()| None),
         };
-        let message = message_of(answer, session.store())?;
-        match self.mirror.namespace.iter().fold(message, |message, namespace| namespace.strip_message(message)) {
+
+        let mut message = message_of(answer, session.store())?;
+        if let Some(namespace) = &self.mirror.namespace {
+            message = namespace.strip_message(message);
+        }
+        match message {
             WatchMessage::Events(events) => return Ok(Some(ListUpdate::Events(events))),
             WatchMessage::Compacted { .. } => self.followed = None,
             WatchMessage::Progress { .. } => {}

@@ -32,16 +32,21 @@ impl Mirror {
     /// Creates a watch for a proxy's caller, and also returns the mirror's revision. The keys must include the namespace. Returns `None` if
     /// the request has to go to the store.
     pub(in crate::client) async fn watch_publicly(&self, client: &Client, request: WatchCreateRequest) -> Option<(Watcher, i64)> {
-        let copy = self.shared.copy().filter(|_| self.covers(&first_key(&request.key), &request.range_end))?;
+        let copy = self.shared.copy()?;
+        if !self.covers(&first_key(&request.key), &request.range_end) {
+            return None;
+        }
         // A listing contains no deletions, so a watch cannot start at the listing's own revision.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
         if !has_history || copy.invalidated.is_cancelled() || copy.retired.is_cancelled() {
             return None;
         }
+
         // Reads see this revision too, so a caller that watches and then lists misses nothing.
         let public = copy.admit(&self.shared, request.start_revision, client.is_store_lost()).await?;
         let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
         let cursor = Cursor::new(request.with_start_revision(start), SeenHistory::default());
+
         let mut session = copy.replica.watch();
         session.create(&cursor.request);
         confirm_creation(&mut session).ok()?;
@@ -69,24 +74,31 @@ impl CopyWatch {
 
     /// The next message; `None` if the copy cannot provide it.
     async fn next_public(&mut self) -> Result<Option<WatchMessage>> {
+        // The message waits in `held`, so that it is not lost if this future is dropped during the access check.
         if self.held.is_none() {
             let answer = self.next_answer().await?;
             self.held = answer.filter(|answer| !answer.canceled).map(|answer| message_of(answer, self.session.store())).transpose()?;
         }
+
+        // Only events show keys, so other messages need no check.
         let Some(events @ WatchMessage::Events(_)) = &self.held else { return Ok(self.held.take()) };
         let revision = events.revision();
         let is_public = self.copy.admit(&self.mirror.shared, 0, self.client.is_store_lost()).await >= Some(revision);
-        Ok(self.held.take().filter(|_| is_public))
+        let events = self.held.take();
+        Ok(if is_public { events } else { None })
     }
 }
 
 impl CachedWatch for CopyWatch {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>> {
         Box::pin(async {
-            Ok(self.next_public().await?.or_else(|| {
-                let revision = || self.mirror.revision().unwrap_or_else(|_| self.revision());
-                self.copy.invalidated.is_cancelled().then(|| WatchMessage::Compacted { revision: revision() })
-            }))
+            let message = self.next_public().await?;
+            // After a restore the watch cannot continue at the store, because the history that it has seen is gone.
+            if message.is_none() && self.copy.invalidated.is_cancelled() {
+                let revision = self.mirror.revision().unwrap_or_else(|_| self.revision());
+                return Ok(Some(WatchMessage::Compacted { revision }));
+            }
+            Ok(message)
         })
     }
 
