@@ -400,9 +400,11 @@ impl Client {
             return gate.read(self.backend.range(request, bytes_max)).await;
         }
         // Only the node's own client, which is the routed one, may read the mirror. Other callers have their own permissions.
-        let Some(mirror) = gate.mirror.get().filter(|_| matches!(self.backend, ClientBackend::Routed(_))) else {
+        let (Some(mirror), ClientBackend::Routed(_)) = (gate.mirror.get(), &self.backend) else {
             return self.backend.range(request, bytes_max).await;
         };
+
+        // The servers get a head start, unless they are known to be unavailable.
         let mirrored = async {
             if !gate.refuses_reads() {
                 self.sleep(gate::MIRROR_DELAY).await.ok()?;
@@ -446,13 +448,16 @@ impl Client {
         if !is_read_only {
             self.check_writable().await?;
         }
+
         let request = match &self.namespace {
             Some(namespace) => namespace.txn(request)?,
             None => request,
         };
-        let response = match self.gate.as_ref().filter(|_| is_read_only && !crate::mvcc::txn::is_serializable(&request)) {
-            Some(gate) => Box::pin(gate.read(self.backend.txn(request))).await?,
-            None => self.backend.txn(request).await?,
+        let response = match &self.gate {
+            Some(gate) if is_read_only && !crate::mvcc::txn::is_serializable(&request) => {
+                Box::pin(gate.read(self.backend.txn(request))).await?
+            }
+            _ => self.backend.txn(request).await?,
         };
         let Some(namespace) = &self.namespace else { return Ok(response) };
         namespace.strip_txn(response)
@@ -489,7 +494,10 @@ impl Client {
     /// Watches the changes after a read at `revision`, which has found the request's single key, with its value, or none of its keys. A
     /// remote watch detects a restore since that read.
     fn watch_after_read(&self, request: WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> Watcher {
-        let namespaced = self.namespace.iter().fold(request.clone(), |request, namespace| namespace.watch(request));
+        let namespaced = match &self.namespace {
+            Some(namespace) => namespace.watch(request.clone()),
+            None => request.clone(),
+        };
         self.watch_after(request.with_start_revision(revision + 1), SeenHistory::of_read(&namespaced, revision, found))
     }
 

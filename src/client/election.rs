@@ -193,9 +193,11 @@ impl Source for ObserverState {
 }
 
 impl ObserverState {
+    /// The next leader's key or its next value, with the revision at which that was seen.
     async fn next_at(&mut self) -> Result<(KeyValue, i64)> {
         loop {
             while let Some(event) = self.events.pop_front() {
+                // The leader has gone. Drop the watch, so that the queue is read again below.
                 if event.kind == EventKind::Delete {
                     self.watcher = None;
                     self.events.clear();
@@ -211,7 +213,9 @@ impl ObserverState {
                     }
                 }
             }
+
             let Some(watcher) = &mut self.watcher else {
+                // Without a watch, read the queue. Then watch the leader's key or, if there is none, the whole queue.
                 let read = || {
                     let client = self.client.clone();
                     let name = self.name.clone();
@@ -230,6 +234,7 @@ impl ObserverState {
                 }
                 continue;
             };
+
             match watcher.next().await? {
                 Some(WatchMessage::Events(events)) => self.events = events.into(),
                 Some(WatchMessage::Progress { .. }) => {}

@@ -126,6 +126,7 @@ impl SessionQueue {
         {
             entry.own.put(value).await?;
         }
+
         if !is_first {
             entry.first_at = entry.wait().await?;
         }
@@ -154,6 +155,7 @@ impl SessionQueue {
         entered.await.unwrap_or(Err(Error::Stopped))
     }
 
+    /// Puts the session's key into the queue, unless it is there already. Also returns whether the key is the first.
     async fn put_key(self, guard: KeyGuard, value: Bytes) -> Result<(QueueEntry, bool)> {
         let SessionQueue { session, prefix, key } = self;
         let put = PutRequest { key: key.clone(), value: value.clone(), lease: session.lease(), ..PutRequest::default() };
@@ -164,6 +166,8 @@ impl SessionQueue {
             failure: vec![own.into(), first_in(&prefix).into()],
         };
         let response = session.retry(|| session.client().txn(txn.clone())).await?;
+
+        // The first response is that of the put, or the existing key. The second is the head of the queue.
         let entered_at = revision_of(&response.header);
         let (revision, value) = if response.succeeded {
             (entered_at, value)
@@ -173,6 +177,7 @@ impl SessionQueue {
             (own.create_revision, own.value)
         };
         let is_first = first_of(&response, 1)?.is_none_or(|first| first.create_revision >= revision);
+
         // If a foreign lease already held the lock, an earlier call owns the key: do not delete it on cancellation.
         let is_new = response.succeeded || !is_first || !session.is_foreign();
         let own = QueueKey { session, key, revision };
@@ -238,6 +243,8 @@ impl QueueEntry {
             let Some(previous) = response.kvs.first().map(decode).transpose()? else { break };
             session.unless_lost(wait_deleted(client, &previous, revision_of(&response.header))).await??;
         }
+
+        // Having no predecessor is not enough: our own key may have been deleted meanwhile.
         let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let response = session.retry(|| client.range(own.clone())).await?;
         let own = response.kvs.first().map(decode).transpose()?;

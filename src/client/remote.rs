@@ -222,6 +222,7 @@ impl RemoteBackend {
     {
         let SharedRemote { options, connections, .. } = &*self.shared;
         self.timers.check()?;
+
         let deadline = Instant::now() + options.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         let mut failures = 0;
@@ -233,6 +234,7 @@ impl RemoteBackend {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
                     Err(err) => {
+                        // Try each endpoint once before the first pause.
                         failures += 1;
                         if failures < connections.endpoints().len() && Instant::now() < deadline {
                             continue;
@@ -246,10 +248,12 @@ impl RemoteBackend {
                         }
                     }
                 },
+                // No endpoint accepts a connection. A proxy's caller has retries of its own, so it gets the error at once.
                 Ok(Err(err @ Error::Unavailable(_))) if self.forwarded.is_none() => err,
                 Err(Error::Timeout) => last_error.take().unwrap_or_else(|| connections.timeout_error()),
                 Ok(Err(err)) | Err(err) => return Err(err),
             };
+
             let pause = backoff.next_jittered();
             if self.shared.is_pinned || Instant::now() + pause >= deadline {
                 return Err(err);
@@ -280,6 +284,8 @@ impl RemoteBackend {
                 Ok(version) => version,
                 Err(err) => break (err, true),
             };
+
+            // A call that may be repeated leaves half of its time for another member.
             let limit = match kind {
                 CallKind { is_unlimited: true, .. } => None,
                 CallKind { is_idempotent: true, .. } => Some((self.shared.options.request_timeout / 2).min(left)),
@@ -288,6 +294,7 @@ impl RemoteBackend {
             let request = if kind.needs_leader { with_leader(message.clone()) } else { Request::new(message.clone()) };
             let activity = Activity::default();
             let response = send(connection.observed(&activity), request);
+
             match activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response).await {
                 Ok(Ok(response)) => return Ok(Ok(response.into_inner())),
                 Ok(Err(status)) => match self.classifier()(&status) {
@@ -305,8 +312,11 @@ impl RemoteBackend {
                 Err(err) => return Err(err),
             }
         };
+
         tracing::debug!(endpoint = %connection.url, error = %err, may_retry, "call failed");
-        if !(self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout)) {
+        // Discarding the connection moves the client to the next member. A pinned client has no other, and keeps one that may still work.
+        let keeps_connection = self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout);
+        if !keeps_connection {
             self.shared.connections.discard(connection);
         }
         if may_retry { Ok(Err(err)) } else { Err(err) }
@@ -338,6 +348,7 @@ impl RemoteBackend {
         let send = |to: MemberConnection, request| async move {
             let confirmed = to.confirmed.clone();
             let response = kv(to).max_decoding_message_size(bytes_max).range(request).await;
+            // The member has served a linearizable read, so its watches need no probe.
             if kind.needs_leader && response.is_ok() {
                 confirmed.record();
             }
@@ -377,16 +388,18 @@ impl RemoteBackend {
             Current(MemberConnection),
             Endpoint(Url),
         }
+
         self.timers.check()?;
         let connections = &self.shared.connections;
         // In a retry another call may have reconnected to an unresponsive member, so the current one gets no preference.
-        let current = connections.current().filter(|_| !is_retry);
+        let current = if is_retry { None } else { connections.current() };
         let all = || {
             if let Some(connection) = &current {
                 connections.discard(connection);
             }
             connections.endpoints().into_iter().map(Target::Endpoint).collect()
         };
+
         let ask = |target: Target| async move {
             let connection = match target {
                 Target::Current(connection) => connection,
@@ -405,6 +418,7 @@ impl RemoteBackend {
             connections.keep(connection);
             Ok(response.ttl.max(0))
         };
+
         let renewed = renew::renew_urgently(&self.timers, timeout, current.clone().map(Target::Current), all, ask).await;
         if renewed.is_err() {
             connections.discard_additional();

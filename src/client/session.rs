@@ -262,6 +262,7 @@ async fn keep_alive<F: Future<Output = Result<i64>>>(
             () = lost.cancelled() => return,
             () = tokio::time::sleep_until((confirmed + ttl / RENEWALS).min(until)) => {}
         }
+
         let mut is_retry = false;
         loop {
             let sent = Instant::now();
@@ -276,13 +277,16 @@ async fn keep_alive<F: Future<Output = Result<i64>>>(
                 () = lost.cancelled() => return,
                 outcome = tokio::time::timeout_at(until, renewing) => outcome,
             };
+
             match outcome {
                 Ok(Ok(0)) => {
                     tracing::warn!(lease = %format_args!("{lease:x}"), "session lost: its lease has expired or was revoked");
                     return;
                 }
                 Ok(Ok(renewed)) => {
-                    (ttl, confirmed) = (seconds(renewed), sent);
+                    // The server has restarted the TTL at some time after `sent`, so counting from there is safe.
+                    confirmed = sent;
+                    ttl = seconds(renewed);
                     break;
                 }
                 Ok(Err(err)) => {

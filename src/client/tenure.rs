@@ -227,12 +227,14 @@ impl KeeperTask {
     /// Begins a tenure, and returns when it has ended.
     async fn attempt(&mut self) -> Result<()> {
         let mut claim = self.claim.clone();
+        // A registration's condition compares the lease. With the same lease, the condition of an ended tenure would hold again.
         let is_spent = |session: &Session| matches!(claim, Claim::Key { .. }) && self.held_with == Some(session.lease());
         let session = match self.session.clone().filter(|session| !session.is_lost() && !is_spent(session)) {
             Some(session) => session,
             None => self.client.session(self.ttl).await?,
         };
         self.session = Some(session.clone());
+
         let (_leadership, revision, began_at, held_condition) = match &mut claim {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
@@ -254,10 +256,13 @@ impl KeeperTask {
                 (Some(leadership), revision, began_at, held_condition)
             }
         };
+
         let tenure = Tenure { session, revision, began_at, held_condition, ended: self.stop.child_token() };
         let _end = tenure.ended.clone().drop_guard();
-        (self.backoff, self.held_with) = (RETRY_BACKOFF, Some(tenure.session.lease()));
+        self.backoff = RETRY_BACKOFF;
+        self.held_with = Some(tenure.session.lease());
         self.state.send_replace(Some(Ok(tenure.clone())));
+
         let session = &tenure.session;
         let key = &tenure.held_condition.key;
         tokio::select! {
@@ -282,10 +287,12 @@ impl KeeperTask {
                 if response.succeeded {
                     return Ok(Some(revision_of(&response.header)));
                 }
+                // The key is lost, or has another revision than expected. If it still has our lease, the value is written again.
                 value.mark_changed();
                 let stored = self.client.range(RangeRequest::key(&key)).await?.key_values()?;
                 Ok::<_, Error>(stored.first().filter(|kv| kv.lease == tenure.session.lease()).map(|kv| kv.mod_revision))
             };
+
             match written.await {
                 Ok(None) => return,
                 Ok(Some(newest)) => {

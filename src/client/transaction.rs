@@ -111,6 +111,7 @@ impl Client {
             let attempt = Arc::new(Attempt { client: self.clone(), revision: Default::default(), changes: Mutex::default() });
             // An error is dropped or returned before the next await, so `E` need not be `Send`.
             let value = match body(Transaction(attempt.clone())).await {
+                // A read has failed only because its revision was compacted, so run the body again, whatever it has made of that.
                 _ if lock(&attempt.changes).is_compacted => None,
                 outcome => Some(outcome?),
             };
@@ -121,6 +122,7 @@ impl Client {
                     return Ok(Committed { value, revision });
                 }
             }
+
             self.sleep(rand::random_range(Duration::ZERO..backoff.next_delay())).await?;
         }
     }
@@ -166,12 +168,16 @@ impl Client {
         if let Some(err) = &changes.refusal {
             return Err(err.clone());
         }
+
+        // All reads were at one revision, so they need no validation.
         if changes.writes.is_empty() && changes.conditions.is_empty() {
             return Ok(Some(read_at));
         }
         if changes.writes.is_empty() {
             return self.send_commit(changes, read_at, TxnRequest::new()).await.map_err(before_any_write);
         }
+
+        // If the marker may be the reason for a refusal, commit without it.
         match self.commit_marked(changes, read_at).await {
             Err(Error::Apply(ApplyError::PermissionDenied)) => {}
             // A full store accepts deletions, but not the marker.
@@ -181,10 +187,13 @@ impl Client {
         self.send_commit(changes, read_at, TxnRequest::new()).await
     }
 
+    /// As [`commit`](Self::commit), with the marker that reveals the outcome if the response is lost.
     async fn commit_marked(&self, changes: &Changes, mut read_at: i64) -> Result<Option<i64>> {
+        // A transaction without reads still needs a revision, to compare the fence with and to search the marker from.
         if read_at == 0 {
             read_at = revision_of(&self.range(RangeRequest::key(FENCE)).await.map_err(before_any_write)?.header);
         }
+
         let id = format!("{:032x}", rand::random::<u128>());
         let is_unfenced = Compare::mod_revision_is(FENCE, read_at + 1).with_result(CompareResult::Less);
         let marked = TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id));
@@ -193,6 +202,7 @@ impl Client {
             Err(Error::Apply(ApplyError::NoSpace)) => return self.settle_without_space(&id, read_at).await.map(Some),
             outcome => return outcome,
         };
+
         let settled = tokio::select! {
             settled = self.settle(&id, read_at) => settled,
             _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
@@ -217,6 +227,7 @@ impl Client {
             // The nested transaction distinguishes a false condition from a conflict.
             txn = txn.otherwise(TxnRequest { compare: changes.conditions.clone(), ..TxnRequest::new() });
         }
+
         let response = self.txn(txn).await?;
         match response.responses.first().and_then(|operation| operation.response.as_ref()) {
             _ if response.succeeded => Ok(Some(revision_of(&response.header))),
@@ -235,6 +246,7 @@ impl Client {
                 response => break revision_of(&response?.header),
             }
         };
+
         if fenced_at <= read_at {
             return Err(Error::Failed("the store was restored from a backup".into()));
         }
@@ -253,7 +265,11 @@ impl Client {
             found = find => found,
             _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
         };
-        found.map_err(|err| Error::OutcomeUnknown(format!("{}; {err}", ApplyError::NoSpace)))?.ok_or(ApplyError::NoSpace.into())
+        match found {
+            Ok(Some(revision)) => Ok(revision),
+            Ok(None) => Err(ApplyError::NoSpace.into()),
+            Err(err) => Err(Error::OutcomeUnknown(format!("{}; {err}", ApplyError::NoSpace))),
+        }
     }
 
     /// Returns the revision at which the marker was set to this id, searching after `read_at` and up to the write at `last_written`.
@@ -310,6 +326,7 @@ impl Transaction {
         if let Some(write) = lock(&attempt.changes).writes.get(&key).cloned() {
             return Ok(write.map(|put| buffered_pair(key, put)));
         }
+
         let request = &RangeRequest::key(&key);
         let read = |revision| async move {
             let response = attempt.client.range(request.clone().with_revision(revision)).await?;
@@ -334,6 +351,8 @@ impl Transaction {
             Ok((listing.kvs, listing.revision))
         };
         let mut found: BTreeMap<Bytes, KeyValue> = attempt.read(read).await?.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
+
+        // Record the stored keys as read, and then overlay the attempt's own writes.
         let mut changes = lock(&attempt.changes);
         changes.reads.extend(found.values().map(|kv| (kv.key.clone(), kv.mod_revision)));
         for (key, write) in changes.writes.iter().filter(|(key, _)| key.starts_with(&prefix)) {

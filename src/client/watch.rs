@@ -49,8 +49,9 @@ struct Watch {
     backend: ClientBackend,
     namespace: Option<Namespace>,
     source: WatchSource,
-    /// The route that the source was chosen for, and the cluster of the first route.
+    /// The route that the source was chosen for.
     route: Option<Arc<Route>>,
+    /// The cluster of the first route.
     cluster: Option<u64>,
     /// Messages that precede those of the source.
     backlog: Inbox,
@@ -126,7 +127,8 @@ impl Watch {
         Watch { backend, namespace, source: WatchSource::Ended, route: None, cluster: None, backlog, start: None, wants_progress: false }
     }
 
-    /// Opens the watch at the backend's current destination.
+    /// Opens the watch at the backend's current destination. With `avoids_member`, the member in this process has just failed the watch,
+    /// and is not used again until the route changes.
     fn open(&mut self, mut cursor: Cursor, avoids_member: bool) {
         match self.backend.clone() {
             ClientBackend::InProcess(member) => self.open_locally(&member, cursor),
@@ -140,16 +142,22 @@ impl Watch {
                     cursor.seen.cluster = cluster;
                 }
                 self.route = Some(route.clone());
+
                 // If the node has joined a restored cluster, the remote watch reports that.
-                match route.local().filter(|_| !is_avoided && self.cluster == Some(cluster)) {
-                    Some(member) => self.open_locally(member, cursor),
-                    None => {
-                        let is_notified = cursor.request.progress_notify;
-                        self.source = WatchSource::Remote(route.remote.watch(cursor, is_notified));
-                    }
+                let is_same_cluster = self.cluster == Some(cluster);
+                if is_same_cluster
+                    && !is_avoided
+                    && let Some(member) = route.local()
+                {
+                    self.open_locally(member, cursor);
+                } else {
+                    let is_notified = cursor.request.progress_notify;
+                    self.source = WatchSource::Remote(route.remote.watch(cursor, is_notified));
                 }
             }
         }
+
+        // The previous source may have left a request unanswered.
         if self.wants_progress {
             self.request_progress();
         }
@@ -176,6 +184,7 @@ impl Watch {
             WatchSource::Local(local) => Some(local.cursor.clone()),
             WatchSource::Remote(watch) => {
                 self.start = self.start.or_else(|| watch.started().now_or_never().flatten());
+                // The cursor is already past the unread messages, so they have to be kept.
                 let (unread, cursor) = watch.remove();
                 self.backlog.append(unread);
                 cursor
@@ -225,11 +234,13 @@ impl Watch {
         message
     }
 
+    /// The next message of the backlog or the source. Moves the watch to another source when necessary.
     async fn receive(&mut self) -> Result<Option<WatchMessage>> {
         loop {
             if let Some(message) = self.backlog.pop() {
                 return message.map(Some);
             }
+
             let is_replaced = self.route.as_ref().is_some_and(|route| route.replaced.is_cancelled());
             match &mut self.source {
                 WatchSource::Stopped => return Err(Error::Stopped),
@@ -257,6 +268,7 @@ impl Watch {
                     };
                     match message {
                         Ok(Some(message)) => {
+                            // Progress that the watch has requested for itself moves the cursor, but is not delivered.
                             let is_progress = matches!(message, WatchMessage::Progress { .. });
                             let is_wanted = !is_progress || self.wants_progress || local.cursor.request.progress_notify;
                             if local.cursor.advance(&message) && is_wanted {
@@ -275,7 +287,11 @@ impl Watch {
     fn request_progress(&mut self) {
         self.wants_progress = true;
         match &mut self.source {
-            WatchSource::Local(local) => local.request_progress().into_iter().for_each(|message| self.backlog.push(Ok(message))),
+            WatchSource::Local(local) => {
+                if let Some(message) = local.request_progress() {
+                    self.backlog.push(Ok(message));
+                }
+            }
             WatchSource::Remote(watch) => watch.request_progress(),
             WatchSource::Stopped | WatchSource::Ended => {}
         }

@@ -44,12 +44,15 @@ pub(in crate::client) struct Route {
 impl Route {
     /// The member in this process, if calls go to it.
     pub fn local(&self) -> Option<&InProcess> {
-        self.member.as_ref().filter(|_| self.uses_member)
+        if self.uses_member { self.member.as_ref() } else { None }
     }
 
     /// The backend for encoded calls.
     pub fn encoded(&self) -> &RemoteBackend {
-        self.own_first.as_ref().filter(|_| self.uses_member).unwrap_or(&self.remote)
+        match &self.own_first {
+            Some(own_first) if self.uses_member => own_first,
+            _ => &self.remote,
+        }
     }
 
     /// Whether the store consists of embedded nodes, and so has no users.
@@ -98,7 +101,10 @@ impl Router {
     pub fn set_member(&self, client: Option<&Client>, is_used: bool) {
         let member =
             client.and_then(|client| if let ClientBackend::InProcess(member) = &client.backend { Some(member.clone()) } else { None });
-        self.replace(|route| (route.uses_member, route.member) = (is_used && member.is_some(), member));
+        self.replace(|route| {
+            route.uses_member = is_used && member.is_some();
+            route.member = member;
+        });
     }
 
     pub fn use_member(&self, is_used: bool) {
@@ -113,6 +119,8 @@ impl Router {
         let mut current = write(&self.route);
         let mut next = Route { replaced: CancellationToken::new(), ..Route::clone(&current) };
         change(&mut next);
+
+        // Both routes share one token, so cancelling it below moves the calls of both routers.
         if let Some(forwarding) = &self.forwarding {
             *write(&forwarding.route) = Arc::new(next.forwarded());
         }

@@ -44,6 +44,7 @@ pub(super) fn classify_forwarded(status: &Status) -> CallFailure {
 }
 
 pub(super) fn classify(status: &Status) -> CallFailure {
+    // A status with a source was made by the local transport, and not by a server.
     if let Some(source) = std::error::Error::source(status) {
         let text = format!("{}: {source}", status.message());
         return if never_sent(source) {
@@ -52,6 +53,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
             CallFailure::Unknown(Error::OutcomeUnknown(text))
         };
     }
+
     let text = status.message();
     // The Maintenance service of etcd 3.5 does not translate the errors of its auth store.
     let untranslated = match text {
@@ -74,6 +76,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
         Some(err) => return CallFailure::Final(err.into()),
         None => {}
     }
+
     // This member belongs to another cluster and rejects every request; the next member may belong to the expected cluster.
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
@@ -82,7 +85,9 @@ pub(super) fn classify(status: &Status) -> CallFailure {
         return CallFailure::NotExecuted(Error::behind());
     }
     // A read-only node rejects the request without forwarding it.
-    if let Some(start) = text.find(READ_ONLY).filter(|_| matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)) {
+    if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
+        && let Some(start) = text.find(READ_ONLY)
+    {
         return CallFailure::NotExecuted(Error::Unavailable(text[start..].into()));
     }
     // etcd has several timeout messages.
@@ -93,6 +98,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::ResourceExhausted && text.contains("message larger than max") {
         return CallFailure::Final(ApplyError::RequestTooLarge.into());
     }
+
     match status.code() {
         // These are answers of the Lock and Election services, which have no codes.
         Code::Unknown if text.starts_with("election: ") || text.starts_with("mutex: ") || text.ends_with("field must be provided") => {

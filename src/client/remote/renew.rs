@@ -42,6 +42,7 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
             Ok(Err(err)) | Err(err) => tracing::debug!(error = %err, "the current member failed to renew a lease; trying all"),
         }
     }
+
     let ask = &ask;
     let again = |member: M| async move {
         loop {
@@ -53,6 +54,7 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
             timers.sleep(RETRY).await?;
         }
     };
+
     let asked: Vec<_> = all().into_iter().map(|member| Box::pin(again(member))).collect();
     if asked.is_empty() {
         return Err(Error::Unavailable("no endpoints are known".into()));

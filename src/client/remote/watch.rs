@@ -107,6 +107,7 @@ impl RemoteBackend {
             streams.insert(caller, Arc::downgrade(&stream));
             stream
         });
+
         RemoteWatch { id: stream.shared.update(|engine| engine.add(cursor, is_notified)), stream }
     }
 }
@@ -175,6 +176,7 @@ impl Drop for Driver {
 }
 
 impl Driver {
+    /// Opens one stream after another while there are watches, until the client stops.
     async fn run(self) {
         let timers = &self.remote.timers;
         let mut backoff = RETRY_BACKOFF;
@@ -185,6 +187,7 @@ impl Driver {
                     return;
                 }
             }
+
             let began = Instant::now();
             let needs_pause = match self.remote.connection().await {
                 Ok(connection) => self.connect(&connection, &mut token_retries).await,
@@ -193,6 +196,7 @@ impl Driver {
                     true
                 }
             };
+
             lock(&self.shared.engine).restart();
             if began.elapsed() > STABLE_AFTER {
                 backoff.reset();
@@ -210,6 +214,7 @@ impl Driver {
             Ok(Err(err)) | Err(err @ Error::Stopped) => (None, StreamEnd::Broken(err)),
             Err(err) => (None, StreamEnd::Failed(err)),
         };
+
         let has_new_token = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
         match end {
             StreamEnd::Closed => return false,
@@ -227,6 +232,7 @@ impl Driver {
         true
     }
 
+    /// Connects the engine to a new stream, until that stream ends.
     async fn follow(&self, connection: &MemberConnection, token: TokenVersion, token_retries: &mut u32) -> StreamEnd {
         let activity = Activity::default();
         let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
@@ -235,15 +241,18 @@ impl Driver {
         request.metadata_mut().insert(REPORT_REWINDS, AsciiMetadataValue::from_static("true"));
         // etcd sends the headers only with its first response, so requests must flow while the call is pending.
         let mut responses = pin!(stream::once(async move { client.watch(request).await.map(tonic::Response::into_inner) }).try_flatten());
+
         let mut probing = pin!(self.until_behind(connection));
         let mut checks = FuturesUnordered::new();
         loop {
+            // Take as many requests and checks from the engine as there is room for.
             let now = Instant::now();
             let (is_creating, retry_at) = {
                 let mut engine = lock(&self.shared.engine);
                 if !engine.is_active() {
                     return StreamEnd::Closed;
                 }
+                // Silence counts only while the member owes a confirmation.
                 if !engine.is_creating() {
                     activity.record();
                 }
@@ -259,10 +268,13 @@ impl Driver {
                 }
                 (engine.is_creating(), engine.deadline())
             };
+
             let is_blocked = requests.capacity() == 0;
-            let silent_at = activity.last().filter(|_| is_creating).map(|last| last + CREATE_TIMEOUT);
+            let silent_at = if is_creating { activity.last().map(|last| last + CREATE_TIMEOUT) } else { None };
             // A closed queue means that the call is ending, so there is nothing to retry.
-            let wake_at = retry_at.filter(|_| !is_blocked && !requests.is_closed()).into_iter().chain(silent_at).min();
+            let retry_at = if is_blocked || requests.is_closed() { None } else { retry_at };
+            let wake_at = retry_at.into_iter().chain(silent_at).min();
+
             let end = tokio::select! {
                 biased;
                 end = &mut probing => Some(end),
@@ -281,7 +293,11 @@ impl Driver {
                 Ok(_) = requests.reserve(), if is_blocked => None,
                 slept = self.remote.timers.sleep(wake_at.map_or(Duration::ZERO, |at| at - now)), if wake_at.is_some() => {
                     let is_silent = is_creating && !activity.is_within(CREATE_TIMEOUT);
-                    slept.err().or(is_silent.then_some(Error::Timeout)).map(StreamEnd::Broken)
+                    match slept {
+                        Err(err) => Some(StreamEnd::Broken(err)),
+                        Ok(()) if is_silent => Some(StreamEnd::Broken(Error::Timeout)),
+                        Ok(()) => None,
+                    }
                 }
             };
             if let Some(end) = end {
@@ -322,6 +338,7 @@ impl Driver {
 
     fn note_restore(&self, revision: i64) {
         tracing::warn!(revision, "watches have ended because the store was restored from a backup");
+        // The client's revision otherwise only rises.
         lock(&self.remote.shared.header).revision = revision;
     }
 
@@ -332,8 +349,11 @@ impl Driver {
             if let Err(err) = remote.timers.sleep(PROBE_INTERVAL).await {
                 return StreamEnd::Broken(err);
             }
+
             let key = lock(&self.shared.engine).watched_key();
-            if let Some(key) = key.filter(|_| !connection.confirmed.is_within(CONFIRMATION_AGE_MAX)) {
+            if let Some(key) = key
+                && !connection.confirmed.is_within(CONFIRMATION_AGE_MAX)
+            {
                 let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
                 let send = |to, request| async move { kv(to).range(request).await };
                 match remote.attempt(methods::RANGE.kind, connection, &request, Instant::now() + PROBE_TIMEOUT, send).await {
@@ -346,6 +366,7 @@ impl Driver {
                     Ok(Err(_)) | Err(_) => {}
                 }
             }
+
             self.shared.update(|engine| engine.refresh(remote.revision()));
         }
     }

@@ -65,7 +65,8 @@ impl AuthChannel {
 
     /// Replaces this handle's own credentials with those of a caller.
     pub(in crate::client::remote) fn forward(&mut self, caller: Forwarded) {
-        (self.credentials, self.forwarded) = (Credentials::new("", &Default::default()), Some(caller));
+        self.credentials = Credentials::new("", &Default::default());
+        self.forwarded = Some(caller);
     }
 }
 
@@ -99,7 +100,8 @@ impl AuthConnector {
 
     /// Sets the timeouts for the TCP handshake and for the whole connection setup.
     pub fn limited(mut self, tcp_timeout: Duration, connect_timeout: Duration) -> AuthConnector {
-        (self.connector.tcp_timeout, self.connector.connect_timeout) = (tcp_timeout, connect_timeout);
+        self.connector.tcp_timeout = tcp_timeout;
+        self.connector.connect_timeout = connect_timeout;
         self
     }
 
