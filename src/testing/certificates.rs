@@ -40,32 +40,37 @@ impl Certificates {
                 params.use_authority_key_identifier_extension = true;
                 Ok::<_, rcgen::Error>(params)
             };
+
             let mut params = named("quorate test CA")?;
-            (params.is_ca, params.key_usages) = (IsCa::Ca(BasicConstraints::Unconstrained), vec![KeyUsagePurpose::KeyCertSign]);
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
             let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+
             let server = KeyPair::generate()?;
             let client = KeyPair::generate()?;
             let for_server = named("server")?.signed_by(&server, &ca)?;
             let for_client = named("root")?.signed_by(&client, &ca)?;
             Ok::<_, rcgen::Error>([ca.pem(), for_server.pem(), server.serialize_pem(), for_client.pem(), client.serialize_pem()])
         };
+        let [ca, server_cert, server_key, client_cert, client_key] = generate().map_err(Error::failed)?;
+
+        // A path is valid only while its file is open.
         let mut files = Vec::new();
-        let mut paths = Vec::new();
-        for pem in generate().map_err(Error::failed)? {
+        let mut save = |pem: String| {
             let (mut file, path) = crate::storage::files::in_memory("certificate")?;
             file.write_all(pem.as_bytes()).map_err(|err| Error::io("write", &path, err))?;
             files.push(file);
-            paths.push(path);
+            Ok::<_, Error>(Some(path))
+        };
+
+        let mut client = TlsFiles { ca: save(ca)?, cert: None, key: None };
+        let mut server = TransportSecurity { cert_file: save(server_cert)?, key_file: save(server_key)?, ..Default::default() };
+        if tls == TestTls::Mutual {
+            server.trusted_ca_file = client.ca.clone();
+            server.client_cert_auth = true;
+            client.cert = save(client_cert)?;
+            client.key = save(client_key)?;
         }
-        let path = |at: usize| paths.get(at).cloned();
-        let is_mutual = tls == TestTls::Mutual;
-        let if_mutual = |at| path(at).filter(|_| is_mutual);
-        let trusted_ca_file = if_mutual(0);
-        let client_cert_auth = is_mutual;
-        Ok(Certificates {
-            server: TransportSecurity { cert_file: path(1), key_file: path(2), trusted_ca_file, client_cert_auth, ..Default::default() },
-            client: TlsFiles { ca: path(0), cert: if_mutual(3), key: if_mutual(4) },
-            _files: files,
-        })
+        Ok(Certificates { server, client, _files: files })
     }
 }

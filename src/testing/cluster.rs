@@ -82,8 +82,9 @@ struct Slot {
     config: Config,
     client_port: Arc<ClientPort>,
     peer_port: Port,
-    /// The peer listener for the next start. `lent` refers to that of the last start, which closes when its server stops.
+    /// The peer listener for the next start. Setting it marks the member to be [launched](TestCluster::launch).
     listener: Option<Arc<Listening<TcpListener>>>,
+    /// The peer listener of the last start. It closes when its server stops, unless `listener` keeps it open.
     lent: Weak<Listening<TcpListener>>,
     data: Arc<MemoryData>,
     server: Option<Server>,
@@ -104,6 +105,8 @@ impl TestCluster {
         TestCluster::start_with(TestOptions { members, ..TestOptions::default() }).await
     }
 
+    /// Like [`start`](Self::start), with all options.
+    ///
     /// # Errors
     /// `Config` for invalid options; `Io` if ports or threads run out.
     pub async fn start_with(options: TestOptions) -> Result<TestCluster> {
@@ -115,15 +118,19 @@ impl TestCluster {
         if addresses.len() > members {
             return Err(Error::Config(format!("there are {} addresses for {members} members", addresses.len())));
         }
+
+        // Reserve all ports first, because each member's configuration names all peers.
         let client_ports = (0..members).map(|at| addresses.get(at).map_or_else(Port::reserve, |address| Port::reserve_at(*address)));
         let client_ports = client_ports.collect::<Result<Vec<_>>>()?;
         let peer_ports = (0..members).map(|_| Port::reserve()).collect::<Result<Vec<_>>>()?;
         let peers: Vec<_> = peer_ports.iter().enumerate().map(|(at, port)| format!("{}=http://{}", name(at), port.address)).collect();
+
         let controls = Arc::new(Controls::default());
         let mut slots = Vec::new();
         let mut endpoints = Vec::new();
         for (at, (client_port, peer_port)) in client_ports.into_iter().zip(peer_ports).enumerate() {
             let mut address = client_port.address;
+            // Clients need an address that they can dial.
             if address.ip().is_unspecified() {
                 address.set_ip(Ipv4Addr::LOCALHOST.into());
             }
@@ -143,16 +150,21 @@ impl TestCluster {
                 initial_corrupt_check: false,
                 ..config.clone()
             };
+
             endpoints.push(client);
             let client_port = Arc::new(ClientPort::new(move || client_port.listen())?);
             controls.add_member(&config.name, Some(&client_port));
             slots.push(Slot { config, client_port, peer_port, listener: None, lent: Weak::new(), data: Arc::default(), server: None });
         }
+
         let mut remote = RemoteOptions { tls: certificates.client.clone(), ..RemoteOptions::default() };
         if let Some(password) = &root_password {
-            (remote.username, remote.password) = (ROOT.into(), password.clone());
+            remote.username = ROOT.into();
+            remote.password = password.clone();
         }
         let client = client_on_own_thread(endpoints.clone(), remote)?;
+
+        // The first reset starts the members. Later ones have to bring `root` back, so they restore a checkpoint.
         let mut cluster =
             TestCluster { controls, partition: Arc::default(), slots: Mutex::new(slots), endpoints, client, initial: None, certificates };
         cluster.reset().await?;
@@ -281,10 +293,13 @@ impl TestCluster {
         if ports.is_empty() || ports.len() == slots.len() {
             return Err(Error::Config("a partition needs members on both sides".into()));
         }
+
+        // A side without a majority is isolated. In an even split, both are.
         let side_size = |at: &usize| if members.contains(at) { ports.len() } else { slots.len() - ports.len() };
         let isolated: BTreeSet<String> = (0..slots.len()).filter(|at| 2 * side_size(at) <= slots.len()).map(name).collect();
         self.set_isolated(isolated.clone());
         self.partition.set(ports);
+
         let has_leader = |member: &Arc<Member>| isolated.contains(&member.identity.name) && member.leadership.has_leader();
         self.until("the loss of the leader", || !self.all_running().iter().any(has_leader)).await?;
         self.settle().await
@@ -323,6 +338,7 @@ impl TestCluster {
         self.leader().await
     }
 
+    /// Restarts all members, including stopped ones, each with the data that `data` returns for its number.
     async fn replace_data(&self, data: impl Fn(usize) -> MemoryData) -> Result<()> {
         let mut slots = self.slots.lock().await;
         self.clear_faults();
@@ -337,13 +353,16 @@ impl TestCluster {
 
     /// Stops all members, calls `between`, and launches them.
     async fn restart(&self, slots: &mut [Slot], between: impl FnOnce(&mut [Slot])) -> Result<()> {
+        // Tokens are only in the members' memory. Carry `root`'s over, so that its clients need not log in again.
         let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, self.on_members_clock(|| member.machine.expiry_time()));
         let tokens: Vec<_> =
             self.all_running().into_iter().flat_map(|member| tokens_of(member).into_iter().take(KEPT_TOKENS_MAX)).collect();
+
         join_all(slots.iter_mut().map(Slot::stop)).await;
         self.note_restart();
         between(slots);
         self.launch(slots).await?;
+
         for machine in self.all_running().iter().map(|member| &member.machine).filter(|machine| machine.is_auth_enabled()) {
             let now = self.on_members_clock(|| machine.expiry_time());
             tokens.iter().for_each(|(hash, index)| machine.tokens.insert(*hash, ROOT.into(), *index, now));
@@ -355,9 +374,13 @@ impl TestCluster {
     async fn launch(&self, slots: &mut [Slot]) -> Result<()> {
         let is_cold = self.running().is_empty();
         join_all(slots.iter_mut().map(|slot| slot.start(self))).await.into_iter().collect::<Result<()>>()?;
+
         // On a cold start, let the member with the most up-to-date log campaign first. As the only candidate, it wins immediately.
-        let longest = self.running().into_iter().rev().max_by_key(|member| member.wal().log_state().last.map(|id| (id.term, id.index)));
-        longest.iter().filter(|_| is_cold).for_each(|member| member.election.hurry());
+        // `max_by_key` returns the last of equal members, so the reversal makes that member 0.
+        let last_entry = |member: &Arc<Member>| member.wal().log_state().last.map(|id| (id.term, id.index));
+        if is_cold && let Some(member) = self.running().into_iter().rev().max_by_key(last_entry) {
+            member.election.hurry();
+        }
         self.settle().await
     }
 }
@@ -369,7 +392,11 @@ impl Slot {
 
     /// Opens the peer port if necessary, and keeps it open for the next start.
     fn listen(&mut self) -> Result<()> {
-        self.listener = Some(self.lent.upgrade().map_or_else(|| self.peer_port.listen().map(Arc::new), Ok)?);
+        let listener = match self.lent.upgrade() {
+            Some(listener) => listener,
+            None => Arc::new(self.peer_port.listen()?),
+        };
+        self.listener = Some(listener);
         Ok(())
     }
 
@@ -389,8 +416,13 @@ impl Slot {
     }
 
     async fn start(&mut self, cluster: &TestCluster) -> Result<()> {
-        let Some(peer_listener) = self.listener.take().filter(|_| !self.is_running()) else { return Ok(()) };
+        let Some(peer_listener) = self.listener.take() else { return Ok(()) };
+        if self.is_running() {
+            return Ok(());
+        }
+        // Release a server that has stopped on its own.
         self.stop().await;
+
         self.lent = Arc::downgrade(&peer_listener);
         let origin = Origin::Memory(MemoryMember {
             data: self.data.clone(),

@@ -86,15 +86,17 @@ impl<'a> ControlApi<'a> {
     async fn serve_connection(&self, stream: TcpStream) {
         let _ = stream.set_nodelay(true);
         let service = hyper::service::service_fn(|request| async {
-            let (status, body) =
-                self.answer(request).await.map_or_else(|(status, text)| (status, json!({"error": text})), |it| (StatusCode::OK, it));
+            let (status, body) = match self.answer(request).await {
+                Ok(body) => (StatusCode::OK, body),
+                Err((status, text)) => (status, json!({"error": text})),
+            };
             let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
             *response.status_mut() = status;
-            response
-                .headers_mut()
-                .extend([(CONTENT_TYPE, "application/json"), (ALLOW, "POST")].map(|(name, value)| (name, HeaderValue::from_static(value))));
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+            response.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
             Ok::<_, Infallible>(response)
         });
+
         let mut builder = hyper::server::conn::http1::Builder::new();
         // With `half_close`, a control finishes even if its client disconnects.
         let _ = builder.half_close(true).timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).await;
@@ -109,9 +111,11 @@ impl<'a> ControlApi<'a> {
         if head.method != Method::POST {
             return Err((StatusCode::METHOD_NOT_ALLOWED, "the method must be POST".into()));
         }
+
         let invalid = |why: &dyn std::fmt::Display| (StatusCode::BAD_REQUEST, format!("the body is not a JSON object: {why}"));
         let body = Limited::new(body, BODY_BYTES_MAX).collect().await.map_err(|err| invalid(&err))?.to_bytes();
         let fields = if body.trim_ascii().is_empty() { Map::new() } else { serde_json::from_slice(&body).map_err(|err| invalid(&err))? };
+
         match self.run(head.uri.path(), Fields(fields)).await {
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err((StatusCode::NOT_FOUND, format!("there is no control {}", head.uri.path()))),
@@ -172,6 +176,7 @@ impl<'a> ControlApi<'a> {
     }
 }
 
+/// Builds the fault that the fields of a request to `/faults` describe.
 fn fault(fields: &mut Fields) -> Result<Fault> {
     let error = fields.text("error")?.map(|text| etcd_error(&text)).transpose()?;
     let delay = fields.seconds("delay_seconds")?;
@@ -184,10 +189,19 @@ fn fault(fields: &mut Fields) -> Result<Fault> {
         (_, None, Some(delay)) => Fault::delay(delay),
         (_, None, None) => return Err(Error::Config(r#"a fault needs "error", "delay_seconds" or "lose_response""#.into())),
     };
-    let fault = fault.after(delay.unwrap_or_default()).count(fields.number("count")?.map_or(1, |count| count as u64));
-    let fault = fields.text("method")?.into_iter().fold(fault, Fault::method);
-    let fault = fields.number("member")?.into_iter().fold(fault, Fault::member);
-    Ok(fields.text("prefix")?.into_iter().fold(fault, Fault::prefix))
+
+    let count = fields.number("count")?.unwrap_or(1);
+    let mut fault = fault.after(delay.unwrap_or_default()).count(count as u64);
+    if let Some(method) = fields.text("method")? {
+        fault = fault.method(method);
+    }
+    if let Some(member) = fields.number("member")? {
+        fault = fault.member(member);
+    }
+    if let Some(prefix) = fields.text("prefix")? {
+        fault = fault.prefix(prefix);
+    }
+    Ok(fault)
 }
 
 /// Finds an error by its text, with or without etcd's prefixes.

@@ -48,9 +48,12 @@ struct State {
     members: BTreeMap<String, Weak<Member>>,
     /// The members' names, by number.
     names: Vec<String>,
+    /// The members' client ports. Embedded nodes register none.
     ports: Vec<Weak<ClientPort>>,
+    /// The members that a partition separates from any majority.
     isolated: BTreeSet<String>,
     streams: Streams,
+    /// The time of the last LeaseGrant request.
     last_grant: Option<Instant>,
     /// The total time by which the clock has been advanced, in nanoseconds.
     skipped: u64,
@@ -68,6 +71,7 @@ impl TestHooks for Controls {
         // Disable lease checkpoints. Otherwise a lease's remaining TTL after an election would depend on whether its checkpoint was
         // committed in time.
         lock(&member.machine.lessor).disable_checkpoints();
+
         state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
         let number = state.names.iter().position(|name| *name == member.identity.name).unwrap_or(usize::MAX);
         Arc::new(MemberControls { controls: self.clone(), number })
@@ -152,6 +156,8 @@ impl Controls {
     /// As [`advance`](Self::advance).
     pub async fn advance_renewing(&self, by: Duration) -> Result<()> {
         let leader = self.leader().await?;
+
+        // A client may not have renewed a new lease yet, so give it time to do so.
         let last_grant = lock(&self.state).last_grant;
         self.until("the first renewals", || {
             let leases = lock(&leader.machine.lessor).leases();
@@ -159,6 +165,7 @@ impl Controls {
             last_grant.is_none_or(|at| at.elapsed() > FIRST_RENEWAL) || leases.iter().all(|lease| state.streams.was_renewed(*lease))
         })
         .await?;
+
         let ports: Vec<_> = lock(&self.state).ports.iter().filter_map(Weak::upgrade).collect();
         join_all(ports.iter().map(|port| port.catch_up())).await;
         let spared = {
@@ -174,9 +181,11 @@ impl Controls {
             let mut state = lock(&self.state);
             let total = u64::try_from(by.as_nanos()).ok().and_then(|nanos| state.skipped.checked_add(nanos));
             state.skipped = total.ok_or_else(|| Error::Config(format!("the clock cannot advance by {by:?}: the total is too large")))?;
+            // Postpone the spared leases before the clock moves, or the leader could expire them in between.
             spared.iter().for_each(|lease| lock(&leader.machine.lessor).postpone_one(*lease, by));
             state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
         }
+
         let is_done = |member: &Arc<Member>| lock(&member.machine.lessor).is_up_to_date(member.machine.expiry_time());
         self.until("the expiry of leases", || self.running().iter().any(is_done) || !self.has_quorum()).await?;
         self.report_ended_leases().await
@@ -187,11 +196,12 @@ impl Controls {
     /// # Errors
     /// `NoLeader`; `Config` if there is no such lease.
     pub async fn expire(&self, lease: i64) -> Result<()> {
-        match self.leader().await?.lease_revoke(Caller::host(), LeaseRevokeRequest { id: lease }).await {
+        let revoked = self.leader().await?.lease_revoke(Caller::host(), LeaseRevokeRequest { id: lease }).await;
+        match revoked {
+            Ok(_) => self.report_ended_leases().await,
             Err(Error::Apply(ApplyError::LeaseNotFound)) => Err(Error::Config(format!("there is no lease {lease}"))),
-            revoked => revoked.map(drop),
-        }?;
-        self.report_ended_leases().await
+            Err(err) => Err(err),
+        }
     }
 
     /// Like [`expire`](Self::expire), for the lease of a key.
@@ -208,10 +218,12 @@ impl Controls {
         self.expire(lease.ok_or_else(|| Error::Config(format!("there is no key \"{}\" with a lease", key.escape_ascii())))?).await
     }
 
+    /// Waits until all members have caught up, and then tells the open keep-alive streams which of their leases have ended.
     async fn report_ended_leases(&self) -> Result<()> {
         let leader = self.leader().await?;
         self.catch_up().await?;
         let header = leader.header_now();
+
         // Hold the state's lock, so that a lease that is granted and renewed meanwhile does not count as ended.
         let state = lock(&self.state);
         let existing = lock(&leader.machine.lessor).leases().into_iter().collect();
@@ -226,6 +238,7 @@ impl Controls {
     pub fn inject(&self, fault: Fault) -> Result<()> {
         let mut state = lock(&self.state);
         fault.validate(state.names.len().max(1))?;
+        // A fault that ends streams takes effect now; any other waits for its requests.
         let Some(error) = fault.stream_error() else { return state.faults.push(fault) };
         state.streams.end(error, |member, path| fault.matches(member, path, None));
         Ok(())
@@ -288,6 +301,7 @@ impl Controls {
             let is_wanted = |member: &Arc<Member>| name.map_or(!Arc::ptr_eq(member, &leader), |name| member.identity.name == name);
             let missing = || Error::Config(format!("there is no running member {} to lead", name.unwrap_or("besides the leader")));
             let to = self.running().into_iter().find(is_wanted).ok_or_else(missing)?.identity.member_id;
+
             let transfer = leader.runtime().clone().spawn(async move { leader.transfer.move_leader(to).await });
             match transfer.await.unwrap_or(Err(Error::Stopped)) {
                 // The leader does not yet know that the target is up to date, so retry.
@@ -311,14 +325,17 @@ impl Controls {
         members.into_iter().filter(|member| matches!(*member.health().borrow(), Health::Running)).collect()
     }
 
+    /// Whether the running members that are not isolated are a majority of the voters, as any one of them knows the voters.
     pub(super) fn has_quorum(&self) -> bool {
         let running = self.running();
         let is_running = |id: &u64| running.iter().any(|member| member.identity.member_id == *id);
         running.iter().any(|member| {
             let voters: Vec<u64> = member.machine.applied().membership.voter_ids().collect();
             // A member that has just started may not have applied its membership yet.
-            let total = if voters.is_empty() { lock(&self.state).members.len() } else { voters.len() };
-            2 * (if voters.is_empty() { running.len() } else { voters.into_iter().filter(is_running).count() }) > total
+            if voters.is_empty() {
+                return 2 * running.len() > lock(&self.state).members.len();
+            }
+            2 * voters.iter().copied().filter(is_running).count() > voters.len()
         })
     }
 
@@ -330,7 +347,7 @@ impl Controls {
             let is_followed = |id| running.iter().all(|member| member.leadership.leader() == id && member.leadership.has_leader());
             let leads = |member: &&Arc<Member>| lock(&member.machine.lessor).is_primary() && is_followed(member.identity.member_id);
             let has_quorum = self.has_quorum();
-            leader = running.iter().find(leads).filter(|_| has_quorum).cloned();
+            leader = if has_quorum { running.iter().find(leads).cloned() } else { None };
             leader.is_some() || !has_quorum
         };
         self.until("a leader", is_settled).await?;
@@ -362,6 +379,7 @@ impl Controls {
         inspect()
     }
 
+    /// Polls until the goal is reached. `goal` names it in the error after [`TIMEOUT`].
     pub(super) async fn until(&self, goal: &str, mut is_reached: impl FnMut() -> bool) -> Result<()> {
         let began = Instant::now();
         while !self.on_members_clock(&mut is_reached) {

@@ -105,8 +105,9 @@ impl Fault {
 
     /// Rejects a fault that could never apply, because the test would then pass without exercising the fault.
     pub(super) fn validate(&self, members: usize) -> Result<()> {
+        // A fault without a method is checked like one for a typical method that it would match.
         let method = self.method.as_deref().unwrap_or(if self.ends_streams { "Watch" } else { "Put" });
-        Err(Error::Config(if self.count == 0 {
+        let reason = if self.count == 0 {
             "the count of a fault must be at least 1".into()
         } else if let Some(member) = self.member.filter(|member| *member >= members) {
             format!("member is {member}; it must be from 0 to {}", members - 1)
@@ -120,22 +121,29 @@ impl Fault {
             format!("{method} is a stream, and has no single response to lose; drop the connections instead")
         } else {
             return Ok(());
-        }))
+        };
+        Err(Error::Config(reason))
     }
 
     /// The error, if this fault ends open streams.
     pub(super) fn stream_error(&self) -> Option<&Error> {
-        self.interference.error.as_ref().filter(|_| self.ends_streams)
+        if self.ends_streams { self.interference.error.as_ref() } else { None }
     }
 
+    /// Whether the fault applies to a call at this member. `request` is the encoded message, or `None` for a stream.
     pub(super) fn matches(&self, member: usize, path: &str, request: Option<&[u8]>) -> bool {
         let method = path.rsplit('/').next().unwrap_or_default();
-        let is_selected = self.method.as_ref().map_or(self.ends_streams || path.starts_with(KV), |wanted| wanted == method)
-            && !path.starts_with("/grpc.");
-        let has_prefix = |prefix: &Bytes| match (method, request.filter(|_| KEYED.contains(&method))) {
-            (_, None) => false,
-            ("Txn", Some(request)) => TxnRequest::decode(request).is_ok_and(|txn| txn_has_prefix(&txn, prefix)),
-            (_, Some(request)) => Keyed::decode(request).is_ok_and(|request| request.key.starts_with(prefix)),
+        let has_method = match &self.method {
+            Some(wanted) => wanted == method,
+            None => self.ends_streams || path.starts_with(KV),
+        };
+        // gRPC's own health service has a method `Watch` too.
+        let is_selected = has_method && !path.starts_with("/grpc.");
+
+        let has_prefix = |prefix: &Bytes| match request {
+            Some(request) if method == "Txn" => TxnRequest::decode(request).is_ok_and(|txn| txn_has_prefix(&txn, prefix)),
+            Some(request) if KEYED.contains(&method) => Keyed::decode(request).is_ok_and(|request| request.key.starts_with(prefix)),
+            _ => false,
         };
         is_selected && self.member.is_none_or(|wanted| wanted == member) && self.prefix.as_ref().is_none_or(has_prefix)
     }
@@ -172,6 +180,7 @@ impl Faults {
     }
 }
 
+/// The first field of a [keyed](KEYED) request. Decoding skips the others.
 #[derive(Clone, PartialEq, Message)]
 struct Keyed {
     #[prost(bytes = "vec", tag = "1")]

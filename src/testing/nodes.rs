@@ -47,9 +47,13 @@ impl TestNodes {
         if count == 0 {
             return Err(Error::Config("the number of nodes must be at least 1".into()));
         }
+
         let dir = tempfile::tempdir().map_err(|err| Error::io("create a directory in", std::env::temp_dir(), err))?;
         let ports = (0..count).map(|_| Ok([Port::reserve()?, Port::reserve()?])).collect::<Result<Vec<_>>>()?;
-        let join: Vec<_> = ports.iter().take(if count < 3 { 1 } else { 3 }).map(|[_, peer]| peer.address.to_string()).collect();
+        // Only the listed nodes can become servers.
+        let servers = if count < 3 { 1 } else { 3 };
+        let join: Vec<_> = ports.iter().take(servers).map(|[_, peer]| peer.address.to_string()).collect();
+
         let controls = Arc::new(Controls::for_nodes());
         let mut slots = Vec::new();
         for (at, ports) in ports.into_iter().enumerate() {
@@ -69,6 +73,7 @@ impl TestNodes {
             controls.add_member(&config.hostname, None);
             slots.push(Slot { config, node: None, _ports: ports });
         }
+
         let mut nodes = TestNodes { controls, slots, dir };
         nodes.restore_quorum().await?;
         Ok(nodes)
@@ -90,6 +95,7 @@ impl TestNodes {
         if let Some(foreign) = dirs.iter().find(|dir| !dir.starts_with(self.dir.path())) {
             return Err(Error::Config(format!("a reset would delete {}, which these nodes have not created", foreign.display())));
         }
+
         join_all(self.slots.iter_mut().map(Slot::stop)).await;
         self.clear_faults();
         dirs.iter().try_for_each(|dir| remove_tree(dir))?;

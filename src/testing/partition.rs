@@ -29,9 +29,12 @@ struct State {
 impl Partition {
     /// Replaces the partition.
     pub fn set(&self, side: BTreeSet<u16>) {
-        std::mem::replace(&mut *lock(&self.0), State { side, healed: CancellationToken::new() }).healed.cancel();
+        let mut state = lock(&self.0);
+        let previous = std::mem::replace(&mut *state, State { side, healed: CancellationToken::new() });
+        previous.healed.cancel();
     }
 
+    /// The filter for the connections that this member dials.
     pub fn filter_of(self: &Arc<Self>, member: u16) -> SocketFilter {
         let partition = self.clone();
         Arc::new(move |url: &Url, socket| {
@@ -50,6 +53,7 @@ struct Filtered {
 }
 
 impl Filtered {
+    /// Whether a partition has ever separated the two ends. The first call during a partition cuts the connection for good.
     fn is_cut(&mut self) -> bool {
         let state = lock(&self.partition.0);
         if self.healed.is_none() && state.side.contains(&self.ends[0]) != state.side.contains(&self.ends[1]) {
@@ -62,6 +66,7 @@ impl Filtered {
 impl AsyncRead for Filtered {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.is_cut();
+        // A cut connection yields nothing until the partition heals, and then fails.
         match &mut self.healed {
             Some(healed) => healed.as_mut().poll(cx).map(|()| Err(io::ErrorKind::ConnectionReset.into())),
             None => Pin::new(&mut self.socket).poll_read(cx, buf),

@@ -26,6 +26,7 @@ impl Port {
             // A fixed port may still have connections of an earlier server that are closing.
             socket.set_reuseaddr(address.port() != 0)?;
             socket.bind(address)?;
+            // Allow a listener to bind beside the reservation.
             socket.set_reuseaddr(true)?;
             Ok(Port { address: socket.local_addr()?, _reservation: socket })
         };

@@ -47,6 +47,7 @@ impl Streams {
         Box::pin(async move {
             match ended.await {
                 Ok(error) => error,
+                // The controls were dropped, so no fault will end the stream.
                 Err(_) => std::future::pending().await,
             }
         })
@@ -60,6 +61,7 @@ impl Streams {
         }
     }
 
+    /// Registers a keep-alive stream at this member. The stream counts as open until the tap is dropped.
     pub fn tap_keep_alives(&mut self, member: usize) -> Arc<dyn RequestTap> {
         let tap = Arc::new(KeepAlives { member, renewed: self.renewed.clone(), ..KeepAlives::default() });
         self.keep_alives.retain(|tap| tap.strong_count() > 0);
