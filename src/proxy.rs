@@ -68,8 +68,17 @@ pub(crate) struct Proxy {
 impl Proxy {
     /// Creates a proxy that forwards through `client`.
     pub fn new(client: Client, mirror: Option<Mirror>) -> Proxy {
-        let (written, shown, stop) = Default::default();
-        Proxy { client, mirror, proxies: None, is_for_host: false, orders_reads: false, written, shown, node_pages: None, stop }
+        Proxy {
+            client,
+            mirror,
+            proxies: None,
+            is_for_host: false,
+            orders_reads: false,
+            written: AtomicI64::new(0),
+            shown: AtomicI64::new(0),
+            node_pages: None,
+            stop: CancellationToken::new(),
+        }
     }
 
     /// Adds a node's own paths and its status page.
@@ -93,6 +102,7 @@ impl Proxy {
         let metrics = Metrics::of_client();
         let mirror = proxy.mirror.clone();
         metrics.counters.node.set_mirror_age(move || mirror.as_ref().map(Mirror::age));
+
         let grpc = Arc::new(services::router(&proxy, config, &metrics));
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
@@ -103,8 +113,12 @@ impl Proxy {
                 "/proxy/metrics" => Some((HeaderValue::from_static(crate::metrics::TEXT_TYPE), own_metrics.text())),
                 _ => node_paths.as_ref()?(path),
             }));
-            status.into_iter().fold(http, |http, status| http.with_status(StatusPage::new(status, None)))
+            match status {
+                Some(status) => http.with_status(StatusPage::new(status, None)),
+                None => http,
+            }
         };
+
         #[cfg(feature = "gateway")]
         let gateway = config
             .enable_grpc_gateway
@@ -113,6 +127,7 @@ impl Proxy {
         let gateway: Option<Result<_>> = None;
         let access = Access { origins: config.cors.clone(), hosts: config.host_whitelist.clone(), refuses_pages: true };
         let http_of_clients = Arc::new(http().with_access(access).with_gateway(gateway.transpose()?));
+
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let ports = [
             (listeners, Limits::new(options.clone()), App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() }),

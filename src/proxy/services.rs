@@ -110,6 +110,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
             Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
         })
         .services(Routes::new(watch).add_service(RenewalService(proxy.clone())));
+
     // All other methods are unary, and are forwarded unchanged.
     for &method in methods::ALL {
         if !router.has_method(method.path) {
@@ -152,11 +153,15 @@ impl Proxy {
     /// Waits, with a short timeout, for the mirror to catch up with the last write through this proxy.
     pub(super) async fn await_own_writes(&self, client: &Client) {
         let written = self.written.load(Ordering::Relaxed);
-        if let Some(mirror) = self.mirror.as_ref().filter(|_| written > 0 && !client.is_store_lost()) {
+        if let Some(mirror) = &self.mirror
+            && written > 0
+            && !client.is_store_lost()
+        {
             let _ = tokio::time::timeout(OWN_WRITE_TIMEOUT, mirror.wait_for(written)).await;
         }
     }
 
+    /// Forwards a Txn. A serializable one has to see the last write through this proxy.
     async fn txn(&self, client: Client, mut request: TxnRequest) -> Result<TxnResponse> {
         let written = self.written.load(Ordering::Relaxed);
         if written > 0 && txn::is_read_only(&request) && txn::is_serializable(&request) && !client.is_store_lost() {
@@ -164,6 +169,8 @@ impl Proxy {
             if response.header.is_some_and(|header| header.revision >= written) {
                 return Ok(response);
             }
+
+            // The server lags, so repeat the reads as linearizable ones.
             for op in request.success.iter_mut().chain(&mut request.failure) {
                 if let Some(Request::RequestRange(range)) = &mut op.request {
                     range.serializable = false;
@@ -173,6 +180,7 @@ impl Proxy {
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
     }
 
+    /// Serves a Range: from the mirror if it is serializable and the mirror is recent enough, and otherwise from the store.
     async fn range(&self, client: Client, request: RangeRequest) -> Result<RangeResponse> {
         if !request.serializable {
             return self.forward_range(&client, request).await;
@@ -181,6 +189,8 @@ impl Proxy {
         let Some(mirror) = self.mirror.as_ref().filter(|mirror| client.is_mirrored(mirror, &request)) else {
             return self.forward_range_from(&client, request, written).await;
         };
+
+        // While the store is reachable, the mirror's answer must be as new as every earlier write and read through this proxy.
         self.await_own_writes(&client).await;
         let shown = self.shown.load(Ordering::Relaxed);
         let local = client.range_from(mirror, &request).await.filter(|response| revision(response) >= shown || client.is_store_lost());
@@ -195,6 +205,7 @@ impl Proxy {
                 (forwarded, _) => forwarded?,
             },
         };
+
         self.shown.fetch_max(revision(&response), Ordering::Relaxed);
         Ok(response)
     }
@@ -205,6 +216,7 @@ impl Proxy {
         if revision(&response) >= floor || client.is_store_lost() {
             return Ok(response);
         }
+
         // The server lags. If even a quorum is behind, the store was restored.
         let response = self.forward_range(client, RangeRequest { serializable: false, ..request }).await?;
         if revision(&response) < floor {
@@ -232,6 +244,8 @@ impl Proxy {
             let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
             return client.forward_stream(method, RawMessage::of(&request), &MetadataMap::new()).await;
         }
+
+        // The proxy has to inspect or change this read, so it serves a Range, and sends that as a stream of one response.
         let response = self.range(client, request).await?;
         Ok(stream::iter([Ok(RawMessage::of(&RangeStreamResponse { range_response: Some(response) }))]).boxed())
     }

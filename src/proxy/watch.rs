@@ -112,6 +112,7 @@ struct WatchStream {
 }
 
 impl WatchStream {
+    /// Handles requests and the watchers' messages until there is a response to send.
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
             if self.requires_leader && self.client.is_store_lost() {
@@ -120,12 +121,14 @@ impl WatchStream {
             if let Some(response) = self.responses.pop_front() {
                 return Ok(response);
             }
-            if let Some(request) =
-                self.held.take_if(|request| matches!(request, RequestUnion::CreateRequest(_)) || self.creations.is_empty())
-            {
+
+            // A cancellation or a progress request may refer to a watch that is still being created.
+            let must_wait = !matches!(self.held, Some(RequestUnion::CreateRequest(_))) && !self.creations.is_empty();
+            if !must_wait && let Some(request) = self.held.take() {
                 self.take_request(request);
                 continue;
             }
+
             let may_read = self.held.is_none() && self.creations.len() < CREATIONS_MAX;
             let request = poll_fn(|cx| self.requests.as_mut().map_or(Poll::Pending, |requests| requests.poll_next_unpin(cx)));
             tokio::select! {
@@ -205,6 +208,8 @@ impl WatchStream {
             Ok(created) => created,
             Err(err) => return cancel_reason(err).map(|reason| self.refuse(reason)),
         };
+
+        // The ID 0 asks the server to choose one.
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.states.contains_key(id)).unwrap_or_default();
@@ -295,6 +300,7 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest) -> 
             return Ok((watcher, revision, true));
         }
     }
+
     let is_from_now = request.start_revision == 0;
     let mut watcher = client.watch(request)?;
     // The host has no other endpoint to try, and its client library may not reopen the stream.

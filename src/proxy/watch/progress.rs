@@ -136,6 +136,7 @@ impl StreamProgress {
         let reported = || self.watches.iter().filter(|(_, watch)| watch.part == Part::Reported);
         // Without any report, the positions may all be starts that the store has not reached.
         reported().next()?;
+        // An answer can be no higher than `reached`, and no lower than `floor`: see the invariants.
         let reached = self.watches.values().map(|watch| watch.position).min()?;
         let floor = self.watches.values().map(|watch| watch.before_start).fold(self.sent, i64::max);
 
@@ -154,6 +155,7 @@ impl StreamProgress {
         }
     }
 
+    /// Makes the watches that have not reached this revision owe their progress.
     fn ask_below(&mut self, revision: i64) {
         for watch in self.watches.values_mut().filter(|watch| watch.position < revision) {
             watch.part = Part::Owed;
