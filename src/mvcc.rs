@@ -260,11 +260,13 @@ impl Store {
             revision = rev.main;
             Ok(())
         })?;
+
         let compacted = match saved.meta.get(META_COMPACTED).map(|bytes| <[u8; 8]>::try_from(bytes.as_ref())) {
             None => -1,
             Some(Ok(bytes)) => i64::from_be_bytes(bytes),
             Some(Err(_)) => return Err(Error::Corrupt { path, offset: None, what: "the compaction mark is not 8 bytes long".into() }),
         };
+
         leased_keys(&index).for_each(|(key, lease)| attached(lease, key));
         let store = Store {
             state: RwLock::new(StoreState { index, revision: revision.max(compacted), compacted, deletion_bytes }),
@@ -449,6 +451,7 @@ impl Store {
                 Pass { upto, hash, from: Some(Vec::new()), dying: Vec::new(), is_sorted: false }
             }
         };
+
         let step = self.pass_step(&mut pass);
         // Keep the pass after an error, too, because its revisions are no longer in the index and must still be marked as dead.
         if pass.hash.is_none() && pass.from.is_none() && pass.dying.is_empty() {
@@ -469,6 +472,8 @@ impl Store {
             }
             return Ok(0);
         }
+
+        // Collect the dead revisions up to a limit. They are sorted in descending order, so that the oldest can be split off the end.
         if !pass.is_sorted {
             if let Some(from) = pass.from.take() {
                 pass.from = self.drop_superseded(&from, pass.upto, &mut pass.dying);
@@ -479,6 +484,8 @@ impl Store {
             sort_yielding(&mut pass.dying, |a, b| b.cmp(a));
             pass.is_sorted = true;
         }
+
+        // Mark the oldest of them as dead. Once all are marked, the walk over the keys continues.
         let rest = pass.dying.len().saturating_sub(STEP_KEYS);
         let mut dying = pass.dying.split_off(rest);
         dying.reverse();
@@ -505,6 +512,7 @@ impl Store {
                 }
             }
         }
+
         let mut state = write(&self.state);
         for key in &candidates {
             state.index.update(key, |entry| {

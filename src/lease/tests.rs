@@ -356,7 +356,7 @@ proptest! {
             prop_assert_eq!(lessor.leases(), model.sorted());
             prop_assert_eq!(lessor.len(), model.leases.len());
             let next = model.leases.iter().map(|lease| lease.retry.unwrap_or(lease.expiry)).min();
-            prop_assert_eq!(lessor.next_expiry(), next.filter(|_| model.primary));
+            prop_assert_eq!(lessor.next_expiry(), if model.primary { next } else { None });
             for lease in &mut model.leases {
                 lease.keys.sort();
                 let full = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };

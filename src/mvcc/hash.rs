@@ -92,6 +92,7 @@ impl HashScan {
         let mut crc = self.crc;
         let from = self.next;
         let end = Revision { main: self.upto.saturating_add(1).max(0), sub: 0 };
+
         store.history.scan_lazy(from, end, &mut |revision, lazy| {
             if visited == max || bytes >= max_bytes {
                 more = Some(revision);
@@ -102,6 +103,8 @@ impl HashScan {
             if revision.main <= self.compacted && !self.keeps(store, revision, lazy)? {
                 return Ok(true);
             }
+
+            // Hash the record's key as etcd stores it: main revision, `_`, sub revision, and `t` for a tombstone.
             let mut key = [0u8; 18];
             key[..8].copy_from_slice(&revision.main.to_be_bytes());
             key[8] = b'_';
@@ -118,6 +121,7 @@ impl HashScan {
             }
             Ok(true)
         })?;
+
         self.crc = crc;
         self.next = more.unwrap_or(from);
         Ok(more.is_some())

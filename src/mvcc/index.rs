@@ -165,6 +165,7 @@ impl KeyIndex {
                     _ => upto.saturating_sub(1),
                 }
             };
+
             dead.extend(older.drain(..keep_from).map(Past::revision));
             if older.is_empty() {
                 self.older = None;
@@ -172,6 +173,8 @@ impl KeyIndex {
                 older.shrink_to_fit();
             }
         }
+
+        // `created` is 0 if the current write is a deletion.
         let gone = self.created == 0 && self.main < at;
         if gone {
             dead.push(self.revision());

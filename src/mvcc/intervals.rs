@@ -285,6 +285,7 @@ impl<T> Intervals<T> {
         if at == from {
             self.root = to;
         }
+
         loop {
             let side = side(self.order(at, from));
             let node = self.node_mut(at);
@@ -339,7 +340,9 @@ impl<T> Intervals<T> {
         let reach = self.last_to_end(lower, self.reach(right));
         let height = 1 + self.height(left).max(self.height(right));
         let node = self.node_mut(at);
-        (node.lower, node.reach, node.height) = (lower, reach, height);
+        node.lower = lower;
+        node.reach = reach;
+        node.height = height;
     }
 
     fn reach(&self, at: u32) -> u32 {

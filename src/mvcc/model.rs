@@ -287,7 +287,8 @@ impl Draft<'_> {
         };
         self.state.insert(put.key.clone(), kv.clone());
         self.changes.push((put.key.clone(), Some(kv)));
-        Ok(PutResponse { header: header(main), prev_kv: before.filter(|_| put.prev_kv).map(|kv| EncodedKv::encode(&kv)) })
+        let prev_kv = if put.prev_kv { before.map(|kv| EncodedKv::encode(&kv)) } else { None };
+        Ok(PutResponse { header: header(main), prev_kv })
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest) -> DeleteRangeResponse {

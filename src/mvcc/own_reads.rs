@@ -102,6 +102,7 @@ impl<'a> OwnPuts<'a> {
         if range.count_only || range.revision > 0 {
             return Ok(0);
         }
+
         let start = &range.key[..];
         let end = match &range.range_end[..] {
             [] => Included(start),
@@ -109,6 +110,7 @@ impl<'a> OwnPuts<'a> {
             end if end <= start => return Ok(0),
             end => Excluded(end),
         };
+
         // With a limit, a sort may select any of the pairs.
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
         let bytes_max = limit.map_or(usize::MAX, |limit| limit.saturating_mul(self.largest));

@@ -71,6 +71,7 @@ impl<'a> InlineBudget<'a> {
             let found = state.index.get(range.start()).and_then(|entry| entry.at(at));
             return take(&mut self.keys, 1) && found.is_none_or(|found| wanted == 0 || !is_read(found) || self.read(found.revision));
         };
+
         for (_, entry) in state.index.range(start, end) {
             if wanted == 0 && at == state.revision {
                 // The index counts the other keys without visiting them.
@@ -300,6 +301,7 @@ impl RangeScan {
             }
             return false;
         };
+
         let wanted = self.wanted();
         let from = self.cursor.take();
         for (visited, (key, entry)) in state.index.range(from.as_deref().unwrap_or(start), end).enumerate() {
@@ -372,16 +374,19 @@ impl RangeScan {
             held += known.len();
             values.push((known, whole, hit));
         }
+
         let mut failed = None;
-        let mut whole = |(value, whole, hit): &(Bytes, bool, Hit)| match if *whole {
-            Ok(value.clone())
-        } else {
-            decode(store, hit.revision).map(|kv| kv.value)
-        } {
-            Ok(value) => value,
-            Err(err) => {
-                failed.get_or_insert(err);
-                Bytes::new()
+        let mut whole = |(value, is_whole, hit): &(Bytes, bool, Hit)| {
+            if *is_whole {
+                return value.clone();
+            }
+            match decode(store, hit.revision) {
+                Ok(kv) => kv.value,
+                // A comparison cannot fail, so the error is returned after the sort.
+                Err(err) => {
+                    failed.get_or_insert(err);
+                    Bytes::new()
+                }
             }
         };
         values.sort_by(|a, b| {
@@ -415,6 +420,7 @@ impl RangeScan {
                     answer_of(store, hit.revision, record, self.keys_only)?
                 }
             };
+
             hit.len = kv.encoded_len();
             bytes += hit.len;
             self.held += hit.len;
@@ -460,17 +466,16 @@ impl RangeScan {
         self.walk(&writer.state, writer.at(), usize::MAX);
         let unknown = self.hits.iter().filter(|hit| hit.meta.is_none()).count();
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
+        let records_to_choose = if by_value {
+            self.hits.len()
+        } else if self.selects() {
+            unknown
+        } else {
+            0
+        };
         // Each record is read twice: here, and again when the Txn executes.
-        budget.work(
-            2 * READ_COST
-                * if by_value {
-                    self.hits.len()
-                } else if self.selects() {
-                    unknown
-                } else {
-                    0
-                },
-        )?;
+        budget.work(2 * READ_COST * records_to_choose)?;
+
         self.choose(writer.store)?;
         for hit in self.hits {
             let len = match hit.kv {
@@ -565,7 +570,8 @@ fn answer_of(store: &Store, revision: Revision, record: Record, keys_only: bool)
 
 /// Builds the hit for a key found in the index. With `keys_only`, the pair may be complete without reading the record.
 fn hit(key: Bytes, found: KeyState, keys_only: bool) -> Hit {
-    let kv = found.meta.filter(|_| keys_only).map(|meta| {
+    let meta = if keys_only { found.meta } else { None };
+    let kv = meta.map(|meta| {
         EncodedKv::encode(&KeyValue {
             key: key.clone(),
             create_revision: meta.created,

@@ -162,7 +162,8 @@ impl Sizes {
         let mut compacted = None;
         while exceeds(self, if compacted.is_some() { 2 } else { 1 }) {
             let (revision, bytes) = self.history.pop_front()?;
-            (compacted, self.superseded) = (Some(revision), self.superseded - bytes);
+            compacted = Some(revision);
+            self.superseded -= bytes;
         }
         compacted
     }

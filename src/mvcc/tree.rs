@@ -141,7 +141,9 @@ impl<V: Weighted> Tree<V> {
         self.leaves.clear();
         self.inners.clear();
         self.root = self.leaves.add(Leaf::new(Keys::new(), Vec::new(), 0));
-        (self.height, self.len, self.live) = (0, 0, 0);
+        self.height = 0;
+        self.len = 0;
+        self.live = 0;
     }
 
     #[cfg(test)]
@@ -336,6 +338,7 @@ impl<V: Weighted> Tree<V> {
             leaf.insert_value(i, value);
             return;
         }
+
         let split = leaf.insert_divided(i, key, value);
         let mut added = Vec::with_capacity(split.len());
         let mut left = id;
@@ -369,9 +372,12 @@ impl<V: Weighted> Tree<V> {
             // As with leaves, nodes that are filled in ascending order stay full.
             let cut = if at_end { len - 2 } else { len / 2 };
             let (separator, right) = inner.split_off(cut);
-            (id, live) = (node, inner.live_total());
+            id = node;
+            live = inner.live_total();
             added.push(Child { separator, live: right.live_total(), id: self.inners.add(right) });
         }
+
+        // The root was split, so the tree grows by a level.
         let mut root = Inner::new(id, live);
         for (i, child) in added.into_iter().enumerate() {
             root.insert_after(i, child.separator, child.id, child.live);
@@ -405,7 +411,9 @@ impl<V: Weighted> Tree<V> {
             self.remove_child(at);
             return;
         }
+
         let parent = self.inners.at(node);
+        // Try the right neighbour, then the left one. `at` is the left of the two leaves.
         for at in [Some(at), at.checked_sub(1)].into_iter().flatten().filter(|at| at + 1 < parent.len()) {
             let left = parent.child(at);
             let right = parent.child(at + 1);
@@ -415,6 +423,8 @@ impl<V: Weighted> Tree<V> {
                 continue;
             }
             let Some(keys) = left_leaf.keys.joined(&right_leaf.keys) else { continue };
+
+            // The merged leaf keeps some room, so that the next insertion does not split it again.
             let merged = self.take_leaf(right);
             let leaf = self.leaves.at_mut(left);
             leaf.live |= merged.live << leaf.len();
@@ -440,6 +450,7 @@ impl<V: Weighted> Tree<V> {
                 }
                 continue;
             }
+
             let inner = self.inners.at_mut(node);
             inner.remove(at);
             let len = inner.len();
@@ -447,12 +458,14 @@ impl<V: Weighted> Tree<V> {
             if len >= CHILDREN_MIN {
                 return;
             }
+
             let parent = self.inners.at(above.node);
             let fitting = [Some(above.at), above.at.checked_sub(1)].into_iter().flatten().find(|at| {
                 let children = |at| self.inners.at(parent.child(at)).len();
                 at + 1 < parent.len() && children(*at) + children(at + 1) <= CHILDREN_MAX * 3 / 4
             });
             let Some(left_at) = fitting else { return };
+
             let left = parent.child(left_at);
             let right = parent.child(left_at + 1);
             let between = parent.separators()[left_at].clone();
@@ -462,6 +475,8 @@ impl<V: Weighted> Tree<V> {
             self.inners.at_mut(above.node).set_live(left_at, live);
             at = left_at + 1;
         }
+
+        // A root with a single child is replaced by that child.
         while self.height > 0 && self.inners.at(self.root).len() == 1 {
             let old = self.root;
             self.root = self.inners.at(old).child(0);
@@ -501,6 +516,7 @@ impl<V: Weighted> Tree<V> {
             assert_eq!(leaf.live_count(), leaf.live_before(leaf.len()), "live bits after the last entry of leaf {id}");
             return (leaf.len(), leaf.live_count());
         }
+
         let inner = self.inners.at(id);
         inner.check_invariants();
         let mut len = 0;

@@ -157,7 +157,8 @@ impl<'a> KeySet<'a> {
         if let Some((&first, &last)) = self.spans.range(..=start).next_back()
             && last.is_none_or(|last| last >= start)
         {
-            (start, end) = (first, later(end, last));
+            start = first;
+            end = later(end, last);
         }
         while let Some((&first, &last)) = self.spans.range(start..).next()
             && end.is_none_or(|end| first <= end)
@@ -202,6 +203,7 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
             }
         }
     }
+
     for op in ops {
         let Some(Request::RequestTxn(txn)) = &op.request else { continue };
         let branches = [writes(&txn.success)?, writes(&txn.failure)?];
@@ -213,6 +215,7 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
             all.deleted.extend(branch.deleted);
         }
     }
+
     for op in ops {
         if let Some(Request::RequestPut(put)) = &op.request
             && (all.deleted.contains(&put.key) || !all.puts.insert(&put.key))
@@ -311,7 +314,7 @@ fn do_put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse> 
         _ => request.lease,
     };
     writer.put(&request.key, &value, lease);
-    Ok(PutResponse { header: header(writer.at()), prev_kv: prev.filter(|_| request.prev_kv) })
+    Ok(PutResponse { header: header(writer.at()), prev_kv: if request.prev_kv { prev } else { None } })
 }
 
 /// Executes a DeleteRange outside a Txn.
@@ -465,6 +468,7 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
     {
         return check(found);
     }
+
     let (start, end) = range.span().unwrap_or((b"", Bound::Before(b"")));
     let mut visited = 0;
     let mut all_hold = true;
@@ -477,6 +481,7 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
             break;
         }
     }
+
     budget.work(visited)?;
     Ok(if visited == 0 { holds_for_missing_key(compare) } else { all_hold })
 }

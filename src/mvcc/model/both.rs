@@ -584,7 +584,7 @@ impl Both {
                 let kv = event.kv.as_ref().unwrap().decode().unwrap();
                 // A key created in this revision has no previous pair, even if the same revision deleted it first.
                 let wanted = watch.request.prev_kv && kv.create_revision != revision;
-                let before = self.model.state(revision - 1).get(&kv.key).filter(|_| wanted);
+                let before = if wanted { self.model.state(revision - 1).get(&kv.key) } else { None };
                 let lost = revision - 1 < self.model.compacted && prev.is_none();
                 assert!(lost || prev.as_ref() == before, "watch {id}, revision {revision}: prev_kv is {prev:?} instead of {before:?}");
             }

@@ -77,7 +77,9 @@ impl ReplicaLoader {
     pub fn step(&mut self) -> Result<bool> {
         self.sort();
         let mut bytes = 0;
-        while let Some(&(revision, _)) = self.pairs.last().filter(|_| bytes < STEP_BYTES) {
+        while bytes < STEP_BYTES
+            && let Some(&(revision, _)) = self.pairs.last()
+        {
             let mut changes = Vec::new();
             while let Some((_, encoded)) = self.pairs.pop_if(|(next, _)| *next == revision) {
                 let kv = KeyValue::decode(Bytes::from(encoded)).map_err(Error::failed)?;
@@ -99,7 +101,8 @@ impl ReplicaLoader {
         while self.step()? {}
         let ReplicaLoader { store, current, sizes, .. } = self;
         let mut state = write(&store.state);
-        (state.revision, state.compacted) = (revision, revision);
+        state.revision = revision;
+        state.compacted = revision;
         drop(state);
         lock(&store.compaction).done = revision;
         let hub = Arc::new(WatchHub::new(revision, Arc::default()));

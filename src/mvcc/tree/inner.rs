@@ -129,6 +129,7 @@ impl Inner {
         let Some(rest) = self.strip_prefix(key) else {
             return if *key < *self.prefix() { 0 } else { separators.len() };
         };
+
         let sought = head(rest);
         let heads = &self.heads[..separators.len()];
         let low = heads.partition_point(|head| *head < sought);
@@ -137,6 +138,7 @@ impl Inner {
         if high == low + 1 {
             return low + usize::from(separators[low][self.prefix_len..] <= *rest);
         }
+
         // Several separators have this head, and may share a longer prefix. Compare that prefix once, then search the `deeper` heads.
         let shared = &separators[low][..self.depth[low]];
         let Some(rest) = key.strip_prefix(shared) else {

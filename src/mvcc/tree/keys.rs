@@ -215,6 +215,7 @@ impl Keys {
             *self = Keys::one(key);
             return true;
         }
+
         let shared = if key.starts_with(self.prefix()) { self.prefix_len } else { common(self.prefix(), key) };
         let rest = &key[shared..];
         // The total size of the existing keys' rests after the prefix is shortened to `shared` bytes. The arithmetic saturates, so that
@@ -226,6 +227,7 @@ impl Keys {
         if shared < self.prefix_len {
             *self = Keys::pack((0..self.len).map(|i| self.key(i)), shared, others);
         }
+
         let at = self.start(i);
         let start = (at - self.prefix_len) as u16;
         let grown = rest.len() as u16;
@@ -237,6 +239,7 @@ impl Keys {
         for start in &mut self.starts[i + 1..self.len] {
             *start += grown;
         }
+
         let old = self.bytes.len();
         if self.bytes.capacity() - old < rest.len() {
             // Reserve exactly, because at a million keys the doubling of `Vec` would cost more memory than the rests of the keys.

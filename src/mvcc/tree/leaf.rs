@@ -89,6 +89,7 @@ impl<V: Weighted> Leaf<V> {
             side.insert_value(i, value);
             return vec![right];
         }
+
         let one = Leaf::one(key, value);
         if i == self.len() {
             return vec![one];
@@ -97,8 +98,10 @@ impl<V: Weighted> Leaf<V> {
             let tail = self.split_off(i);
             return vec![one, tail];
         }
+        // The new key comes first, so it takes this leaf's place in the chain, and the old entries move to a new leaf.
         let tail = std::mem::replace(self, one);
-        (self.prev, self.next) = (tail.prev, tail.next);
+        self.prev = tail.prev;
+        self.next = tail.next;
         vec![tail]
     }
 }

@@ -100,6 +100,8 @@ impl CatchUpStep {
     pub(super) fn read(self) -> Result<CatchUpResult> {
         let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto } = self;
         let watches_behind = watches_behind.unwrap_or_else(|| Arc::new(BehindWatches::new(watches, ranges)));
+
+        // Each group is read from the position of its watch that is furthest behind.
         let mut histories: Vec<GroupHistory<(i64, Vec<Event>)>> =
             watches_behind.options.iter().map(|_| GroupHistory { from: i64::MAX, batches: Vec::new(), cut: None }).collect();
         for (&group, &next) in watches_behind.groups.iter().zip(&nexts) {
@@ -107,6 +109,7 @@ impl CatchUpStep {
                 group_history.from = group_history.from.min(next);
             }
         }
+
         let history = store.history();
         let mut matching = Vec::new();
         let mut records = 0;
@@ -129,13 +132,14 @@ impl CatchUpStep {
                     whole = false;
                     return Ok(false);
                 }
-                (last, first) = (main, None);
+                last = main;
+                first = None;
             }
+
             let Some(head) = lazy.head()? else { return Ok(true) };
             records += 1;
             read += head.len();
-            let key = leading_key(&head);
-            let key = match key {
+            let key = match leading_key(&head) {
                 Some(key) => key,
                 // The key has 16 KiB or more, so it is longer than the part of the record that has been read so far.
                 None => match lazy.read()? {
@@ -143,6 +147,7 @@ impl CatchUpStep {
                     None => return Ok(true),
                 },
             };
+
             watches_behind.matching(&key, &mut matching);
             let mut event: Option<Event> = None;
             for &group in &matching {
@@ -152,6 +157,8 @@ impl CatchUpStep {
                 if main < group_history.from || group_history.cut.is_some() || !filters.passes(lazy.tombstone) {
                     continue;
                 }
+
+                // A full step ends this group's share before the current revision, because a revision is never delivered in part.
                 let is_full = events >= limits.catch_up_events || matched >= limits.queue_bytes;
                 if is_full && *first.get_or_insert(group) != group {
                     group_history.cut = Some(main);
@@ -159,6 +166,7 @@ impl CatchUpStep {
                     continue;
                 }
                 first.get_or_insert(group);
+
                 let event = match &event {
                     Some(event) => event,
                     None => {
@@ -172,6 +180,7 @@ impl CatchUpStep {
                         event.insert(Event { key: key.clone(), revision, delete: lazy.tombstone, kv })
                     }
                 };
+
                 matched += event.kv.encoded_len();
                 events += 1;
                 match group_history.batches.last_mut() {
@@ -181,6 +190,7 @@ impl CatchUpStep {
             }
             Ok(true)
         })?;
+
         let mut done = Vec::with_capacity(histories.len());
         for (GroupHistory { from, batches, cut }, (_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
             let batches: Vec<_> = batches.into_iter().map(|(main, events)| Batch::new(main, events)).collect();

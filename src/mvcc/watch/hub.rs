@@ -90,6 +90,7 @@ impl Registry {
         let mut shares: Vec<MatchedEvents<'_>> = Vec::new();
         let mut total = 0usize;
         let mut matching: Vec<&GroupsByFilter> = Vec::new();
+
         for (number, event) in (0u32..).zip(&committed.events) {
             let cost = event.kv.encoded_len();
             matching.clear();
@@ -106,6 +107,7 @@ impl Registry {
                 if share.overflows {
                     continue;
                 }
+
                 share.cost += cost;
                 total += cost;
                 if share.cost > limits.queue_bytes || total > limits.queue_bytes.saturating_mul(COMMIT_QUEUES) {
@@ -116,6 +118,7 @@ impl Registry {
                 }
             }
         }
+
         for share in &shares {
             share.group.share.set(None);
         }
@@ -169,6 +172,7 @@ impl WatchHub {
         if registry.watches == 0 {
             return woken;
         }
+
         if let [event] = committed.events.as_slice() {
             // This is by far the most frequent case. The commit has one event, so all groups share one batch.
             let batch = Batch::new(committed.revision, vec![event.clone()]);
@@ -185,6 +189,7 @@ impl WatchHub {
             registry.spans.stab(&event.key, &mut |_, groups| deliver(groups));
             return woken;
         }
+
         // The commit has several events. Collect each group's events first, so that each watch gets them in one batch.
         for share in registry.match_events(committed, self.limits) {
             if share.overflows {
@@ -267,6 +272,7 @@ impl WatchHub {
             groups.retain(|_, group| !group.members.is_empty());
             (left, groups.is_empty())
         };
+
         let left = match range {
             KeyRange::Key(key) => {
                 let (left, empty) = registry.keys.get_mut(key).map_or((false, false), leave);

@@ -152,6 +152,7 @@ impl EventQueue {
         let state = &mut *state;
         while let Some((_, id)) = state.ready.by_ticket.pop_first() {
             let Some(watch) = state.watches.get_mut(&id) else { continue };
+            // The limit is checked before each batch, so the first one is taken however large it is.
             let mut bytes = 0;
             let fits = watch.waiting.iter().take(self.limits.response_revisions).take_while(|batch| {
                 let before = bytes;
@@ -159,10 +160,12 @@ impl EventQueue {
                 before < self.limits.response_bytes
             });
             let fits = fits.count();
+
             let rest = watch.waiting.split_off(fits);
             let batches = std::mem::replace(&mut watch.waiting, rest);
             state.queued.take(&batches);
             if !watch.waiting.is_empty() {
+                // The watch goes to the back of the line, so that a busy one cannot starve the others.
                 watch.ticket = state.ready.push(id);
             }
             if !batches.is_empty() {

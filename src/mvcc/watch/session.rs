@@ -206,6 +206,7 @@ impl Session {
         if matches!(&range, KeyRange::Span(start, end) if start >= end) {
             return Err("mvcc: watcher range is empty".into());
         }
+
         let id = if request.watch_id == 0 {
             while self.watchers.contains_key(&self.next_id) {
                 self.next_id += 1;
@@ -217,6 +218,7 @@ impl Session {
         if self.watchers.contains_key(&id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
+
         let mut filters = EventFilter::default();
         for filter in &request.filters {
             match FilterType::try_from(*filter) {
@@ -225,6 +227,7 @@ impl Session {
                 Err(_) => {}
             }
         }
+
         let mut revision = self.store.revision();
         let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
         // Every watch starts as behind. Whether it is synced is decided below, under the hub's lock.
@@ -237,6 +240,7 @@ impl Session {
         if request.watch_id == 0 {
             self.next_id += 1;
         }
+
         // Sync immediately, not on the first poll, because a compaction in between would cancel a watch that starts at the current
         // revision.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
@@ -249,6 +253,7 @@ impl Session {
                 }
             }
         }
+
         self.created += 1;
         let watcher = OpenWatch {
             serial: self.created,
@@ -347,6 +352,7 @@ impl Session {
         if let Some(answer) = self.answers.pop_front() {
             return Poll::Ready(Ok(answer));
         }
+
         // Watches that are behind take turns with synced watches, so that neither kind starves the other.
         let behind = match &self.step {
             Some(step) => lock(step).is_some(),
@@ -365,6 +371,7 @@ impl Session {
             // There may be more to read; yield to other tasks first.
             cx.waker().wake_by_ref();
         }
+
         if self.answers.is_empty()
             && let Some(newest) = self.progress
             && let Some(revision) = self.hub.synced_revision(&self.queue)
@@ -389,6 +396,7 @@ impl Session {
         self.hub.counters.events.add(batches.iter().map(|batch| batch.events.len() as u64).sum());
         let last = batches.last().map_or(0, |batch| batch.revision);
         let head = || WatchAnswer { revision: revision.max(last), watch_id: id, prev_kv: watcher.prev_kv, ..WatchAnswer::default() };
+
         if watcher.fragment {
             let mut parts = Vec::new();
             let mut part = BytesMut::new();
@@ -404,6 +412,7 @@ impl Session {
                 }
             }
             if !parts.is_empty() {
+                // Events that fit into one response are sent whole, below.
                 parts.push(part.freeze());
                 let fragments = parts.len();
                 for (number, part) in parts.into_iter().enumerate() {
@@ -448,16 +457,19 @@ impl Session {
             self.step = None;
             return self.deliver(found?);
         }
+
         self.sync_caught_up();
         let delivered_events = std::mem::take(&mut self.delivered_events);
         let missed_sync_at = self.missed_sync_at.take();
         let Some(step) = self.next_step() else { return Ok(()) };
         // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
-        let Some(executor) = self.executor.as_ref().filter(|_| !is_final) else {
+        let executor = if is_final { None } else { self.executor.as_ref() };
+        let Some(executor) = executor else {
             let found = step.read()?;
             return self.deliver(found);
         };
+
         let result = PendingResult::default();
         self.step = Some(result.clone());
         // A short step, as for a watch that starts right after a client has listed the keys, is due at once. A longer step is due once half
@@ -478,6 +490,7 @@ impl Session {
                 nexts.push(next);
             }
         }
+
         let from = *nexts.iter().min()?;
         let watches_behind = self.watches_behind.clone().filter(|watches_behind| watches_behind.watches == watches);
         let ranges = match &watches_behind {
@@ -487,6 +500,7 @@ impl Session {
                 watchers.map(|watcher| (watcher.range.clone(), watcher.filters, watcher.prev_kv)).collect()
             }
         };
+
         let scale = watches.len().div_ceil(STEP_WATCHES).min(STEP_SCALE_MAX);
         let mut limits = self.hub.limits;
         limits.catch_up_records = limits.catch_up_records.saturating_mul(scale);
@@ -512,6 +526,7 @@ impl Session {
                 done.push((id, next, history));
             }
         }
+
         let mut positions = Vec::new();
         let mut delivered = 0;
         for (id, next, history) in done {
@@ -527,6 +542,7 @@ impl Session {
             }
             positions.push((id, next.max(upto + 1)));
         }
+
         {
             let mut state = lock(&self.queue.state);
             for (id, position) in &positions {
@@ -535,10 +551,11 @@ impl Session {
                 }
             }
         }
+
         let is_synced = self.hub.mark_synced(&self.queue, positions);
         self.missed_sync_at = (whole && !is_synced).then_some(position);
         self.watches_behind = Some(watches_behind);
-        self.last_step_revisions = nexts.iter().min().filter(|_| !whole).map(|from| position + 1 - from);
+        self.last_step_revisions = if whole { None } else { nexts.iter().min().map(|from| position + 1 - from) };
         self.delivered_events = histories;
         Ok(())
     }
