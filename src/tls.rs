@@ -143,6 +143,7 @@ impl Tls {
         if !unsupported.is_empty() {
             tracing::warn!(suites = ?unsupported, "ignoring unsupported cipher suites");
         }
+
         let serves_clients = config.client_listeners().any(Url::is_tls);
         let serves_peers = config.listen_peer_urls.iter().any(Url::is_tls);
         for (plane, serves, files, plain) in [
@@ -152,12 +153,15 @@ impl Tls {
             if files.auto_tls && !files.is_generated() {
                 tracing::warn!("ignoring {plane} auto TLS since certs given");
             }
-            if let Some(url) = plain.filter(|_| files.asks_for_certificates()) {
+            if let Some(url) = plain
+                && files.asks_for_certificates()
+            {
                 tracing::warn!(%url, "this URL is not https: its clients are not asked for a certificate");
             } else if !serves && (files.cert_file.is_some() || files.auto_tls) {
                 tracing::warn!("a certificate is configured, but no https URL to listen on");
             }
         }
+
         let mut tls = Tls { client: None, peer: None, connector: None };
         if serves_clients && !clients.is_generated() {
             tls.client = Some(Acceptor::open("client", Settings::new("", clients, config), false)?);

@@ -129,11 +129,13 @@ impl PasswordPool {
         if is_verified() {
             return Ok(true);
         }
+
         let thread = self.thread().await?;
         // When many clients log in as the same user at once, the first check serves them all.
         if is_verified() {
             return Ok(true);
         }
+
         let password = password.to_vec();
         let hash = hash.to_vec();
         let verified = self.verified.clone();

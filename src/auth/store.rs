@@ -336,12 +336,15 @@ impl AuthStore {
             Change::RoleGrantPermission(request) => self.grant_permission(request)?,
             Change::RoleRevokePermission(request) => self.revoke_permission(request)?,
         };
+
         if self.revision != before {
             let (name, revision) = self.stored_revision();
             stored.push((name, Some(revision)));
             if before == FIRST_REVISION {
                 stored.push((META_FENCE.to_vec(), Some(Bytes::new())));
             }
+
+            // Update the permitted keys of the users that the change affects.
             match change {
                 Change::UserAdd(request) => self.derive_keys_of(&request.name),
                 Change::UserDelete(request) => self.derive_keys_of(&request.name),

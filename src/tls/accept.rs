@@ -209,12 +209,14 @@ impl Acceptor {
         let socket = CountingSocket { stream, written: 0, certificate: None, is_revoked: None };
         let accepted = self.0.workers.drive(Box::pin(TlsAcceptor::from(side.config.clone()).accept(socket))).await;
         let mut stream = accepted.and_then(|accepted| accepted).map_err(|err| describe(&err))?;
+
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let presented = certificates.first();
         if let (Some(addresses), Some(presented), Some(remote)) = (&self.0.addresses, presented, remote) {
             let hosts = certificate::hosts(presented).ok_or("failed to parse the client's certificate")?;
             addresses.check(hosts, remote.ip(), Resolver::system).await?;
         }
+
         if let Some(presented) = presented {
             let name = certificate::common_name(presented).unwrap_or_default();
             let (node, is_revoked) = self.admit(certificates, &side).await?;

@@ -77,11 +77,14 @@ impl TrustedCertificates {
         if presented.iter().any(|it| matches!(KeyKind::of(it.public_key()), Some(KeyKind::Rsa(bits)) if bits > RSA_HANDSHAKE_BITS_MAX)) {
             return Err(refused(&format!("a presented certificate has an RSA key of more than {RSA_HANDSHAKE_BITS_MAX} bits")));
         }
+
         let (leaf, intermediates) = presented.split_first().ok_or(CertificateError::BadEncoding)?;
         check_validity(leaf, now)?;
         if leaf.iter_extensions().any(|extension| extension.critical && !UNDERSTOOD.contains(&extension.oid)) {
             return Err(CertificateError::UnhandledCriticalExtension);
         }
+
+        // The validator builds chains and checks signatures. Its error lacks the reason, which `GoRules` leaves in `refusal`.
         let refusal = Cell::new(None);
         let signatures = Signatures(AtomicUsize::new(0));
         let trusted = self.0.iter().filter_map(|der| parse(der)).collect();
@@ -110,8 +113,9 @@ impl SignatureVerifier for Signatures {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), CryptoError> {
-        let algorithm = Algorithm::of_certificate(algorithm).filter(|_| self.0.fetch_add(1, Ordering::Relaxed) < SIGNATURES_MAX);
-        let is_valid = algorithm.is_some_and(|algorithm| signature::verify(key, algorithm, message, signature));
+        let algorithm = Algorithm::of_certificate(algorithm).ok_or(CryptoError::VerificationFailed)?;
+        let is_within_limit = self.0.fetch_add(1, Ordering::Relaxed) < SIGNATURES_MAX;
+        let is_valid = is_within_limit && signature::verify(key, algorithm, message, signature);
         if is_valid { Ok(()) } else { Err(CryptoError::VerificationFailed) }
     }
 }
@@ -148,17 +152,17 @@ impl GoRules<'_> {
             if let Some(below) = at.checked_sub(1) {
                 check_issuer(certificate, below, at + 1 == chain.len())?;
             }
+
             let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|usage| usage.value);
             // An empty list of usages is treated like a missing extension.
-            let usage = usage.filter(|_| {
-                certificate
-                    .get_extension_unique(&oids::OID_X509_EXT_EXTENDED_KEY_USAGE)
-                    .is_ok_and(|found| found.is_some_and(|found| found.value != EMPTY_SEQUENCE))
-            });
-            if usage
-                .is_some_and(|usage| !(usage.any || if self.purpose == Purpose::Client { usage.client_auth } else { usage.server_auth }))
+            if let Some(usage) = usage
+                && let Ok(Some(extension)) = certificate.get_extension_unique(&oids::OID_X509_EXT_EXTENDED_KEY_USAGE)
+                && extension.value != EMPTY_SEQUENCE
             {
-                return Err(CertificateError::InvalidPurpose);
+                let has_purpose = if self.purpose == Purpose::Client { usage.client_auth } else { usage.server_auth };
+                if !has_purpose && !usage.any {
+                    return Err(CertificateError::InvalidPurpose);
+                }
             }
         }
         constraints::check_names(chain).and_then(|()| constraints::check_policies(chain)).map_err(|why| refused(&why))

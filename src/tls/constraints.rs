@@ -27,6 +27,7 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
             }
             let [permitted, excluded] = lists.map(|list| list.into_iter().flatten().collect::<Vec<_>>());
             for name in &below {
+                // A name must match one of the permitted bases of its own kind, unless there are none. It must match no excluded base.
                 let of_kind: Vec<bool> = permitted.iter().filter_map(|base| is_within(name, base, false)).collect();
                 let is_excluded = excluded.iter().any(|base| is_within(name, base, true) == Some(true));
                 if is_excluded || !is_comparable(name) || !(of_kind.is_empty() || of_kind.contains(&true)) {
@@ -34,6 +35,7 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
                 }
             }
         }
+
         if let Some(extension) = certificate.subject_alternative_name().map_err(|err| err.to_string())? {
             let names = &extension.value.general_names;
             if names.iter().any(|name| matches!(name, GeneralName::Invalid(..))) || (extension.critical && !names.iter().any(is_enforced)) {
@@ -108,13 +110,18 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
     // Skip the trusted certificate, which is exempt from policy processing.
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
+
         let own: BTreeSet<&[u8]> = match extension(certificate, oids::OID_X509_EXT_CERTIFICATE_POLICIES) {
             Some(ParsedExtension::CertificatePolicies(policies)) => policies.iter().map(|policy| policy.policy_id.as_bytes()).collect(),
             _ => BTreeSet::new(),
         };
         let named = own.iter().filter(|policy| **policy != ANY_POLICY && (expected.contains(*policy) || expected.contains(ANY_POLICY)));
-        let inherited = expected.iter().filter(|_| own.contains(ANY_POLICY) && (until_no_any > 0 || is_self_issued));
-        expected = named.chain(inherited).copied().collect();
+        let mut valid: BTreeSet<&[u8]> = named.copied().collect();
+        if own.contains(ANY_POLICY) && (until_no_any > 0 || is_self_issued) {
+            valid.append(&mut expected);
+        }
+        expected = valid;
+
         if let (1.., Some(ParsedExtension::PolicyMappings(mappings))) = (at, extension(certificate, oids::OID_X509_EXT_POLICY_MAPPINGS)) {
             let pairs =
                 || mappings.mappings.iter().map(|pair| (pair.issuer_domain_policy.as_bytes(), pair.subject_domain_policy.as_bytes()));
@@ -125,6 +132,7 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
             let kept = expected.iter().copied().filter(|policy| pairs().all(|(from, _)| from != *policy));
             expected = kept.chain(mapped.map(|(_, to)| to)).collect();
         }
+
         if !is_self_issued {
             [&mut until_required, &mut until_no_any, &mut until_no_mapping].into_iter().for_each(|left| *left = left.saturating_sub(1));
         }

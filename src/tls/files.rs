@@ -89,7 +89,8 @@ impl<T: Send + Sync + 'static> Watched<T> {
             if self.make.is_none() || state.running || state.last.elapsed() < CHECK_INTERVAL {
                 return state.made.clone();
             }
-            (state.running, state.last) = (true, Instant::now());
+            state.running = true;
+            state.last = Instant::now();
         }
         let running = RunningCheck(self.clone());
         let check = tokio::task::spawn_blocking(move || running.0.check());
@@ -104,7 +105,11 @@ impl<T: Send + Sync + 'static> Watched<T> {
             let state = lock(&self.state);
             (state.stamps != stamps, state.failed)
         };
-        let Some(make) = self.make.as_ref().filter(|_| changed || failed) else { return };
+        if !changed && !failed {
+            return;
+        }
+
+        let Some(make) = &self.make else { return };
         let made = make();
         let mut state = lock(&self.state);
         state.stamps = stamps;

@@ -47,11 +47,13 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     if files.key.exists() && is_valid(&files.cert, now) {
         return Ok(files);
     }
+
     // Clients never connect to 0.0.0.0, and a Unix socket has no host.
     let is_host = |url: &&Url| !url.host().is_empty() && !url.listen_ip().is_some_and(|ip| ip.is_unspecified());
     let mut hosts: Vec<String> = urls.filter(is_host).map(|url| url.host().to_owned()).collect();
     hosts.sort();
     hosts.dedup();
+
     let failed = |err: rcgen::Error| Error::Config(format!("failed to generate a certificate for {hosts:?}: {err}"));
     let mut params = CertificateParams::new(hosts.clone()).map_err(failed)?;
     params.distinguished_name = DistinguishedName::new();
@@ -61,6 +63,7 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     params.not_before = date_time_ymd(1970, 1, 1) + since_epoch;
     params.not_after = params.not_before + YEAR * years;
+
     let key = KeyPair::generate().map_err(failed)?;
     let cert = params.self_signed(&key).map_err(failed)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;

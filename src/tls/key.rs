@@ -93,6 +93,7 @@ impl CertificateKey {
         // *ring* checks that the private key matches the public key.
         let ecdsa =
             |algorithm, len| EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar(len)?, public, &SystemRandom::new()).ok();
+
         let key = match kind {
             KeyKind::Rsa(_) => Key::Rsa(RsaKey::parse(der).filter(|key| key.public().is_some_and(|own| own == public))?),
             KeyKind::P256 => Key::Ecdsa(ecdsa(&ring_signature::ECDSA_P256_SHA256_ASN1_SIGNING, 32)?.into()),

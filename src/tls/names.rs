@@ -37,7 +37,11 @@ pub(super) fn is_uri(uri: &str) -> bool {
 
 fn is_authority(authority: &str) -> bool {
     let (user, address) = authority.rsplit_once('@').unwrap_or(("", authority));
-    let (host, port) = address.rsplit_once(':').filter(|_| !address.ends_with(']')).unwrap_or((address, ""));
+    let (host, port) = match address.rsplit_once(':') {
+        // The colons of an IPv6 address do not begin a port.
+        Some(parts) if !address.ends_with(']') => parts,
+        _ => (address, ""),
+    };
     let is_host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
         None => address.is_empty() || (is_domain(address) && has_only(host, b"-._~!$&'()*+,;=")),

@@ -125,7 +125,8 @@ impl NodeTls {
         roots.add_parsable_certificates(trust.authorities.iter().map(|der| CertificateDer::from(&der[..])));
         let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.0.provider.clone()).build().ok();
         let mut state = write(&self.0.state);
-        (state.trust, state.chain) = (trust, chain);
+        state.trust = trust;
+        state.chain = chain;
     }
 
     /// Ends the accepted connections of removed nodes, and those whose CA is retired or whose certificate has expired. A node that
@@ -175,6 +176,7 @@ impl NodeTls {
         let named = certificate::node_fields(der).ok_or_else(|| refusal("the certificate names no node".into()))?;
         let NodeIdentity { node, member, key, is_read_only, .. } = named;
         let state = read(&self.0.state);
+
         let is_own_key = match state.trust.pins.get(&node) {
             _ if is_derived(node) => derived_id(&key) == node,
             pinned => pinned.is_none_or(|pinned| *pinned == key),
@@ -182,16 +184,23 @@ impl NodeTls {
         if !is_own_key {
             return Err(refusal(format!("the certificate names node {node:032x}, but does not have that node's key")));
         }
+
         let certified = match &state.chain {
             _ if state.trust.removed.contains(&node) => Err(refusal(format!("node {node:032x} was removed from the cluster"))),
             Some(chain) => chain.verify_client_cert(&der.into(), &[], now).map(drop),
             None => Err(CertificateError::UnknownIssuer.into()),
         };
+
+        // The certificate counts as a member's only if the CA has issued it, and no other node is known to be that member.
         let member = member.filter(|member| certified.is_ok() && state.members.get(member).is_none_or(|owner| *owner == node));
         let identity = NodeIdentity { node, key, is_certified: certified.is_ok(), member, is_read_only };
+
+        // A caller that accepts any node gets an uncertified identity too.
         match expected {
             Expected::AnyNode(seen) => {
-                seen.iter().for_each(|seen| *lock(seen) = Some(identity.clone()));
+                if let Some(seen) = seen {
+                    *lock(seen) = Some(identity.clone());
+                }
                 return Ok(identity);
             }
             _ => certified?,

@@ -64,6 +64,8 @@ impl PeerAddresses {
             let valid: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
             return Err(format!("x509: certificate is valid for {}, not {ip}", valid.join(", ")));
         }
+
+        // An earlier match still counts unless DNS denies it, so that an outage of DNS does not lock peers out.
         let resolver = resolver();
         let last = lock(&self.matches).get(&ip).filter(|name| names.contains(name)).cloned();
         if let Some(last) = last {
@@ -72,6 +74,7 @@ impl PeerAddresses {
             }
             lock(&self.matches).remove(&ip);
         }
+
         let found = timeout(LOOKUP_TIMEOUT, self.find_match(&names, ip, &resolver)).await;
         let mismatch = format!("tls: \"{ip}\" does not match any of DNSNames {names:?}");
         let mut matches = lock(&self.matches);

@@ -58,6 +58,7 @@ impl Settings {
         let newest = config.tls_max_version.unwrap_or(TlsVersion::V1_3);
         let known = [(TlsVersion::V1_2, &rustls::version::TLS12), (TlsVersion::V1_3, &rustls::version::TLS13)];
         let versions = known.into_iter().filter(|(version, _)| (config.tls_min_version..=newest).contains(version));
+
         #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
         let mut provider = rustls::crypto::ring::default_provider();
         let chosen: Vec<&str> = config.cipher_suites.iter().filter_map(|name| cipher_suite(name)).collect();
@@ -67,6 +68,7 @@ impl Settings {
                 .cipher_suites
                 .retain(|suite| suite.tls13().is_some() || suite.suite().as_str().is_some_and(|name| chosen.contains(&name)));
         }
+
         Settings {
             prefix,
             names: None,
@@ -152,8 +154,12 @@ impl Settings {
 
     fn client_verifier(&self) -> Result<Arc<ClientVerifier>> {
         let trusted = self.trusted()?;
-        let named = trusted.0.iter().filter(|_| self.files.trusted_ca_file.is_some()).filter_map(|der| certificate::parse(der));
-        let hints = named.map(|authority| DistinguishedName::from(authority.subject().as_raw().to_vec())).collect();
+        // Name the CAs to clients only if they come from a file, and not from the system.
+        let mut hints = Vec::new();
+        if self.files.trusted_ca_file.is_some() {
+            let authorities = trusted.0.iter().filter_map(|der| certificate::parse(der));
+            hints.extend(authorities.map(|authority| DistinguishedName::from(authority.subject().as_raw().to_vec())));
+        }
         Ok(Arc::new(ClientVerifier { trusted, hints, allowed: self.allowed.clone(), revoked: self.revoked()? }))
     }
 
@@ -237,6 +243,7 @@ impl Settings {
                 tracing::warn!(file = %cert.display(), "the certificate is not valid yet");
             }
         }
+
         let private = self.blocks(key_name, key, |label| label.ends_with("PRIVATE KEY"))?.into_iter().next();
         let private = private.ok_or_else(|| self.invalid_file(key_name, key, "there is no private key in it in a readable format"))?;
         let leaf = chain.first().and_then(|first| certificate::parse(first));
@@ -246,6 +253,7 @@ impl Settings {
                 format!("its key must be P-256, P-384, P-521, Ed25519, or RSA of {RSA_BITS_MIN} to {RSA_HANDSHAKE_BITS_MAX} bits");
             return Err(self.invalid_file(cert_name, cert, expected));
         };
+
         let Some(private) = CertificateKey::parse(&private, kind, leaf.public_key()) else {
             let problem = format!("it does not match the key in {}, or that key is encrypted", self.named(key_name));
             return Err(self.invalid_file(cert_name, cert, problem));

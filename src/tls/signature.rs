@@ -145,6 +145,7 @@ pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, messa
             return parsed.is_some_and(|(key, signature)| key.verify_prehash(&$hash, &signature).is_ok());
         }};
     }
+
     let Some(kind) = KeyKind::of(key) else { return false };
     let with_ring: &dyn VerificationAlgorithm = match (kind, algorithm) {
         (KeyKind::Rsa(bits), _) if bits > RSA_HANDSHAKE_BITS_MAX => return verify_large_rsa(key, algorithm, message, signature).is_some(),

@@ -110,10 +110,13 @@ impl Key {
             let key = hmac::Key::new(*algorithm, &secret(method, private)?);
             return Ok(Key { method, signer: Some(Signer::Hmac(key.clone())), verifier: Verifier::Hmac(key) });
         }
+
         let wrong_key = |option, file: &KeyFile<'_>| invalid(option, file.path, format_args!("{method} needs {}", scheme.needs(option)));
         let given = public.as_ref().map(|file| scheme.public(&file.bytes).ok_or_else(|| wrong_key("pub-key", file))).transpose()?;
         let signer = private.as_ref().map(|file| scheme.signer(&file.bytes, given.as_deref()).ok_or_else(|| wrong_key("priv-key", file)));
         let signer = signer.transpose()?;
+
+        // If the private key reveals its public key, a configured public key must be the same.
         let own = signer.as_ref().and_then(Signer::public);
         if let (Some(given), Some(own), Some(file)) = (&given, &own, &public)
             && given != own
