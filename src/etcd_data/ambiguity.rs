@@ -59,6 +59,7 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
     let mut alarms = Alarms(log.alarms().to_vec());
     let mut over_quota = None;
     let may_apply_over_quota = is_alone && version.is_none_or(|version| version < STRICT_QUOTA);
+
     for entry in commands(log) {
         let (index, command) = entry?;
         let is_over_quota = command.op.as_ref().is_some_and(|op| alarms.may_reject(op));
@@ -68,6 +69,7 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
         if is_over_quota {
             over_quota.get_or_insert(index);
         }
+
         let depends_on_keys =
             matches!(command.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Compaction(_)));
         let found = match over_quota {
@@ -81,6 +83,7 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
             return Ok(Ambiguity { refusal: Some(refusal), note: None });
         }
     }
+
     let note = over_quota.map(|index| format!("entry {index} of the WAL is a nested put under a NOSPACE alarm; it is applied"));
     Ok(Ambiguity { refusal: None, note })
 }
@@ -103,12 +106,14 @@ struct Permissions {
 
 impl Permissions {
     fn load(dir: &Path, log: &EtcdLog, is_strict: bool) -> Result<Permissions> {
+        // Only the leases that a user's Txn in the log attaches keys to are of interest. Their keys are collected from the database below.
         let mut attached: BTreeMap<i64, BTreeSet<Bytes>> = BTreeMap::new();
         for entry in commands(log) {
             if let Command { op: Some(Op::Txn(txn)), caller: Some(_), .. } = *entry?.1 {
                 attached.extend(puts(&txn).iter().filter(|put| put.lease != 0 && !is_strict).map(|put| (put.lease, BTreeSet::new())));
             }
         }
+
         let mut auth = AuthStore::default();
         let mut database = EtcdSnapshot::open(dir, false)?;
         while let Some(item) = database.next_item()? {
@@ -126,6 +131,7 @@ impl Permissions {
                 }
             }
         }
+
         auth.loaded();
         Ok(Permissions { auth, is_strict, attached })
     }

@@ -213,6 +213,7 @@ fn for_each_message(mut rest: &[u8], visit: &mut dyn FnMut(u32, &[u8]) -> Result
 fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<Command> {
     let caller = request.header.filter(|header| !header.username.is_empty());
     let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
+    // At most one of the request's fields is set.
     if let Some(alarm) = request.alarm {
         if alarm.action == AlarmAction::Get as i32 {
             return None;
@@ -224,12 +225,14 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<C
         let checkpoints = LeaseCheckpoints { term, checkpoints };
         return Some(Command { op: Some(Op::LeaseCheckpoints(checkpoints)), ..Command::default() });
     }
+
     let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
     let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
     if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
         let id = if matches!(op, Op::Txn(_) | Op::DeleteRange(_)) { FROM_ETCD } else { 0 };
         return (!alarms.must_reject(&op)).then(|| Command { id, op: Some(op), caller, ..Command::default() });
     }
+
     let change = request.auth_enable.map(Change::Enable).or(request.auth_disable.map(Change::Disable));
     let change = change.or(request.user_add.map(|mut request| {
         request.hashed_password = decode_hash(&request.hashed_password);

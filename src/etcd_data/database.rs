@@ -85,6 +85,7 @@ impl EtcdSnapshot {
         let (path, is_verified) = if path.is_dir() { (&*database, false) } else { (path, is_verified) };
         let checksum = Checksum::begin(path, is_verified)?;
         let file = BoltFile::open(path)?;
+
         let missing =
             |name: &str| Error::Format { path: path.to_owned(), what: format!("not an etcd database: it has no bucket {name:?}") };
         let records = file.bucket(b"key")?.ok_or_else(|| missing("key"))?;
@@ -92,6 +93,7 @@ impl EtcdSnapshot {
         let newest = newest
             .map(|key| revision(&key).ok_or_else(|| corrupt(path, &in_entry("key", &key, "the key is not a revision"))))
             .transpose()?;
+
         let compacted = compacted(&file)?;
         let mut metas = BTreeMap::new();
         if compacted > 0 {
@@ -100,6 +102,7 @@ impl EtcdSnapshot {
         metas.extend(leases(&file)?);
         metas.extend(users(&file, path)?);
         metas.extend(alarms(&file)?.iter().map(|alarm| (alarm_name(alarm), alarm.encode_to_vec().into())));
+
         let made = std::fs::metadata(path).and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
         let header = Header {
             revision: newest.map_or(1, |(main, ..)| main).max(compacted),
@@ -134,6 +137,7 @@ impl EtcdSnapshot {
             self.summary.content_bytes += (key.len() + value.len()) as u64;
             return Ok(Some(Item::Meta { key: key.into(), value }));
         }
+
         let (main, sub, tombstone, bytes) = loop {
             let Some((key, bytes)) = self.records.next()? else { return Ok(None) };
             let damaged = |what: &str| self.records.damaged(&in_entry("key", &key, what));
@@ -151,6 +155,7 @@ impl EtcdSnapshot {
                 return Err(damaged(&format!("the newest revision, {main}, has no key, and is not marked as compacted")));
             }
         };
+
         let damaged = |what: &str| self.records.damaged(&format!("bucket \"key\", revision {main}.{sub}: {what}"));
         if bytes.len() > ITEM_MAX {
             return Err(damaged(&format!("it has {} bytes; at most {ITEM_MAX} are allowed", bytes.len())));
@@ -160,6 +165,7 @@ impl EtcdSnapshot {
         if kv.key.is_empty() || !(tombstone || is_put) {
             return Err(damaged("the record has an empty key or inconsistent revisions"));
         }
+
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("read", &self.path, err))?;
         self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(kv.key), tombstone));
         self.summary.records += 1;
@@ -199,6 +205,7 @@ impl RaftState {
         let mut members = EtcdMembers::default();
         let mut term = 0;
         let mut configuration = serde_json::Value::Null;
+
         decode_all(&file, "meta", |key, mut value| {
             match key {
                 b"consistent_index" if value.len() == 8 => applied = value.get_u64(),
@@ -208,12 +215,14 @@ impl RaftState {
             }
             Ok(())
         })?;
+
         decode_all(&file, "members", |key, value| {
             members.insert(parse_id(key)?, &parse_json(value)?);
             Ok(())
         })?;
         members.removed.extend(decode_all(&file, "members_removed", |key, _| parse_id(key))?);
         members.promote_voters_of(&configuration);
+
         let versions =
             decode_all(&file, "cluster", |key, value| Ok((key == b"clusterVersion").then(|| String::from_utf8_lossy(value).into())))?;
         let ids = ["voters", "learners"].into_iter().filter_map(|kind| configuration[kind].as_array()).flatten();

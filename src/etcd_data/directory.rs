@@ -112,6 +112,7 @@ impl EtcdDirectory {
             );
             return Err(Error::Format { path: path.to_owned(), what });
         }
+
         let RaftState { applied, term, alarms, members, configured, version } = RaftState::read(&path.join(DATABASE))?;
         let log = EtcdLog::open(&wal, applied, Some(term).filter(|term| *term > 0 && members.members.len() > 1), alarms)?;
         let (cluster_id, member_id) = log.ids();
@@ -129,9 +130,11 @@ impl EtcdDirectory {
             max_learners,
             _lock: lock,
         };
+
         let stored_version = etcd.version;
         let v2_store = etcd.read_members(&configured)?;
         etcd.read_tail(v2_store)?;
+
         // A directory that was restored and has never had a leader holds nothing but the snapshot, whichever release restored it.
         let is_old = [stored_version, etcd.version].iter().flatten().any(|version| *version < OLDEST) || (applied > 0 && term == 0);
         if is_old && etcd.log.term() > 1 {
@@ -141,6 +144,7 @@ impl EtcdDirectory {
                     .into(),
             );
         }
+
         let is_alone = etcd.applied_members.members.len() == 1 && etcd.members.members.len() == 1;
         let ambiguity = ambiguity::find(path, &etcd.log, etcd.version, is_alone)?;
         etcd.refusals.extend(ambiguity.refusal);
@@ -160,6 +164,7 @@ impl EtcdDirectory {
                 Err(err) => return Err(err),
             }
         }
+
         if let Some(listed) = store.as_ref().map(|store| &store.members).filter(|listed| !listed.members.is_empty()) {
             let stale: Vec<u64> = self.applied_members.members.keys().filter(|id| !listed.members.contains_key(id)).copied().collect();
             if self.log.is_behind()
@@ -171,6 +176,7 @@ impl EtcdDirectory {
             }
             self.applied_members = listed.clone();
         }
+
         if let Some(snapshot) = self.log.snapshots().next() {
             let mut changes = Vec::new();
             for payload in self.log.changes_since(snapshot) {
@@ -190,6 +196,7 @@ impl EtcdDirectory {
                 ));
             }
         }
+
         // Right after a cluster is bootstrapped, the database is still empty, and the initial members are only in the WAL.
         if self.log.applied_index() == 0 {
             self.log.take_initial_members(|change| _ = self.applied_members.change(change, self.max_learners))?;
@@ -309,6 +316,7 @@ impl EtcdDirectory {
     pub fn convert(self, data_dir: &Path, wal_dir: Option<&Path>, name: &str, progress: Option<&Progress>) -> Result<Converted> {
         self.check_data()?;
         self.check_member()?;
+
         let is_in_place = files::resolved(data_dir) == files::resolved(&self.path);
         let place = if is_in_place { converted_log(data_dir, wal_dir)? } else { wal_dir.map_or(LogPlace::Default, LogPlace::Configured) };
         let wal_dir = place.separate_dir();
@@ -317,6 +325,7 @@ impl EtcdDirectory {
             // A quorate log may already be here, left by an interrupted conversion or by a rollback to etcd.
             log_dir::set_log_aside(wal, aside)?;
         }
+
         let (converted, aside) = replace_member(data_dir, wal_dir, |dir| {
             if let LogPlace::Linked(target) = &place {
                 let link = dir.member().join("wal");
@@ -324,6 +333,7 @@ impl EtcdDirectory {
             }
             self.write(dir, name, progress)
         })?;
+
         if let Some((wal, aside)) = &shared {
             // Move etcd's WAL files aside. Otherwise an etcd that is started by mistake would replay them and serve stale data.
             files::move_into(segments(wal)?, aside)?;

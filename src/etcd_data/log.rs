@@ -107,6 +107,7 @@ impl EtcdLog {
         {
             return Err(Error::Locked { path: dir.to_owned() });
         }
+
         let mut log = EtcdLog {
             files,
             metadata: Metadata::default(),
@@ -125,6 +126,7 @@ impl EtcdLog {
         for file in 0..log.files.len() {
             log.scan(file, &mut crc)?;
         }
+
         if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
             // The WAL lacks the database's last entry, or has an older entry at that index.
             log.entries.clear();
@@ -135,6 +137,7 @@ impl EtcdLog {
             let what = format!("the log does not match the database: it ends at entry {}, but the database is at entry {after}", log.last);
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
         }
+
         // A snapshot from the leader replaces the log, but the WAL keeps the old entries. Their terms are older than the snapshot's.
         if log.entries.first().is_some_and(|first| first.term < log.applied.1) {
             log.entries.clear();
@@ -219,6 +222,7 @@ impl EtcdLog {
         let mut reader = BufReader::with_capacity(1 << 20, file.try_clone().map_err(failed)?);
         let mut at = 0;
         let is_last = number + 1 == self.files.len();
+
         while at + 8 <= end {
             let mut length = [0; 8];
             reader.read_exact(&mut length).map_err(failed)?;
@@ -226,6 +230,9 @@ impl EtcdLog {
             if length == 0 {
                 break;
             }
+
+            // The low 56 bits are the record's length. If the top bit is set, the lowest three bits of the top byte are the length of its
+            // padding.
             let bytes = length & (u64::MAX >> 8);
             let padding = if length >> 63 == 1 { (length >> 56) & 7 } else { 0 };
             let begin = at + 8;
@@ -240,11 +247,13 @@ impl EtcdLog {
             if bytes > RECORD_BYTES_MAX {
                 return Err(self.damaged(number, at, &format!("a record has {bytes} bytes; at most {RECORD_BYTES_MAX} are supported")));
             }
+
             let mut record = vec![0; (bytes + padding) as usize];
             reader.read_exact(&mut record).map_err(failed)?;
             let is_torn = is_last && has_empty_sector(&record, begin);
             record.truncate(bytes as usize);
             let record = Record::decode(Bytes::from(record)).ok();
+
             // Each file starts with the checksum of the previous files, which may have been purged.
             let sum =
                 record.as_ref().map(|record| if record.kind == CHECKSUM { record.crc } else { crc32c::crc32c_append(*crc, &record.data) });
@@ -254,11 +263,14 @@ impl EtcdLog {
                 }
                 return Err(self.damaged(number, at, "a record's checksum is wrong"));
             };
+
             *crc = sum;
             let location = Location { file: number, at: begin, bytes, kind: COMMAND, term: 0 };
             self.add_record(record, location).map_err(|what| self.damaged(number, at, &what))?;
             at = begin + bytes + padding;
         }
+
+        // Only zeros may follow the last record. Anything else could be acknowledged entries behind a damaged one.
         if at + 8 <= end && has_data(&mut reader).map_err(failed)? {
             let what =
                 "the log breaks off here, but more data follows; after a power failure, start and stop this etcd once to discard the rest";
@@ -295,6 +307,7 @@ impl EtcdLog {
         self.observe(index, term);
         let start = if index > self.contiguous.end { index } else { self.contiguous.start.min(index) };
         self.contiguous = start..index.saturating_add(1);
+
         let after = self.applied.0;
         if index <= after {
             // The database already contains this entry. Later entries that precede it in the WAL were replaced by it.
@@ -305,6 +318,8 @@ impl EtcdLog {
             }
             return Ok(());
         }
+
+        // An entry replaces the one that had its index, and all later ones.
         let position = (index - after - 1) as usize;
         if position > self.entries.len() {
             return Err(format!("entry {index} follows entry {}", after + self.entries.len() as u64));

@@ -121,6 +121,7 @@ impl EtcdMembers {
         let is_taken =
             self.members.iter().any(|(other, member)| *other != id && member.peer_urls.iter().any(|url| peer_urls.contains(url)));
         let is_over_limit = change.kind == ADD_LEARNER && self.learners.len() >= max_learners;
+
         match change.kind {
             _ if self.removed.contains(&id) => return false,
             ADD | ADD_LEARNER if json["isPromote"] == true => return self.learners.remove(&id),

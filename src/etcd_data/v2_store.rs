@@ -62,6 +62,7 @@ impl V2Store {
                 }
                 Err(err) => return Err(err),
             };
+
             for payload in log.changes_since(snapshot) {
                 match payload? {
                     Payload::ConfChange(change) => _ = store.members.change(&change, max_learners),
@@ -99,7 +100,9 @@ impl V2Store {
     }
 
     fn add_keys(&mut self, node: &Value) {
-        if let Some(path) = node["Path"].as_str().filter(|_| node["Children"].is_null()) {
+        if node["Children"].is_null()
+            && let Some(path) = node["Path"].as_str()
+        {
             // A permanent key has the year 1, which has no timestamp in nanoseconds.
             let expiry = node["ExpireTime"].as_str().and_then(|time| DateTime::parse_from_rfc3339(time).ok()?.timestamp_nanos_opt());
             self.keys.insert(path.to_owned(), expiry);
