@@ -141,6 +141,7 @@ impl Gateway {
         if usage.certificate().is_some_and(|certificate| certificate.is_read_only()) {
             metadata.insert(super::methods::READ_ONLY_CALLER, http::HeaderValue::from_static("true"));
         }
+
         let mut requests = Requests::new(body, self.limit, usage);
         let path = route.grpc_path();
         if route.takes_stream() {
@@ -149,6 +150,7 @@ impl Gateway {
             let used = usage.clone();
             return Call::start(&self.server, usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
         }
+
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
         let json = requests.next(false).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
         let message = encode(&self.permits, route, json, usage).await?;
@@ -252,9 +254,11 @@ impl Printing {
                 None => return Ok(None),
             },
         };
+
         if !self.route.returns_stream() {
             return Ok(Some(json.into()));
         }
+        // A stream's message is wrapped in a line. Only its first part opens that, and only its last part closes it.
         let before: &[u8] = if is_beginning { b"{\"result\":" } else { b"" };
         let after: &[u8] = if self.large.is_none() { b"}\n" } else { b"" };
         Ok(Some([before, &escape_html(json), after].concat().into()))

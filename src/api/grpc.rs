@@ -140,7 +140,10 @@ impl Credentials {
     pub fn new(headers: &HeaderMap, certificate: Option<&Arc<ClientCertificate>>) -> Self {
         let token = headers.get("token").or_else(|| headers.get("authorization")).cloned();
         // A gateway in front of the server has its own certificate, which must not authenticate its clients.
-        let certificate = certificate.filter(|_| !headers.contains_key("grpcgateway-accept")).cloned();
+        let certificate = match certificate {
+            Some(certificate) if !headers.contains_key("grpcgateway-accept") => Some(certificate.clone()),
+            _ => None,
+        };
         Credentials { token, certificate, is_refused: false }
     }
 
@@ -361,6 +364,7 @@ impl Router {
                 return done();
             }
         };
+
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         match admission {
             Admission::Admitted(caller) => self.serve(caller, head, body, respond, deadline, open),
@@ -391,14 +395,17 @@ impl Router {
     ) -> CallFuture {
         let handler = self.methods.get(method(head.uri.path_and_query()));
         let span = if handler.is_some() && spans::are_enabled() { spans::of_grpc_call(head.uri.path(), &head.headers) } else { None };
-        if let Some(handler) = handler.filter(|_| head.uri.path().starts_with(CLIENT_PACKAGE)) {
+        if let Some(handler) = handler
+            && head.uri.path().starts_with(CLIENT_PACKAGE)
+        {
             let version = head.headers.get(CLIENT_VERSION).map(|version| version.as_bytes());
             self.metrics.count_client_request(version, !matches!(handler, Handler::Direct(MethodKind::Unary, _)));
         }
+
         let call = match handler {
             Some(Handler::Direct(_, serve)) => {
                 let intercepted = self.interceptor_of(&head, &open).map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
-                let guard = self.guard.clone().filter(|_| caller != Caller::default());
+                let guard = if caller == Caller::default() { None } else { self.guard.clone() };
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));
                 serve(ServerCall {
                     respond,
@@ -424,6 +431,7 @@ impl Router {
                 done()
             }
         };
+
         match span {
             Some(span) => Box::pin(call.instrument(span)),
             None => call,

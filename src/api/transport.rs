@@ -388,6 +388,7 @@ impl Connections {
             }
             drop(counted);
         };
+
         let Some(runtime) = runtime else {
             self.tasks.spawn(served(serve(stream)));
             return Ok(());
@@ -416,6 +417,8 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             }
         };
         backoff.reset();
+
+        // Warn ever more rarely, so that a flood of connections does not flood the log.
         if limits.connections() >= limits.connections_max {
             refused += 1;
             if refused.is_power_of_two() {
@@ -423,6 +426,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             }
             continue;
         }
+
         let security = listener.security();
         let usage = ConnectionUsage::new(limits.clone());
         let app = app.clone();
@@ -452,11 +456,15 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
             // The handshake's future is boxed, so that it does not enlarge the future of connections without TLS.
             let Some(stream) = stop.run_until_cancelled(Box::pin(tls.accept(socket))).await.flatten() else { return };
             if let Some(certificate) = Acceptor::client_certificate(&stream) {
-                if let Some((limits, router)) = app.uncertified.take().filter(|_| !certificate.is_certified()) {
+                // A caller whose certificate the cluster has not issued gets separate limits, and a router of its own.
+                if let Some((limits, router)) = app.uncertified.take()
+                    && !certificate.is_certified()
+                {
                     if limits.connections() >= limits.connections_max {
                         return tracing::debug!(limit = limits.connections_max, "too many connections without a certificate");
                     }
-                    (usage, app.grpc) = (ConnectionUsage::new(limits), Some(router));
+                    usage = ConnectionUsage::new(limits);
+                    app.grpc = Some(router);
                 }
                 usage.set_certificate(certificate);
             }
@@ -464,6 +472,7 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
         }
         None => stream,
     };
+
     let mut io = ConnectionIo::new(stream, usage.clone());
     match stop.run_until_cancelled(tokio::time::timeout(PREFACE_TIMEOUT, io.is_http2())).await {
         None => {}
@@ -509,6 +518,7 @@ async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: Ca
             Ok::<_, Infallible>(response)
         }
     });
+
     let mut connection = pin!(
         hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
@@ -518,6 +528,7 @@ async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: Ca
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades()
     );
+
     let mut stopping = false;
     loop {
         tokio::select! {
@@ -539,6 +550,8 @@ async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: Ca
             }
         }
     }
+
+    // After an upgrade, the session has the socket. It ends like any connection if the peer stops reading.
     let Some(session) = upgraded.get().and_then(Session::take) else { return };
     let stalled = async {
         while !usage.is_stalled() {

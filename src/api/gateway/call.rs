@@ -96,6 +96,7 @@ impl Call {
         if usage.limits.connections() >= usage.limits.connections_max {
             return Err(Status::resource_exhausted("etcdserver: too many requests"));
         }
+
         let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
         let served = server(far, usage.limits.clone());
@@ -105,6 +106,7 @@ impl Call {
         builder.data_frame_budget(usize::MAX);
         // The handshake only writes, and fits in the pipe's buffer.
         let (mut client, connection) = builder.handshake(near).await.map_err(|err| broken(&err))?;
+
         let mut request = Request::new(());
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = Uri::builder().scheme("http").authority("gateway").path_and_query(path).build().map_err(|err| broken(&err))?;
@@ -113,6 +115,8 @@ impl Call {
         request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         let (response, stream) = client.send_request(request, false).map_err(|err| broken(&err))?;
         let send = send(stream);
+
+        // The driver runs both ends of the pipe. It never finishes: the response shows how the call has ended.
         let driver: Driver = Box::pin(async move {
             let _ = join3(served, connection, send).await;
             future::pending().await

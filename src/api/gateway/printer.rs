@@ -62,9 +62,12 @@ impl Printer {
                 self.open.pop();
                 continue;
             }
+
             let received = &self.buffer[..open.left.min(self.buffer.len())];
             let Some((number, prefix, len)) = head(received) else { break };
             let field = open.message.get_field(number).ok_or_else(|| unusable(&format_args!("unknown field {number}")))?;
+
+            // Descend into a large nested message, so that it need not be buffered whole.
             if let (Kind::Message(message), true) = (field.kind(), len > PIECE_BYTES) {
                 open.left = open.left.checked_sub(prefix + len).ok_or_else(|| unusable(&"a field is longer than its message"))?;
                 open.begin(field, &mut self.json);
@@ -73,6 +76,8 @@ impl Printer {
                 self.open.push(Open { message, left: len, last: None });
                 continue;
             }
+
+            // Print the complete values of this field together. A large one ends the run, so that the next turn can descend into it.
             let mut run = 0;
             while let Some((next, prefix, len)) = head(&received[run..])
                 && next == number
@@ -84,6 +89,7 @@ impl Printer {
             if run == 0 {
                 break;
             }
+
             open.left -= run;
             let printed = to_json(open.message.clone(), self.buffer.split_to(run).freeze())?;
             // Strip `{"name":` and `}`, and the brackets of a list. A default value is printed as `{}`.

@@ -40,6 +40,7 @@ impl Requests {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
                 return Ok(Some(value));
             }
+
             let incomplete = self.values.incomplete();
             if incomplete > self.limit {
                 let text = format!("grpc: received message larger than max ({incomplete} vs. {})", self.limit);
@@ -50,6 +51,7 @@ impl Requests {
                 partial.grow(incomplete)?;
                 begun = Some((partial, Instant::now() + VALUE_TIMEOUT));
             }
+
             let frame = match &begun {
                 None => self.body.frame().await,
                 Some((_, until)) => {

@@ -57,7 +57,7 @@ fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
         values.flat_map(|value| value.split(',')).any(|value| value.trim().eq_ignore_ascii_case(wanted))
     };
     let asks = has(CONNECTION, "upgrade") && has(UPGRADE, "websocket") && has(SEC_WEBSOCKET_VERSION, "13");
-    headers.get(SEC_WEBSOCKET_KEY).filter(|_| asks)
+    if asks { headers.get(SEC_WEBSOCKET_KEY) } else { None }
 }
 
 /// The client's token, from a cookie, the subprotocol or the `Authorization` header.
@@ -79,7 +79,11 @@ pub(in crate::api) fn upgrade<B>(
     request: &mut Request<B>,
     usage: &Arc<ConnectionUsage>,
 ) -> Option<Response<ResponseBody>> {
-    let key = key(request.headers()).filter(|_| request.method() == Method::GET)?;
+    if request.method() != Method::GET {
+        return None;
+    }
+    let key = key(request.headers())?;
+
     let accepted = BASE64_STANDARD.encode(Sha1::new().chain_update(key.as_bytes()).chain_update(PROTOCOL_ID).finalize());
     let mut response = switching_to("websocket");
     let headers = response.headers_mut();
@@ -113,6 +117,7 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
     let (mut sink, mut messages) = socket.split();
     // The capacity is 1, so the next message is read only after the call has consumed the previous message.
     let (requests, values) = mpsc::channel::<Bytes>(1);
+
     let read = async {
         while let Some(Ok(message)) = messages.next().await {
             let value = match message {
@@ -125,6 +130,7 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
             let _ = requests.send(value).await;
         }
     };
+
     let answer = async {
         let values = stream::unfold(values, |mut values| async move { Some((values.recv().await?, values)) });
         // The newline terminates values that are not self-delimiting, such as numbers.
@@ -145,6 +151,7 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
             let _ = sink.close().await;
         }
     };
+
     tokio::select! {
         () = read => {}
         () = answer => {}

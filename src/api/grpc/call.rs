@@ -83,6 +83,7 @@ impl ServerCall {
         let message = self.receive(in_flight).await?;
         let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         let request = Req::decode(message).map_err(undecodable)?;
+
         let mut admitted = self.admitted.take();
         let caller = admitted.as_mut().map(|admitted| std::mem::take(&mut admitted.caller)).unwrap_or_default();
         let headers = std::mem::take(&mut self.headers);
@@ -91,6 +92,7 @@ impl ServerCall {
         if self.is_late && info.admitted.is_some() {
             Box::pin(info.identify_again()).await?;
         }
+
         let handling = pin!(handler(info, request));
         match after {
             None => self.until_reset(handling).await?.map_err(Into::into),
@@ -169,11 +171,13 @@ impl ServerCall {
                 }
                 return Ok(Some(message));
             }
+
             if begun.is_none() && !buf.is_empty() {
                 let mut partial = self.open.usage.partial();
                 partial.grow(buf.len())?;
                 begun = Some((partial, Instant::now() + REQUEST_TIMEOUT));
             }
+
             let data = poll_fn(|cx| self.body.poll_data(cx));
             let frame = match &begun {
                 None => data.await,

@@ -180,6 +180,7 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
         let value = String::from_utf8_lossy(value.as_bytes());
         format!("malformed grpc-timeout: transport: timeout {reason}: {value:?}")
     };
+
     let (digits, unit) = match value.as_bytes() {
         [] | [_] => return Err(malformed("string is too short")),
         bytes if bytes.len() > 9 => return Err(malformed("string is too long")),
@@ -192,6 +193,7 @@ pub(super) fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
         }
         amount = amount * 10 + u64::from(digit - b'0');
     }
+
     Ok(Some(match unit {
         b'H' => Duration::from_secs(amount * 3600),
         b'M' => Duration::from_secs(amount * 60),

@@ -60,6 +60,7 @@ pub(super) fn serve(
             }
             Err(Failure::Reset) => return,
         };
+
         let (head, body) = response.into_parts();
         let code = status_code(&head.headers);
         let end = body.is_end_stream();
@@ -67,6 +68,7 @@ pub(super) fn serve(
         if end {
             return in_flight.finish(code.unwrap_or(Code::Unknown));
         }
+
         match by(deadline, send_body(&mut send, body, &in_flight)).await {
             Ok(trailers) => {
                 let code = status_code(&trailers);
@@ -117,6 +119,7 @@ fn incoming(mut body: RequestBody, in_flight: Arc<InFlight>, usage: &Arc<Connect
                     has_begun = true;
                     in_flight.received(len);
                 });
+                // The count starts again with each message, and ends with it.
                 if has_begun || counter.left == 0 {
                     partial = usage.partial();
                 }

@@ -56,6 +56,7 @@ where
             Err(Failure::Status(status)) => return call.fail(&status, &in_flight),
             Err(Failure::Reset) => return,
         };
+
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
         let sent = async {
             loop {
@@ -95,6 +96,7 @@ where
         if let Err(status) = call.check_encoding() {
             return call.fail(&status, &in_flight);
         }
+
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
         let deadline = call.deadline;
         let tap = call.intercepted.take().and_then(|intercepted| intercepted.0.tap(&intercepted.1));
@@ -112,6 +114,7 @@ where
                     },
                     None => unless_ended(next, &mut end).await?,
                 };
+
                 let Some(message) = message else { break };
                 in_flight.received(message.len());
                 let request = Req::decode(message).map_err(undecodable)?;
@@ -121,6 +124,7 @@ where
             }
             if buf.is_empty() { Ok(()) } else { Err(Status::unknown("unexpected EOF").into()) }
         };
+
         let served = by(deadline, served).await;
         finish(&mut send, served, &in_flight);
     })

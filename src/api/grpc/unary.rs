@@ -132,6 +132,7 @@ where
             }
             outcome => outcome.and_then(|response| Ok(response.into_encoded()?)),
         };
+
         match encoded {
             Ok(encoded) => {
                 if let Some(rest) = respond(call, encoded, in_flight) {
@@ -189,6 +190,8 @@ async fn send_streamed(send: &mut SendStream<Bytes>, streamed: Streamed, usage: 
     if !usage.has_room() {
         unless_reset(pin!(usage.room()), |cx| send.poll_reset(cx)).await?;
     }
+
+    // `None` once the chunks have exceeded the announced length.
     let mut left = Some(len);
     while let Some(chunk) = unless_reset(pin!(chunks.next()), |cx| send.poll_reset(cx)).await?.transpose()? {
         left = left.and_then(|left| left.checked_sub(chunk.len()));
@@ -198,6 +201,7 @@ async fn send_streamed(send: &mut SendStream<Bytes>, streamed: Streamed, usage: 
         let _held = usage.hold(chunk.len());
         send_all(send, chunk, Some(STREAM_STALL)).await?;
     }
+
     if left != Some(0) {
         tracing::error!(len, ?left, "a streamed response does not have the announced length");
         send.send_reset(Reason::INTERNAL_ERROR);

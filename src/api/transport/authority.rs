@@ -80,6 +80,8 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     let begin = FRAME_HEAD + usize::from(flags & PADDED != 0) + if flags & PRIORITY == 0 { 0 } else { 5 };
     let end = frame.len().checked_sub(padding)?;
     let mut fields = frame.get(begin..end)?;
+
+    // Skip fields up to the authority. `at` is the position of its value in the frame.
     let (at, value) = loop {
         // RFC 7541, section 6: an indexed field, a literal that is indexed, a table size update, and a literal that is not indexed.
         let name_index = match fields.first()?.leading_zeros() {
@@ -99,18 +101,23 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
             break (at, value);
         }
     };
+
     let text = decoded(value)?;
     let is_huffman = value.0;
     if Authority::try_from(&text[..]).is_ok() {
         return None;
     }
+
     // The Huffman code of `0` is five zero bits. No code is shorter, so the frame does not grow.
     let len = text.len().max(1);
     let mut zeros = if is_huffman { vec![0; (5 * len).div_ceil(8)] } else { vec![b'0'; len] };
     if is_huffman {
+        // A Huffman string is padded with one bits.
         let unused_bits = 8 * zeros.len() - 5 * len;
         *zeros.last_mut()? |= (1 << unused_bits) - 1;
     }
+
+    // Splice the new value in, and correct the length in the frame's head.
     let mut replaced = frame.get(..at)?.to_vec();
     put_length(&mut replaced, if is_huffman { HUFFMAN } else { 0 }, zeros.len());
     replaced.extend(zeros);

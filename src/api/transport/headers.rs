@@ -102,6 +102,7 @@ impl HeaderMeter {
                 }
                 continue;
             }
+
             let len = (FRAME_HEAD - self.seen).min(bytes.len());
             if let Some(head) = self.head.get_mut(self.seen..self.seen + len) {
                 bytes.copy_to_slice(head);

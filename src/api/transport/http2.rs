@@ -131,6 +131,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_frame_size(FRAME_MAX)
         .max_send_buffer_size(SEND_BUFFER);
+
     let is_tls = io.is_tls();
     let is_pipe = io.is_pipe();
     let meter = io.meter(usage.headers());
@@ -147,8 +148,9 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         Ok(Err(err)) => return tracing::debug!(error = %err, "an HTTP/2 connection failed before its first request"),
         Err(_) => return tracing::debug!("an HTTP/2 handshake timed out"),
     };
+
     let now = Instant::now();
-    let mut pings = conn.ping_pong().filter(|_| !is_pipe);
+    let mut pings = if is_pipe { None } else { conn.ping_pong() };
     let first = pings.as_mut().and_then(|pings| pings.send_ping(Ping::opaque()).ok());
     let timeout = options.keepalive.and_then(|(_, timeout)| timeout).unwrap_or(FIRST_PONG_TIMEOUT);
     let mut connection = Http2Connection {
@@ -172,6 +174,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         has_accepted_all: false,
         usage,
     };
+
     loop {
         let step = poll_fn(|cx| match connection.poll(cx) {
             Poll::Ready(ended) => Poll::Ready(Some(ended)),
@@ -211,6 +214,7 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
         // The client has reset the stream.
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
     };
+
     let (head, mut body) = response.into_parts();
     let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), false) else { return };
     loop {
@@ -227,6 +231,7 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
             }
         }
     }
+
     // An error means that the client has disconnected.
     let _ = send.send_data(Bytes::new(), true);
 }
@@ -268,6 +273,7 @@ impl Http2Connection {
         {
             self.begin(request, cx);
         }
+
         for turn in 0.. {
             if turn == TURNS_MAX {
                 cx.waker().wake_by_ref();
@@ -281,6 +287,7 @@ impl Http2Connection {
             if !self.incoming.is_empty() {
                 self.is_eager = self.idle_since.elapsed() < LINGER;
             }
+
             let mut progress = has_begun_drain;
             // Recheck for each request, because the memory budget may allow only one more response.
             while self.usage.may_accept()
@@ -293,6 +300,7 @@ impl Http2Connection {
             if self.has_large_headers && self.has_accepted_all && self.incoming.is_empty() {
                 lock(&self.meter).accepted();
             }
+
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
                 progress = true;
             }
@@ -300,6 +308,7 @@ impl Http2Connection {
             if self.has_accepted_all || !self.usage.may_accept() {
                 lock(&self.meter).resume();
             }
+
             // Memory budget has become available for waiting requests. Continue now, because there may be no other wake-up for them.
             progress |= (!may_accept || !self.incoming.is_empty()) && self.usage.may_accept();
             if let Some(ended) = ended {
@@ -371,6 +380,7 @@ impl Http2Connection {
         if !self.has_large_headers {
             return self.serve(request, respond, open);
         }
+
         let mut held = self.usage.headers();
         if !held.set(large_headers(request.headers())) {
             let mut response = Response::new(());
@@ -413,6 +423,7 @@ impl Http2Connection {
             self.pong_due = None;
             self.ping_due = self.usage.limits.options.keepalive.map(|(interval, _)| Instant::now() + interval);
         }
+
         loop {
             let stall_due = self.usage.blocked_since().map(|since| since + WRITE_STALL);
             let due = [self.pong_due, self.ping_due, stall_due].into_iter().flatten().min();
@@ -424,6 +435,7 @@ impl Http2Connection {
                 None => {}
             }
             ready!(self.timer.as_mut().poll(cx));
+
             let now = Instant::now();
             if self.pong_due.is_some_and(|due| due <= now) {
                 return Poll::Ready(Err("ping timed out"));
@@ -435,7 +447,7 @@ impl Http2Connection {
                 self.ping_due = None;
                 let sent = self.pings.as_mut().is_some_and(|pings| pings.send_ping(Ping::opaque()).is_ok());
                 let timeout = self.usage.limits.options.keepalive.and_then(|(_, timeout)| timeout);
-                self.pong_due = timeout.filter(|_| sent).map(|timeout| now + timeout);
+                self.pong_due = if sent { timeout.map(|timeout| now + timeout) } else { None };
                 // Poll again, so that h2 writes the ping.
                 cx.waker().wake_by_ref();
             }

@@ -117,6 +117,7 @@ impl WriteBuffer {
             }
             ready!(sent)?;
         }
+
         while let Some(left) = self.gathered.get(self.sent..).filter(|left| !left.is_empty()) {
             // Call `try_write` first, because `poll_write` may also be pending when the task has used up its budget, which does not mean
             // that the socket is full.
@@ -144,6 +145,7 @@ impl WriteBuffer {
             }
             self.usage.note_written();
         }
+
         self.gathered.clear();
         self.gathered.shrink_to(GATHER_KEPT);
         self.sent = 0;
@@ -285,6 +287,7 @@ impl AsyncRead for ConnectionIo {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let before = buf.filled().len();
         loop {
             if let Some(drain) = &mut meter.drain {
