@@ -11,7 +11,7 @@ use quorate::proto::internal::Command;
 use quorate::proto::internal::command::Op;
 use quorate::proto::peer::ProposeRequest;
 use quorate::proto::peer::proposed::Outcome;
-use quorate::{ApplyError, Client, Config, Error, Server};
+use quorate::{ApplyError, Client, Config, Error, ErrorKind, Server};
 
 use crate::common::{connect_peer, to};
 
@@ -205,8 +205,10 @@ async fn only_serializable_reads_work_without_quorum() {
     stop_all(servers.split_off(1)).await;
     let own = RangeRequest { key: "key".into(), serializable: true, ..Default::default() };
     assert_eq!(client.range(own).await.unwrap().count, 1);
-    assert!(client.get("key").await.is_err());
-    assert!(client.put("key", "other").await.is_err());
+    // The member refuses the call or times out, depending on whether it has noticed yet that it has no quorum.
+    for err in [client.get("key").await.unwrap_err(), client.put("key", "other").await.unwrap_err()] {
+        assert!(matches!(err.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown), "{err}");
+    }
 }
 
 /// The space quota applies to the whole cluster, whichever member receives the writes: when there is room again, all members accept writes.

@@ -1,11 +1,15 @@
 //! Access to the ports, metrics and files of members in this process.
 
 use std::path::Path;
+use std::time::Duration;
 
 pub use harness::in_process::channel;
+use harness::in_process::insist;
 use harness::ports::url;
-use quorate::Server;
+use harness::until;
 use quorate::proto::peer::peer_client::PeerClient;
+use quorate::storage::wal;
+use quorate::{Client, Server};
 use tonic::transport::Channel;
 
 pub async fn connect_peer(port: u16) -> PeerClient<Channel> {
@@ -26,6 +30,23 @@ pub fn metric(server: &Server, name: &str) -> u64 {
     let text = server.metrics().text();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     line.unwrap_or_else(|| panic!("no metric {name}")).parse().unwrap()
+}
+
+/// Waits until the members with these names have purged their logs up to and including the entry at `index`.
+pub async fn until_purged(dir: &Path, names: &[&str], index: u64, client: &Client) {
+    // Reading a log may fail while its member writes to it; treat that as not purged yet.
+    let is_purged = |name: &&str| wal::dump(dir.join(name).join("member/wal")).is_ok_and(|(log, _)| log.state.first > index);
+    until("the logs are purged", async || {
+        if names.iter().all(is_purged) {
+            return true;
+        }
+        // The state is synced every few seconds if there are new entries, and the log is purged after a sync. This deletion adds an
+        // entry without changing any key.
+        insist("a deletion", || client.delete("none")).await;
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        false
+    })
+    .await;
 }
 
 /// The sorted names of a directory's entries.

@@ -19,7 +19,7 @@ use quorate::storage::sled::Sled;
 use quorate::storage::{Backend, Record};
 use quorate::{ApplyError, Client, Config, Error, Server};
 
-use crate::common::{channel, files, metric};
+use crate::common::{channel, files, metric, until_purged};
 
 /// Configures a member that retains almost no log for lagging followers, and compares hashes only when the test requests it.
 fn config(dir: &Path, ports: &[u16; 3], at: usize) -> Config {
@@ -69,11 +69,9 @@ fn log_file(dir: &Path, at: usize) -> PathBuf {
     files.pop().unwrap()
 }
 
-/// Waits until a member's log no longer starts at its first entry: the first entries were removed with their segment, or are marked as
-/// purged.
-async fn wait_for_log_purge() {
-    // The state is synced every few seconds, and the log is purged after a sync.
-    tokio::time::sleep(Duration::from_secs(12)).await;
+/// Waits until the third member has purged all writes so far from its log, so that it cannot rebuild them from there.
+async fn wait_for_log_purge(dir: &Path, client: &Client) {
+    until_purged(dir, &["c"], client.last_status().raft_index, client).await;
 }
 
 /// The file with sled's data.
@@ -138,7 +136,7 @@ fn tamper(dir: &Path, at: usize, key: &str) {
 async fn start_and_diverge(dir: &Path, config: impl Fn(usize) -> Config) -> Vec<Server> {
     let mut servers = start_all(config).await;
     write(&servers[0].client(), "k", 30).await;
-    wait_for_log_purge().await;
+    wait_for_log_purge(dir, &servers[0].client()).await;
     servers.pop().unwrap().shutdown().await.unwrap();
     tamper(dir, 2, "k0007");
     servers
@@ -153,7 +151,7 @@ async fn damaged_state_is_fetched_from_peers() {
     let client = servers[0].client();
     let lease = insist("a lease", || client.lease_grant(0, 1000)).await.id;
     write(&client, "k", 100).await;
-    wait_for_log_purge().await;
+    wait_for_log_purge(dir.path(), &client).await;
     // The first round changes bytes throughout the file, the second removes the file, and the third removes the directory.
     for round in 0..3 {
         servers.pop().unwrap().shutdown().await.unwrap();
@@ -168,7 +166,7 @@ async fn damaged_state_is_fetched_from_peers() {
         assert_consistent(&[&back, &servers[0], &servers[1]]).await;
         assert!(back.client().lease_time_to_live(lease).await.unwrap().is_some());
         servers.push(back);
-        wait_for_log_purge().await;
+        wait_for_log_purge(dir.path(), &client).await;
     }
     // Each damaged state directory is kept, except in the last round, which removed the directory.
     assert_eq!(state_dirs(&member_dir(dir.path(), 2)), ["state", "state.damaged-1", "state.damaged-2"]);
@@ -389,15 +387,17 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     let (client, id) = (servers[0].client(), wrong.member_id());
     let mut watch = wrong.client().watch(build::watch("w", "", 0)).unwrap();
     if is_leader {
-        for _ in 0..600 {
+        until("the diverged member leads", async || {
             let leader = servers.iter().chain([&wrong]).find(|server| server.member_id() == server.client().last_status().leader);
-            match leader {
-                Some(leader) if leader.member_id() == id => break,
-                Some(leader) => drop(MaintenanceClient::new(channel(leader)).move_leader(MoveLeaderRequest { target_id: id }).await),
-                None => {}
+            let Some(leader) = leader else { return false };
+            if leader.member_id() == id {
+                return true;
             }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+            // The transfer is refused until the member has caught up.
+            let _ = MaintenanceClient::new(channel(leader)).move_leader(MoveLeaderRequest { target_id: id }).await;
+            false
+        })
+        .await;
     }
     let revision = insist("a put", || client.put("x", "y")).await.header.unwrap().revision;
     until("the member has this revision", async || wrong.client().revision() >= revision).await;
@@ -413,7 +413,7 @@ async fn check_divergence(detection: Detection, is_leader: bool, remedy: Remedy)
     assert!(mismatches >= 1);
     // The diverged member refuses every kind of request.
     let refused = |err: Error| assert!(matches!(err, Error::Apply(ApplyError::Corrupt)), "{err}");
-    until("the member refuses clients", async || wrong.client().get("x").await.is_err()).await;
+    until("the member refuses clients", async || matches!(wrong.client().get("x").await, Err(Error::Apply(ApplyError::Corrupt)))).await;
     let own = RangeRequest { key: "x".into(), serializable: true, ..Default::default() };
     refused(wrong.client().range(own).await.unwrap_err());
     refused(wrong.client().get("x").await.unwrap_err());

@@ -6,10 +6,9 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
 
 use harness::in_process::{insist, ports, start_all, stop_all};
-use harness::{TIMEOUT, build, in_process, until};
+use harness::{build, in_process, until};
 use quorate::client::WatchMessage;
 use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType, PutRequest, RangeRequest};
 use quorate::proto::internal::{LogId, Vote};
@@ -19,7 +18,7 @@ use quorate::storage::wal;
 use quorate::{Client, Config, Server};
 use tokio::io::AsyncReadExt;
 
-use crate::common::{connect_peer, files, metric, to};
+use crate::common::{connect_peer, files, metric, to, until_purged};
 
 /// The number of concurrent puts. It is high enough that puts are batched into entries, and low enough to produce more entries than the log
 /// retains.
@@ -45,16 +44,8 @@ async fn write(client: &Client, prefix: &str, keys: usize) {
 
 /// Waits until the first two members have purged the log entries that the third member, which is stopped, would need next.
 async fn wait_for_purge(dir: &Path, client: &Client) {
-    let log = |name: &str| wal::dump(dir.join(name).join("member/wal")).map(|(log, _)| log.state);
-    let (began, end) = (Instant::now(), log("c").unwrap().next());
-    // Reading a log may fail while its member writes to it; treat that as not purged yet.
-    while !["a", "b"].into_iter().all(|name| log(name).is_ok_and(|log| log.first > end)) {
-        assert!(began.elapsed() < TIMEOUT, "the logs are not purged");
-        // The state is synced every few seconds if there are new entries, and the log is purged after a sync. This deletion adds an
-        // entry without changing any key.
-        insist("a deletion", || client.delete("none")).await;
-        tokio::time::sleep(Duration::from_millis(500)).await;
-    }
+    let needed = wal::dump(dir.join("c/member/wal")).unwrap().0.state.next();
+    until_purged(dir, &["a", "b"], needed, client).await;
 }
 
 async fn local_pairs(client: &Client, revision: i64) -> Vec<(Vec<u8>, Vec<u8>, i64, i64)> {

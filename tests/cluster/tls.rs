@@ -38,6 +38,11 @@ async fn put(kv: &mut KvClient<Channel>, put: PutRequest) {
     }
 }
 
+/// Whether a call has failed in the transport. An error from the server, such as a timeout, has no source.
+fn is_disconnected(status: tonic::Status) -> bool {
+    std::error::Error::source(&status).is_some()
+}
+
 /// Asserts that the client is refused, during the handshake or at the first response.
 async fn refused(tls_client: &TlsClient) -> String {
     match tokio::time::timeout(TIMEOUT, tls_client.health()).await.unwrap() {
@@ -156,7 +161,8 @@ async fn revoked_clients_are_refused() {
         refused(&tls_client(addr, &bad)).await;
         assert!(tls_client(addr, &good).health().await.unwrap().contains("true"));
     }
-    until_within("its open connection ends", TIMEOUT, async || ended.range(RangeRequest::key("key")).await.is_err()).await;
+    until_within("its open connection ends", TIMEOUT, async || ended.range(RangeRequest::key("key")).await.is_err_and(is_disconnected))
+        .await;
     kept.range(RangeRequest::key("key")).await.unwrap();
     server.shutdown().await.unwrap();
 }
@@ -241,7 +247,10 @@ async fn certificates_are_renewed_without_a_restart() {
     until_within("the old CA is no longer trusted", TIMEOUT, async || tls_client.health().await.is_err()).await;
     let new = next.sign("a client", &[]);
     assert!(TlsClient::new(addr, &pki.ca, Some(&new)).health().await.unwrap().contains("true"));
-    until_within("the open connection ends", TIMEOUT, async || open.clone().put(PutRequest::new("late", "")).await.is_err()).await;
+    until_within("the open connection ends", TIMEOUT, async || {
+        open.clone().put(PutRequest::new("late", "")).await.is_err_and(is_disconnected)
+    })
+    .await;
     server.shutdown().await.unwrap();
 }
 
