@@ -28,10 +28,19 @@ async fn write_credentials(config: &EmbedConfig, dir: &Path) -> String {
     eventually("credentials", TIMEOUT, async || Admin::new(config)?.write_credentials(dir).await).await
 }
 
-async fn until_rejected(config: &EmbedConfig, dir: &Path) {
-    until("the credentials are rejected", async || {
+/// The errors of a handshake in which the server rejects the client's certificate, and in which the client does not know the server's CA.
+const CLIENT_REJECTED: &str = "remote error: tls: ";
+const SERVER_REJECTED: &str = "invalid peer certificate: UnknownIssuer";
+
+/// Waits until a read fails for this reason. Any other failure, such as a timeout, says nothing about certificates.
+async fn until_rejected(reason: &str, client: impl Fn() -> Client) {
+    eventually(&format!("a read fails with {reason:?}"), harness::TIMEOUT, async || {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        operator(config, dir).get("key").await.is_err()
+        match client().get("key").await {
+            Err(err) if err.to_string().contains(reason) => Ok(()),
+            Err(err) => Err(err.to_string()),
+            Ok(_) => Err("it succeeded".to_owned()),
+        }
     })
     .await;
 }
@@ -72,7 +81,7 @@ async fn credentials_work_until_revoked_or_the_ca_rotates() {
     write_credentials(&configs[0], &rotated).await;
     put(&operator(&configs[0], &revoked), "key", "value").await;
     eventually("the revocation", TIMEOUT, async || nodes[3].remove(&id).await).await;
-    until_rejected(&configs[0], &revoked).await;
+    until_rejected(CLIENT_REJECTED, || operator(&configs[0], &revoked)).await;
     let connected = operator(&configs[0], &rotated);
     assert_eq!(get(&connected, "key").await.as_deref(), Some("value"));
 
@@ -81,10 +90,16 @@ async fn credentials_work_until_revoked_or_the_ca_rotates() {
     Admin::new(&configs[0]).unwrap().rotate_ca().await.unwrap();
     tokio::select! {
         _ = availability.wait_for(|now| now.access == Access::ReadOnly) => panic!("the rotation interrupted the service"),
-        () = until_rejected(&configs[0], &rotated) => {}
+        () = until_rejected(SERVER_REJECTED, || operator(&configs[0], &rotated)) => {}
     }
-    until("the open connection ends", async || connected.get("key").await.is_err()).await;
+    // The open connection ends too.
+    until_rejected(SERVER_REJECTED, || connected.clone()).await;
+
+    // A client that knows the new CA gets far enough for the server to reject its old certificate.
     write_credentials(&configs[0], &fresh).await;
+    std::fs::copy(fresh.join("ca.crt"), rotated.join("ca.crt")).unwrap();
+    until_rejected(CLIENT_REJECTED, || operator(&configs[0], &rotated)).await;
+
     // New connections use the new CA.
     restart(&mut nodes, 0, &configs[0]).await;
     restart(&mut nodes, 3, &configs[3]).await;
@@ -129,15 +144,17 @@ async fn credentials_have_a_name_a_lifetime_and_may_be_read_only() {
 
     let unknown = "0".repeat(32);
     assert!(nodes[0].remove(&unknown).await.unwrap_err().to_string().contains("no node and no credentials"));
-    assert!(admin.revoke_credentials(&unknown, false).await.is_err());
+    let refusal = admin.revoke_credentials(&unknown, false).await.unwrap_err();
+    assert!(refusal.to_string().contains("no credentials have the name or id"), "{refusal}");
     assert_eq!(admin.revoke_credentials(&unknown, true).await.unwrap(), [unknown]);
     assert_eq!(admin.revoke_credentials("reader", false).await.unwrap(), [id]);
-    until("the revoked connection ends", async || reader.get("key").await.is_err()).await;
+    // Open connections end with a revocation, and with the expiry.
+    until_rejected(CLIENT_REJECTED, || reader.clone()).await;
 
     issue("brief", 10, false).await;
     let brief = operator(&configs[0], &dir.path().join("brief"));
     put(&brief, "key", "brief").await;
-    until("the expired connection ends", async || brief.get("key").await.is_err()).await;
+    until_rejected(CLIENT_REJECTED, || brief.clone()).await;
     until("nothing is listed", async || admin.credentials().await.unwrap().is_empty()).await;
     stop_all(nodes).await;
 }
