@@ -2,10 +2,11 @@
 //!
 //! The script writes two outputs to `OUT_DIR`, both included by `src/proto.rs`: one `.rs` file per package, with messages, servers and
 //! clients; and `quorate_descriptor.bin`, the public packages as an encoded `FileDescriptorSet` for server reflection. The generated code
-//! differs from the default in four ways:
+//! differs from the default in five ways:
 //! - every `bytes` field is a `bytes::Bytes`, so that decoding a request copies neither keys nor values;
 //! - `mvccpb.KeyValue` is not generated but maps to `crate::proto::EncodedKv`, which holds the bytes as stored;
 //! - maps are `BTreeMap`s, so that equal messages have equal encodings;
+//! - `Command.timeline` is boxed, because every write pays for the size of a command;
 //! - fields such as `peerURLs` become `peer_urls` instead of `peer_ur_ls`.
 
 use std::error::Error;
@@ -53,6 +54,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_client(true)
         .bytes(".")
         .btree_map(".")
+        .boxed(".quorate.internal.Command.timeline")
         .extern_path(".mvccpb.KeyValue", "crate::proto::EncodedKv")
         .compile_fds(files)?;
     Ok(())

@@ -34,30 +34,38 @@
 //! # }
 //! ```
 //!
+//! # Timelines
+//! A timeline is one unbroken sequence of revisions. A cluster commits a random ID for it before its first backup, and each restore or
+//! forced cluster begins a new one, which records its parent. The cluster ID cannot serve for this: members that lose their disks and
+//! start with the same flags get the same cluster ID again.
+//!
+//! # Files
 //! | file | purpose |
 //! |---|---|
-//! | `backup` | creates backups, one at a time, and reports the results |
+//! | `maker` | creates backups, one at a time, and reports the results |
 //! | `schedule` | when the next backup is due |
 //! | `store` | the store interface, and backup names |
 //! | `location` | opens the store or backup at a path or URL |
 //! | `directory` | a directory as a store: fsync, locking |
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
-//! | `retention` | which backups are removed |
+//! | `lineage`, `retention` | how backups relate through their timelines; which is the latest, and which are removed |
+//! | `owner` | who owns the files that root creates |
 //! | `format` | the contents of a backup |
 //! | `restorable` | reads a backup or etcd's data for a restore |
-//! | `restore` | turns a backup into the data directory of a member of a new cluster |
+//! | `restore`, `revision` | turns a backup into the data directory of a member of a new cluster; chooses its first revision |
 //! | `inspect`, `salvage` | verifies a data directory, and saves its intact data |
 //! | `check`, `export` | predicts the conversion of etcd's data directory, and reverses it |
 //!
 //! # Invariants
-//! - One backup runs at a time. While it runs, on-demand backups wait and scheduled backups are skipped.
+//! - One backup runs at a time. While it runs, on-demand backups wait, and a scheduled one is made only if it fails.
+//! - The schedule ends only at shutdown. A missed backup is made up.
 //! - A listed backup was synced, read back and verified when it was written. A failed backup, even on a full disk, leaves no files, reports
 //!   the cause, and does not block later backups.
 //! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.
 //! - Metrics and health consider only backups of the member's or node's own cluster. Listings show all backups, each with its cluster.
 //! - A directory shared by embedded nodes is locked per backup; other nodes wait a few seconds for the lock.
-//! - Retention applies only to the cluster that was just backed up. Backups of a lost cluster stay until the operator removes them, because
-//!   a restored or newly bootstrapped cluster has a different ID.
+//! - Retention removes only earlier states of the timeline that was just backed up. Backups of a lost cluster stay until the operator
+//!   removes them.
 //!
 //! # Caveats
 //! - An object store is not locked. The leader runs scheduled backups; if two nodes back up at the same time, both backups are stored. See
@@ -67,20 +75,16 @@
 //! - A restore loses all writes made after the backup, so systems that depend on those writes may be inconsistent with the store.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use crate::client::Client;
-use crate::config::BackupLocation;
+use crate::config::{BackupLocation, redacted_location};
 use crate::error::{Error, Result};
 use crate::metrics::Counters;
 use crate::server::Server;
-use crate::util::sync::lock;
 
 #[cfg(feature = "object-store")]
 mod bucket;
@@ -91,11 +95,15 @@ mod format;
 #[cfg(feature = "object-store")]
 mod http;
 mod inspect;
+mod lineage;
 mod location;
+mod maker;
 mod offline;
+mod owner;
 mod restorable;
 mod restore;
 mod retention;
+mod revision;
 mod salvage;
 mod schedule;
 mod store;
@@ -105,20 +113,17 @@ pub use crate::util::progress::Progress;
 pub use check::{ImportCheck, check_import};
 pub use export::{Exported, export};
 pub use inspect::{Contents, Inspection, inspect};
-pub(crate) use restore::restore_as;
+pub(crate) use maker::{Duty, RunsSchedule};
+pub(crate) use owner::Owner;
+pub(crate) use restore::{FormerNode, restore_as};
 pub use restore::{Restored, restore};
+pub(crate) use revision::known_in;
 pub use salvage::Salvage;
 pub use store::{BackupInfo, LastTry, Soundness};
 
-use schedule::{Attempt, Schedule, sleep_until};
-use store::BackupStore;
-
-/// Bytes written to the store per batch. Reading from the member pauses until the batch is written.
-const WRITE_BYTES: usize = 1 << 20;
-
-/// How often a backup starts over after a remote member has broken it off. A member that has stopped, or has found damage, refuses the next
-/// request, so the client turns to its next endpoint.
-const RESTARTS_MAX: usize = 3;
+use lineage::Doubt;
+use maker::{BackupMaker, Source, join_error};
+use schedule::Schedule;
 
 /// The backups in a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,7 +143,7 @@ pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
     list_with(dir, &StoreOptions::default())
 }
 
-/// Lists the backups in a directory or at an object store URL, reading only their headers. Blocks on disk or network I/O.
+/// Lists the backups in a directory or at an object store URL, reading only their beginnings. Blocks on disk or network I/O.
 ///
 /// The [options](BackupConfig::store_options) override the object store's environment variables, and are ignored for a directory.
 ///
@@ -166,12 +171,40 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
     let mut listing = Listing { backups: store.list()?, last_try: store.read_last_try() };
     for backup in &mut listing.backups {
         backup.soundness = match store.open(&backup.name).and_then(|source| format::verify(source, &backup.path)) {
-            Ok(content) if content.header.revision == backup.revision => Soundness::Verified,
-            Ok(content) => Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision)),
+            Ok((_, content)) if content.header.revision == backup.revision => Soundness::Verified,
+            Ok((_, content)) => {
+                Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
+            }
             Err(err) => Soundness::Damaged(err.to_string()),
         };
     }
     Ok(listing)
+}
+
+/// Finds the backup to restore from a store: the last one of its [timelines](self#timelines), if they form one line. Reads only the
+/// beginning of each backup, and blocks as [`list_with`] does.
+///
+/// # Errors
+/// As [`list_with`]. `Config` if the store is empty or the choice is in doubt; the message then names the candidates.
+pub fn latest(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<BackupInfo> {
+    let backups = location::store_to_read(dir.as_ref(), options)?.list()?;
+    let store = redacted_location(dir.as_ref());
+    let describe = |backup: &BackupInfo| {
+        let timeline = backup.timeline.map(|id| format!("  timeline {id:x}")).unwrap_or_default();
+        format!("\n  {}  cluster {:x}{timeline}  {} bytes", backup.path.display(), backup.cluster_id.unwrap_or(0), backup.bytes)
+    };
+    lineage::latest(&backups).cloned().map_err(|doubt| {
+        Error::Config(match doubt {
+            Doubt::Empty => format!("{store} has no backups"),
+            Doubt::Unreadable(backup) => {
+                format!("{} may be the latest backup, but is damaged or not accessible; restore another by its name", backup.path.display())
+            }
+            Doubt::Diverged(candidates) => format!(
+                "{store} has backups of different timelines, as after an empty start or a rehearsal; restore one of these by its name:{}",
+                candidates.into_iter().map(describe).collect::<String>()
+            ),
+        })
+    })
 }
 
 /// Reads an etcd database as a restore does.
@@ -192,10 +225,12 @@ pub fn read_etcd_log(dir: &Path) -> Result<()> {
     crate::etcd_data::EtcdLog::open(dir, 0, None, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
 }
 
-/// The creation time of a cluster's newest backup. Backups dated in the future are skipped, because their age is unknown.
-pub(crate) fn newest(backups: &[BackupInfo], cluster_id: Option<u64>, now: SystemTime) -> Option<SystemTime> {
-    let own = backups.iter().rev().filter(|backup| backup.cluster_id.is_some() && backup.cluster_id == cluster_id);
-    own.map(|backup| backup.created).find(|created| *created <= now)
+/// The creation time of a cluster's newest backup. If `timeline` is given, only its backups count; it is 0 for a timeline without an id.
+/// Backups dated in the future are skipped, because their age is unknown.
+pub(crate) fn newest(backups: &[BackupInfo], cluster_id: u64, timeline: Option<u64>, now: SystemTime) -> Option<SystemTime> {
+    let is_own =
+        |backup: &&BackupInfo| backup.cluster_id == Some(cluster_id) && timeline.is_none_or(|id| backup.timeline.unwrap_or(0) == id);
+    backups.iter().rev().filter(is_own).map(|backup| backup.created).find(|created| *created <= now)
 }
 
 /// The state of [`Backups`].
@@ -218,27 +253,6 @@ pub struct Backups {
     runtime: Handle,
 }
 
-/// Returns whether this process is currently responsible for scheduled backups. This matters when several processes share a store.
-pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
-
-struct BackupMaker {
-    client: Client,
-    config: BackupConfig,
-    store: Arc<dyn BackupStore>,
-    counters: Option<Arc<Counters>>,
-    runs_schedule: RunsSchedule,
-    /// Held during a backup. Scheduled backups are skipped while it is held.
-    making: tokio::sync::Mutex<()>,
-    /// Held while listing, so that an unresponsive store blocks only one thread.
-    listing: tokio::sync::Mutex<()>,
-    is_running: AtomicBool,
-    last_try: Mutex<Option<LastTry>>,
-    next: Mutex<Option<SystemTime>>,
-    /// All tasks, including blocking ones. Shutdown waits for them.
-    tasks: TaskTracker,
-    stop: CancellationToken,
-}
-
 impl std::fmt::Debug for Backups {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Backups").field("config", &self.maker.config).finish_non_exhaustive()
@@ -248,12 +262,34 @@ impl std::fmt::Debug for Backups {
 impl Backups {
     /// Locks the directory and starts the schedule, if any. Backups are reported in the server's metrics.
     ///
-    /// Must be called on a tokio runtime, which runs the backup tasks. Does not contact an object store yet.
+    /// Must be called on a tokio runtime, which runs the backup tasks. The settings of an object store are checked, but the store
+    /// is contacted only in the background.
     ///
     /// # Errors
     /// `Config` for invalid settings, `Locked` if the directory is already in use for backups, and `Io` if it cannot be prepared.
     pub fn start(server: &Server, config: BackupConfig) -> Result<Backups> {
-        Backups::exclusive(server.client(), config, Some((server.metrics().counters.clone(), server.cluster_id())))
+        let counters = server.metrics().counters.clone();
+        let cluster_id = server.cluster_id();
+        let timeline = Some(server.member().timeline().id);
+        let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), Source::Member { timeline })?;
+
+        let now = SystemTime::now();
+        // An object store may be slow to respond, and must not block this thread.
+        let is_remote = BackupLocation::is_object_store(&maker.config.dir);
+        let stored = if is_remote { Vec::new() } else { maker.store.list()? };
+        counters.backups.begin(now, newest(&stored, cluster_id, timeline, now));
+        counters.backups.expect(maker.config.timetable()?, maker.config.jitter);
+
+        let backups = Backups::run(maker)?;
+        if is_remote {
+            backups.spawn(move |maker| async move {
+                match maker.list().await {
+                    Ok(stored) => counters.backups.begin(now, newest(&stored, cluster_id, timeline, SystemTime::now())),
+                    Err(error) => tracing::warn!(%error, "cannot list the stored backups"),
+                }
+            });
+        }
+        Ok(backups)
     }
 
     /// Like [`start`](Self::start), for the member that an in-process or remote client is connected to. The member must run quorate,
@@ -262,68 +298,22 @@ impl Backups {
     /// # Errors
     /// The same errors as [`start`](Self::start).
     pub fn of(client: Client, config: BackupConfig) -> Result<Backups> {
-        Backups::exclusive(client, config, None)
+        Backups::run(BackupMaker::open(client, config, None, Source::Member { timeline: None })?)
     }
 
-    /// Like [`of`](Self::of), but in a directory that is shared with other processes and locked per backup. The directory need not exist
-    /// yet. Scheduled backups run only if `runs_schedule` returns true when they are due.
+    /// Like [`of`](Self::of), for an embedded node. A directory is shared with other processes, locked per backup, and need not exist yet.
     ///
     /// # Errors
     /// `Config` for invalid settings.
-    pub(crate) fn shared(client: Client, config: BackupConfig, counters: Arc<Counters>, runs_schedule: RunsSchedule) -> Result<Backups> {
-        config.validate()?;
-        let stop = CancellationToken::new();
-        let store = location::store(&config, true, &stop)?;
+    pub(crate) fn shared(client: Client, config: BackupConfig, counters: Arc<Counters>, duty: Duty) -> Result<Backups> {
+        let maker = BackupMaker::open(client, config, Some(counters.clone()), Source::Node(duty))?;
         counters.backups.begin(SystemTime::now(), None);
-        Backups::run(client, config, Some(counters), (store, stop), None, runs_schedule)
+        Backups::run(maker)
     }
 
-    /// Starts backups in a store that is not shared with other processes. `counters` holds a member's metrics and its cluster ID.
-    fn exclusive(client: Client, config: BackupConfig, counters: Option<(Arc<Counters>, u64)>) -> Result<Backups> {
-        config.validate()?;
-        let stop = CancellationToken::new();
-        let store = location::store(&config, false, &stop)?;
-        let now = SystemTime::now();
-        // An object store may be slow to respond, and must not block this thread.
-        let is_remote = BackupLocation::is_object_store(&config.dir);
-        let (backups, last_try) = if is_remote { (Vec::new(), None) } else { (store.list()?, store.read_last_try()) };
-        if let Some((counters, cluster_id)) = &counters {
-            counters.backups.begin(now, newest(&backups, Some(*cluster_id), now));
-            counters.backups.expect(config.timetable()?, config.jitter);
-        }
-        let cluster_id = counters.as_ref().filter(|_| is_remote).map(|(_, cluster_id)| *cluster_id);
-        let counters = counters.map(|(counters, _)| counters);
-        let backups = Backups::run(client, config, counters, (store, stop), last_try, Arc::new(|| true))?;
-        if let Some(cluster_id) = cluster_id {
-            backups.spawn(|maker| async move { maker.count_existing(cluster_id).await });
-        }
-        Ok(backups)
-    }
-
-    fn run(
-        client: Client,
-        config: BackupConfig,
-        counters: Option<Arc<Counters>>,
-        (store, stop): (Arc<dyn BackupStore>, CancellationToken),
-        last_try: Option<LastTry>,
-        runs_schedule: RunsSchedule,
-    ) -> Result<Backups> {
-        let schedule = config.timetable()?.map(|timetable| Schedule::new(timetable, config.jitter));
+    fn run(maker: BackupMaker) -> Result<Backups> {
+        let schedule = maker.config.timetable()?.map(|timetable| Schedule::new(timetable, maker.config.jitter));
         let runtime = Handle::try_current().map_err(|_| Error::Config("backups have to be started on a tokio runtime".into()))?;
-        let maker = BackupMaker {
-            client,
-            config,
-            store,
-            counters,
-            runs_schedule,
-            making: Default::default(),
-            listing: Default::default(),
-            is_running: Default::default(),
-            last_try: Mutex::new(last_try),
-            next: Default::default(),
-            tasks: TaskTracker::new(),
-            stop,
-        };
         let backups = Backups { maker: Arc::new(maker), runtime };
         if let Some(schedule) = schedule {
             backups.spawn(|maker| maker.follow(schedule));
@@ -346,13 +336,7 @@ impl Backups {
     /// backup leaves no files.
     pub async fn back_up(&self) -> Result<BackupInfo> {
         let maker = self.maker.clone();
-        let run = async move {
-            let make = async {
-                let _making = maker.making.lock().await;
-                maker.attempt().await
-            };
-            maker.stop.run_until_cancelled(make).await.unwrap_or(Err(Error::Stopped))
-        };
+        let run = async move { maker.stop.run_until_cancelled(maker.back_up()).await.unwrap_or(Err(Error::Stopped)) };
         self.maker.tasks.spawn_on(run, &self.runtime).await.map_err(join_error)?
     }
 
@@ -363,28 +347,29 @@ impl Backups {
     pub async fn status(&self) -> Result<Status> {
         let maker = self.maker.clone();
         let run = async move {
-            let list = async {
-                let _listing = maker.listing.lock().await;
-                let store = maker.store.clone();
-                maker.blocking(move || Ok((store.list()?, store.read_last_try()))).await
-            };
+            let list = maker.read_store(|store| Ok((store.list()?, store.read_last_try())));
             maker.stop.run_until_cancelled(list).await.unwrap_or(Err(Error::Stopped))
         };
         let (backups, stored) = self.runtime.spawn(run).await.map_err(join_error)??;
         // If the directory is shared, another process may have stored a newer result.
         let own = self.last_try();
         let last_try = if stored.as_ref().map(|last| last.at) > own.as_ref().map(|last| last.at) { stored } else { own };
-        Ok(Status { backups, last_try, is_running: self.is_running(), next: *lock(&self.maker.next) })
+        Ok(Status { backups, last_try, is_running: self.is_running(), next: self.maker.activity().next })
     }
 
     /// Whether a backup is in progress.
     pub(crate) fn is_running(&self) -> bool {
-        self.maker.is_running.load(Ordering::Relaxed)
+        self.maker.activity().is_running
     }
 
     /// The result of this process's last attempt, or the result that was stored when the process started.
     pub(crate) fn last_try(&self) -> Option<LastTry> {
-        lock(&self.maker.last_try).clone()
+        self.maker.activity().last_try.clone()
+    }
+
+    /// Why old backups were not removed after the last backup, if they were not.
+    pub(crate) fn pruning_failure(&self) -> Option<String> {
+        self.maker.activity().pruning_failure.clone()
     }
 
     /// Stops the schedule, cancels any backup in progress, and unlocks the directory.
@@ -406,186 +391,4 @@ impl Drop for Backups {
     fn drop(&mut self) {
         self.maker.stop.cancel();
     }
-}
-
-impl BackupMaker {
-    /// Reports the age of the newest stored backup to the metrics.
-    async fn count_existing(&self, cluster_id: u64) {
-        let _listing = self.listing.lock().await;
-        let store = self.store.clone();
-        match (self.blocking(move || store.list()).await, &self.counters) {
-            (Ok(backups), Some(counters)) => {
-                let now = SystemTime::now();
-                counters.backups.begin(now, newest(&backups, Some(cluster_id), now));
-            }
-            (Err(error), _) => tracing::warn!(%error, "cannot list the stored backups"),
-            (Ok(_), None) => {}
-        }
-    }
-
-    /// Runs backups when they are due.
-    async fn follow(self: Arc<Self>, mut schedule: Schedule) {
-        let mut after = SystemTime::now();
-        let mut has_failed = false;
-        loop {
-            let Some(Attempt { due, is_retry }) = schedule.next(after, has_failed) else {
-                tracing::warn!(schedule = self.config.schedule, "the backup schedule has no further times");
-                *lock(&self.next) = None;
-                return;
-            };
-            *lock(&self.next) = Some(due);
-            if let Err(now) = sleep_until(due).await {
-                // The clock was set back, perhaps by years. Schedule from the earlier time, so that no pending backup is skipped.
-                after = after.min(now);
-                continue;
-            }
-            has_failed = false;
-            // A backup on request has made the retry unnecessary.
-            if is_retry && lock(&self.last_try).as_ref().is_some_and(|last| last.outcome.is_ok()) {
-                continue;
-            }
-            after = SystemTime::now();
-            if !(self.runs_schedule)() {
-                continue;
-            }
-            let Ok(_making) = self.making.try_lock() else {
-                tracing::warn!("skipped a scheduled backup because another one is in progress");
-                has_failed = is_retry;
-                continue;
-            };
-            match self.attempt().await {
-                Err(Error::Stopped) => {
-                    *lock(&self.next) = None;
-                    return;
-                }
-                outcome => has_failed = outcome.is_err(),
-            }
-            // Skip scheduled times that passed during the backup.
-            after = SystemTime::now();
-        }
-    }
-
-    /// Creates a backup and reports the result. The caller holds `making`.
-    async fn attempt(&self) -> Result<BackupInfo> {
-        let begun = SystemTime::now();
-        self.is_running.store(true, Ordering::Relaxed);
-        // Reset the flag even if this future is dropped.
-        let _reset = ResetOnDrop(&self.is_running);
-        let mut made = self.make(begun).await;
-        for _ in 0..RESTARTS_MAX {
-            let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
-            tracing::warn!(%error, "restarting the backup");
-            made = self.make(begun).await;
-        }
-        let made = made.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
-
-        let counters = self.counters.as_ref().map(|counters| &counters.backups);
-        match &made {
-            Ok(made) => {
-                tracing::info!(name = %made.name, revision = made.revision, bytes = made.bytes, took = ?begun.elapsed().ok(), "made a backup");
-                self.remove_expired(made).await;
-                if let Some(counters) = counters {
-                    counters.made.inc();
-                    counters.note(made.created);
-                }
-            }
-            Err(error) => {
-                tracing::error!(%error, dir = %self.config.dir.display(), "backup failed");
-                if let Some(counters) = counters {
-                    counters.fail(SystemTime::now(), error.to_string());
-                }
-            }
-        }
-        let last = LastTry { at: begun, outcome: made.as_ref().map(|made| made.name.clone()).map_err(Error::to_string) };
-        *lock(&self.last_try) = Some(last.clone());
-        let store = self.store.clone();
-        if let Err(error) = self.blocking(move || store.write_last_try(&last)).await {
-            tracing::warn!(%error, "cannot store the result of the backup");
-        }
-        made
-    }
-
-    async fn make(&self, begun: SystemTime) -> Result<BackupInfo, Failure> {
-        let store = self.store.clone();
-        let mut writer = self.blocking(move || store.create(begun)).await?;
-        let min_revision = format::committed_revision(&self.client).await?;
-        let mut source = self.client.backup().await?;
-        let mut more = true;
-        while more {
-            let mut chunks = Vec::new();
-            let mut bytes = 0;
-            while more && bytes < WRITE_BYTES {
-                match source.next().await.map_err(Failure::Interrupted)? {
-                    Some(chunk) => {
-                        bytes += chunk.len();
-                        chunks.push(chunk);
-                    }
-                    None => more = false,
-                }
-            }
-            // If this future is dropped, the blocking thread drops the writer, which removes its file.
-            writer = self.blocking(move || chunks.iter().try_for_each(|chunk| writer.write(chunk)).map(|()| writer)).await?;
-            self.config.progress.iter().for_each(|progress| progress.add(bytes));
-        }
-        drop(source);
-        let stop = self.stop.clone();
-        Ok(self.blocking(move || writer.finish(min_revision, &stop)).await?)
-    }
-
-    /// Runs work that blocks on the disk. It continues if the future is dropped.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-        self.tasks.spawn_blocking(work).await.map_err(join_error)?
-    }
-
-    /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
-    async fn remove_expired(&self, newest: &BackupInfo) {
-        let store = self.store.clone();
-        let newest = newest.clone();
-        let keep = self.config.keep;
-        let keep_for = self.config.keep_for;
-        let removed = self.blocking(move || {
-            if keep == 0 && keep_for.is_none() {
-                return Ok(());
-            }
-            let Some(cluster_id) = newest.cluster_id else { return Ok(()) };
-            let backups = retention::of_cluster(store.list()?, cluster_id);
-            let mut outcome = Ok(());
-            for backup in retention::expired(&backups, &newest.name, keep, keep_for, SystemTime::now()) {
-                match store.remove(&backup.name) {
-                    Ok(()) => tracing::info!(name = %backup.name, "removed an old backup"),
-                    // Keep going with the remaining backups.
-                    Err(error) => outcome = outcome.and(Err(error)),
-                }
-            }
-            outcome
-        });
-        if let Err(error) = removed.await {
-            tracing::warn!(%error, "cannot remove old backups");
-        }
-    }
-}
-
-/// Why a backup was not made.
-enum Failure {
-    /// The member failed while it was sending its data.
-    Interrupted(Error),
-    Other(Error),
-}
-
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        Failure::Other(error)
-    }
-}
-
-struct ResetOnDrop<'a>(&'a AtomicBool);
-
-impl Drop for ResetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
-}
-
-fn join_error(err: tokio::task::JoinError) -> Error {
-    if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("the backup task failed: {err}")) }
 }

@@ -42,6 +42,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::{Op, Users};
+use crate::proto::internal::timeline_change::Change as TimelineChange;
 use crate::proto::internal::{self, AuthChange, Command};
 use crate::raft::log::decode;
 use crate::raft::{Membership, RaftEntry};
@@ -203,6 +204,10 @@ fn describe(command: &Command) -> (String, Value) {
             ("alarm", text, json!({ "action": action, "alarm": kind, "member": member }))
         }
         Some(Op::ClusterVersion(version)) => ("cluster-version", format!("{:?}", version.version), version.version.as_str().into()),
+        Some(Op::MemberAttributes(_)) if let Some(change) = command.timeline.as_ref().and_then(|it| it.change.as_ref()) => match change {
+            TimelineChange::Name(named) => ("timeline", format!("{:x}", named.id), json!({ "id": format!("{:x}", named.id) })),
+            TimelineChange::ForcedFrom(id) => ("timeline-fork", format!("from cluster {id:x}"), json!({ "cluster": format!("{id:x}") })),
+        },
         Some(Op::MemberAttributes(member)) => {
             let text = format!("{:x} {:?} {:?}", member.id, member.name, member.client_urls);
             let id = format!("{:x}", member.id);

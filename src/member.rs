@@ -31,6 +31,7 @@
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
+//! | [`timeline`] | naming the cluster's timeline for its backups |
 //! | [`scrubber`], [`repair`] | finding damage; replacing a damaged state with that of a peer |
 
 use std::sync::Arc;
@@ -117,6 +118,7 @@ mod requests;
 mod scrubber;
 mod snapshot_receiver;
 mod snapshot_server;
+mod timeline;
 mod transfer;
 mod users;
 mod write_pacer;

@@ -52,6 +52,7 @@ pub(crate) mod rpc;
 pub(crate) mod seed;
 #[cfg(test)]
 mod storage_tests;
+pub(crate) mod timeline;
 pub(crate) mod transfer;
 
 /// The type parameters with which this crate instantiates openraft.

@@ -94,6 +94,17 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
+/// Verifies servers outside the cluster against the system's trust store; `None` if that is empty.
+#[cfg(feature = "object-store")]
+pub(crate) fn system_verifier() -> Option<std::sync::Arc<dyn rustls::client::danger::ServerCertVerifier>> {
+    let certificates = rustls_native_certs::load_native_certs().certs;
+    if certificates.is_empty() {
+        return None;
+    }
+    let trusted = Some(chain::TrustedCertificates(certificates));
+    Some(std::sync::Arc::new(verify::ServerVerifier { trusted, domain: None, allowed: Default::default() }))
+}
+
 /// The common name of the first certificate in a file; `None` if it cannot be read.
 pub(crate) fn common_name_in(path: &std::path::Path) -> Option<String> {
     let blocks = pem_file::blocks(&std::fs::read(path).ok()?);

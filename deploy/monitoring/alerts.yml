@@ -251,7 +251,7 @@ groups:
           description: Read `warnings` in any node's /v1/health. They name the server and the remedy.
 
       - alert: quorateNodeMisconfigured
-        expr: quorate_node_warning{job=~".*quorate.*", id=~"duplicate-node|clock-offset|join-unreachable|setting-misread|tls-incomplete|token-refused"} == 1
+        expr: quorate_node_warning{job=~".*quorate.*", id=~"backup-store|duplicate-node|clock-offset|join-unreachable|setting-misread|stranded-backups|tls-incomplete|token-refused"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -195,6 +195,7 @@ impl Backup {
     /// `Corrupt` if the state is known to be corrupt; `Stopped`; with `newest`, the errors of a linearizable read.
     pub async fn start(member: Arc<Member>, newest: bool) -> Result<Backup> {
         let began = member.machine.now();
+        member.name_timeline().await;
         let start = member.start_backup(newest).await?;
         let created = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let writer = SnapshotWriter::new(member.identity.cluster_id, member.identity.member_id, created.as_secs(), start)?;

@@ -16,15 +16,15 @@
 //! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary by
 //!   store, are sometimes absent, and do not cover what was sent.
 //! - Memory use is bounded by one part plus one write.
-//! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries. The calling thread blocks until the
-//!   request completes or shutdown begins.
+//! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries, plus the time for its bytes at
+//!   [`BYTES_PER_SECOND_MIN`]. The calling thread blocks until the request completes or shutdown begins.
 //! - Only the code and message of an error response are logged, because the rest of the response may echo the request and its tokens. A
 //!   response with neither code nor message is logged as one short line, or not at all if it contains a word such as "token".
 //! - Pending uploads are aborted before shutdown completes, if the store responds within [`ABORT_TIMEOUT_STOPPING`].
 //!
 //! # Caveats
 //! - The store is not locked. If two processes back up at the same time, both backups are created and both processes apply retention; the
-//!   newest backup is kept. One backup overwrites the other only if both start in the same millisecond at the same revision, and both check
+//!   later backup is kept. One backup overwrites the other only if both start in the same millisecond at the same revision, and both check
 //!   the name before either has written.
 //! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
 //!   `quorate backup list` verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves uploaded parts that do not
@@ -33,40 +33,39 @@
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, SystemTime};
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::TryStreamExt;
 use futures_util::future::BoxFuture;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::path::Path as Key;
-use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, ObjectStoreScheme};
+use object_store::{GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::format::{self, BackupSource};
-use super::http::StoreConnector;
 use super::store::{
-    BackupInfo, BackupStore, BackupWriter, ClusterIds, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, parse_name,
-    read_last_try,
+    BackupInfo, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, parse_name, read_last_try,
 };
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
 
+mod settings;
 #[cfg(test)]
 mod tests;
+
+use settings::{Stores, connect};
 
 /// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts per object, which
 /// allows for backups of 80 GB, or ten times a member's quota.
 const PART_BYTES: usize = 8 << 20;
 
-/// Size of the first read of a backup; large enough for the header.
-const HEADER_BYTES: u64 = 64 << 10;
+/// Size of the first read of a backup; large enough for the header and the first frame.
+const HEADER_BYTES: u64 = 128 << 10;
 
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
@@ -74,6 +73,9 @@ const OBJECTS_MAX: usize = 100_000;
 /// Timeout for a request including retries, or for a listing including all pages. On expiry the backup fails. It exceeds the
 /// three minutes for which `object_store` retries, so that the error names the cause.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(240);
+
+/// The slowest link over which a backup still succeeds. A transfer that stalls fails much sooner, in the [HTTP client](super::http).
+const BYTES_PER_SECOND_MIN: u64 = 4 << 10;
 
 /// Extra time to wait for the request thread. After that, the thread is assumed to be blocked, for example on an unresponsive disk.
 const THREAD_GRACE: Duration = Duration::from_secs(10);
@@ -88,7 +90,7 @@ const ABORT_GRACE: Duration = Duration::from_millis(500);
 /// A [`BackupStore`] under a prefix in an object store.
 pub(super) struct Bucket {
     client: Arc<BucketClient>,
-    cluster_ids: ClusterIds,
+    heads: Heads,
 }
 
 /// The object store, and the thread for its requests.
@@ -96,7 +98,9 @@ struct BucketClient {
     /// The URL as configured, without a trailing slash.
     url: String,
     prefix: Key,
-    store: Arc<dyn ObjectStore>,
+    stores: Stores,
+    /// Whether the store has refused an upload without a checksum.
+    needs_checksums: AtomicBool,
     /// The request thread. `None` only during drop.
     runtime: Option<Runtime>,
     /// Uploads that are neither completed nor aborted.
@@ -110,40 +114,16 @@ impl Bucket {
     /// # Errors
     /// `Config` for an invalid URL or option, or a missing credential that the platform does not provide; `Io` if no thread can be started.
     pub fn open(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result<Bucket> {
-        let (store, prefix) = connect(url, options).map_err(|err| Error::Config(format!("the location of backups is {url:?}: {err}")))?;
+        let (stores, prefix) = connect(url, options).map_err(|err| Error::Config(format!("the location of backups is {url:?}: {err}")))?;
         let runtime =
             Builder::new_multi_thread().worker_threads(1).max_blocking_threads(1).thread_name("quorate-backup").enable_all().build();
         let runtime = runtime.map_err(|err| Error::io("start the thread for", url, err))?;
         let runtime = Some(runtime);
         let uploads = TaskTracker::new();
-        let client = BucketClient { url: url.to_owned(), prefix, store, runtime, uploads, stop: stop.clone() };
-        Ok(Bucket { client: Arc::new(client), cluster_ids: ClusterIds::default() })
+        let needs_checksums = AtomicBool::new(false);
+        let client = BucketClient { url: url.to_owned(), prefix, stores, needs_checksums, runtime, uploads, stop: stop.clone() };
+        Ok(Bucket { client: Arc::new(client), heads: Heads::default() })
     }
-}
-
-fn connect(url: &str, options: &StoreOptions) -> object_store::Result<(Arc<dyn ObjectStore>, Key)> {
-    let invalid = |why: String| object_store::Error::Generic { store: "URL", source: why.into() };
-    let parsed = url::Url::parse(url).map_err(|err| invalid(err.to_string()))?;
-    let (scheme, prefix) = ObjectStoreScheme::parse(&parsed)?;
-    // The options override the environment variables, and the URL overrides both.
-    macro_rules! build {
-        ($from_env:expr) => {{
-            let mut builder = $from_env;
-            for (name, value) in options.reveal() {
-                let key = name.parse().map_err(|_| invalid(format!("there is no option {name:?}")))?;
-                builder = builder.with_config(key, value);
-            }
-            Arc::new(builder.with_url(url).with_http_connector(StoreConnector::default()).build()?)
-        }};
-    }
-    let store: Arc<dyn ObjectStore> = match scheme {
-        // Disable bulk deletes: objects are removed one at a time anyway, and some S3-compatible stores do not support them.
-        ObjectStoreScheme::AmazonS3 => build!(AmazonS3Builder::from_env().with_disable_bulk_delete(true)),
-        ObjectStoreScheme::GoogleCloudStorage => build!(GoogleCloudStorageBuilder::from_env()),
-        ObjectStoreScheme::MicrosoftAzure => build!(MicrosoftAzureBuilder::from_env()),
-        _ => return Err(invalid("this kind of store is not supported; use s3://, gs:// or az://".into())),
-    };
-    Ok((store, prefix))
 }
 
 impl BucketClient {
@@ -155,6 +135,19 @@ impl BucketClient {
         PathBuf::from(format!("{}/{name}", self.url))
     }
 
+    fn store(&self) -> Arc<dyn ObjectStore> {
+        match &self.stores.with_checksums {
+            Some(store) if self.needs_checksums.load(Ordering::Relaxed) => store.clone(),
+            _ => self.stores.plain.clone(),
+        }
+    }
+
+    /// Switches to uploads with checksums, if `error` asks for them. Returns whether the upload is worth repeating.
+    fn enable_checksums(&self, error: &Error) -> bool {
+        let is_demanded = error.to_string().to_ascii_lowercase().contains("content-md5");
+        is_demanded && self.stores.with_checksums.is_some() && !self.needs_checksums.swap(true, Ordering::Relaxed)
+    }
+
     /// Runs a request on the request thread, and waits for the result.
     ///
     /// # Errors
@@ -164,19 +157,32 @@ impl BucketClient {
         T: Send + 'static,
         F: Future<Output = object_store::Result<T>> + Send + 'static,
     {
+        self.transfer(operation, name, 0, request)
+    }
+
+    /// As [`request`](Self::request), for one that sends or receives up to `bytes`.
+    fn transfer<T, F>(&self, operation: &'static str, name: &str, bytes: u64, request: impl FnOnce(Arc<dyn ObjectStore>) -> F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = object_store::Result<T>> + Send + 'static,
+    {
+        let limit = REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let Some(runtime) = &self.runtime else { return Err(Error::Stopped) };
         let (sender, receiver) = mpsc::sync_channel(1);
-        let request = request(self.store.clone());
+        let request = request(self.store());
         let stop = self.stop.clone();
         runtime.spawn(async move {
-            let outcome = stop.run_until_cancelled(tokio::time::timeout(REQUEST_TIMEOUT, request)).await;
+            let outcome = stop.run_until_cancelled(tokio::time::timeout(limit, request)).await;
             let _ = sender.send(outcome);
         });
-        let timeout = || io::Error::new(io::ErrorKind::TimedOut, format!("the store did not answer within {REQUEST_TIMEOUT:?}"));
-        let outcome = match receiver.recv_timeout(REQUEST_TIMEOUT + THREAD_GRACE) {
+
+        let timeout = || io::Error::new(io::ErrorKind::TimedOut, format!("the store did not answer within {limit:?}"));
+        let outcome = match receiver.recv_timeout(limit + THREAD_GRACE) {
             Ok(Some(outcome)) => outcome.map_err(|_| timeout()).and_then(|outcome| outcome.map_err(io_error)),
             Err(RecvTimeoutError::Timeout) => Err(timeout()),
-            Ok(None) | Err(RecvTimeoutError::Disconnected) => return Err(Error::Stopped),
+            Ok(None) => return Err(Error::Stopped),
+            // The runtime lives as long as this client, so the task can only have panicked.
+            Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the request is invalid; check the store's URL and settings")),
         };
         outcome.map_err(|err| Error::io(operation, self.path(name), err))
     }
@@ -186,8 +192,20 @@ impl BucketClient {
         let key = self.key(name);
         match self.request("check for", name, move |store| async move { store.head(&key).await }) {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(false),
+            // The response to a HEAD request has no body, so only a GET learns why the store refuses.
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => self.get(name, 0, 1).map(|_| true),
             found => found.map(|_| true),
         }
+    }
+
+    /// Writes an object in one request.
+    fn put(&self, name: &str, bytes: &Bytes) -> Result<()> {
+        let send = || {
+            let key = self.key(name);
+            let payload = bytes.clone().into();
+            self.transfer("write", name, bytes.len() as u64, move |store| async move { store.put(&key, payload).await.map(drop) })
+        };
+        send().or_else(|error| if self.enable_checksums(&error) { send() } else { Err(error) })
     }
 
     /// Spawns the cleanup of a failed upload, and waits for it if `is_awaited`. `cleanup` returns whether it succeeded. The request thread
@@ -218,7 +236,7 @@ impl BucketClient {
     /// Reads a range of an object; returns its bytes and the size of the object.
     fn get(&self, name: &str, from: u64, bytes: u64) -> Result<(Bytes, u64)> {
         let key = self.key(name);
-        self.request("read", name, move |store| async move {
+        self.transfer("read", name, bytes, move |store| async move {
             let options = GetOptions::new().with_range(Some(from..from.saturating_add(bytes)));
             let object = store.get_opts(&key, options).await?;
             let size = object.meta.size;
@@ -248,8 +266,19 @@ fn io_error(err: object_store::Error) -> io::Error {
         StoreError::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
         _ => io::ErrorKind::Other,
     };
-    io::Error::new(kind, redacted(&err.to_string()))
+    let message = redacted(&err.to_string());
+    match REMEDIES.iter().find(|(signs, _)| signs.iter().any(|sign| message.contains(sign))) {
+        Some((_, remedy)) => io::Error::new(kind, format!("{message}; {remedy}")),
+        None => io::Error::new(kind, message),
+    }
 }
+
+/// The remedies for common errors, each with the texts by which the error is recognised.
+const REMEDIES: [(&[&str], &str); 3] = [
+    (&["RequestTimeTooSkewed", "Request date header too old"], "this machine's clock differs too much from the store's: correct it"),
+    (&["AccessDenied", "AuthorizationPermissionMismatch"], "the credentials need permission to list, read, write and delete objects"),
+    (&["UnknownIssuer"], "set SSL_CERT_FILE to a file with the store's certificate, or with that of its CA"),
+];
 
 /// Maximum length of an error message, and of a non-XML response quoted in that message.
 const MESSAGE_BYTES: usize = 1000;
@@ -310,15 +339,13 @@ impl BackupStore for Bucket {
             }
             Ok(objects)
         })?;
-        let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), None, bytes));
-        let mut backups: Vec<BackupInfo> = backups.collect();
-        backups.sort_by_key(|backup| (backup.created, backup.revision));
-        self.cluster_ids.complete(&mut backups, |backup| {
+        let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
+        self.heads.complete(backups.collect(), |backup| {
             if backup.bytes == 0 {
                 return Ok(None);
             }
-            match format::header(self.client.reader(&backup.name), &backup.path) {
-                Ok((cluster_id, _)) => Ok(Some(cluster_id)),
+            match format::head(self.client.reader(&backup.name), &backup.path) {
+                Ok(head) => Ok(Some(head)),
                 // The object was removed concurrently, or moved to an archive tier that cannot be read directly.
                 Err(Error::Io { source, .. }) if [io::ErrorKind::NotFound, io::ErrorKind::PermissionDenied].contains(&source.kind()) => {
                     Ok(None)
@@ -327,8 +354,7 @@ impl BackupStore for Bucket {
                 Err(err @ (Error::Io { .. } | Error::Stopped)) => Err(err),
                 Err(_) => Ok(None),
             }
-        })?;
-        Ok(backups)
+        })
     }
 
     fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>> {
@@ -353,9 +379,7 @@ impl BackupStore for Bucket {
     }
 
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
-        let key = self.client.key(LAST_TRY);
-        let text = last.to_text();
-        let written = self.client.request("write", LAST_TRY, move |store| async move { store.put(&key, text.into()).await.map(drop) });
+        let written = self.client.put(LAST_TRY, &last.to_text().into());
         // After a failed backup the store is probably unavailable, which has already been logged.
         if last.outcome.is_err() { Ok(()) } else { written }
     }
@@ -458,22 +482,33 @@ impl ObjectWriter {
     /// Sends the first `bytes` bytes of the buffer as one part.
     fn send_part(&mut self, bytes: usize) -> Result<()> {
         let name = self.header()?.name;
+        let part = self.buffer.split_to(bytes).freeze();
+        match self.upload_part(&name, part.clone()) {
+            // An upload declares its checksums when it starts, so start another.
+            Err(error) if self.sent == 0 && self.client.enable_checksums(&error) => {
+                self.abort(true);
+                self.upload_part(&name, part)?;
+            }
+            outcome => outcome?,
+        }
+        self.sent += bytes as u64;
+        Ok(())
+    }
+
+    fn upload_part(&mut self, name: &str, part: Bytes) -> Result<()> {
         let upload = match &self.upload {
             Some(upload) => upload.clone(),
             None => {
-                let key = self.client.key(&name);
+                let key = self.client.key(name);
                 let begun =
-                    self.client.request("start the upload of", &name, move |store| async move { store.put_multipart(&key).await })?;
+                    self.client.request("start the upload of", name, move |store| async move { store.put_multipart(&key).await })?;
                 self.upload.insert(Arc::new(tokio::sync::Mutex::new(begun))).clone()
             }
         };
-        let part = self.buffer.split_to(bytes).freeze();
-        self.client.request("send", &name, move |_| async move {
+        self.client.transfer("send", name, part.len() as u64, move |_| async move {
             let sent = upload.lock().await.put_part(part.into());
             sent.await
-        })?;
-        self.sent += bytes as u64;
-        Ok(())
+        })
     }
 
     fn complete(&mut self, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
@@ -492,14 +527,13 @@ impl ObjectWriter {
                 self.upload = None;
             }
             None => {
-                let key = self.client.key(&name);
                 let bytes = std::mem::take(&mut self.buffer).freeze();
                 self.sent = bytes.len() as u64;
-                self.client.request("send", &name, move |store| async move { store.put(&key, bytes.into()).await.map(drop) })?;
+                self.client.put(&name, &bytes)?;
             }
         }
         let path = self.client.path(&name);
-        let stored = format::verify(self.client.reader(&name), &path)?;
+        let (head, stored) = format::verify(self.client.reader(&name), &path)?;
         if (stored.header.cluster_id, stored.header.revision, stored.size) != (cluster_id, revision, self.sent) {
             return Err(Error::Corrupt {
                 path,
@@ -508,7 +542,7 @@ impl ObjectWriter {
             });
         }
         self.may_exist = false;
-        let info = BackupInfo::of_name(&name, path, Some(cluster_id), stored.size);
+        let info = BackupInfo::of_name(&name, path, stored.size).map(|info| info.with_head(head));
         info.ok_or_else(|| Error::Failed(format!("{name} is not the name of a backup")))
     }
 
@@ -521,7 +555,7 @@ impl ObjectWriter {
         if upload.is_none() && object.is_none() {
             return;
         }
-        let store = self.client.store.clone();
+        let store = self.client.store();
         let cleanup = async move {
             let is_removed = |outcome| matches!(outcome, Ok(()) | Err(object_store::Error::NotFound { .. }));
             let mut all_removed = true;

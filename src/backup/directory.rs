@@ -14,6 +14,7 @@
 //! # Invariants
 //! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
 //! - On any failure before the rename, such as a full disk, the unfinished file is removed immediately to free its space.
+//! - Files that root creates get the directory's [owner](Owner).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -27,8 +28,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::format::{self, BackupSource};
+use super::owner::Owner;
 use super::store::{
-    BackupInfo, BackupStore, BackupWriter, ClusterIds, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, open_file, parse_name,
+    BackupInfo, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, open_file, parse_name,
     read_last_try,
 };
 use crate::error::{Error, Result};
@@ -51,7 +53,7 @@ pub(super) struct BackupDirectory {
     lock: Option<Arc<files::DirLock>>,
     /// Whether a missing directory is an error. Otherwise it is treated as empty.
     must_exist: bool,
-    cluster_ids: ClusterIds,
+    heads: Heads,
 }
 
 impl BackupDirectory {
@@ -70,7 +72,7 @@ impl BackupDirectory {
 
     /// Opens a directory for reading only.
     pub fn existing(path: &Path) -> BackupDirectory {
-        BackupDirectory { path: path.to_owned(), lock: None, must_exist: true, cluster_ids: ClusterIds::default() }
+        BackupDirectory { path: path.to_owned(), lock: None, must_exist: true, heads: Heads::default() }
     }
 
     /// Returns the lock, waiting for it if the directory is shared.
@@ -90,7 +92,11 @@ impl BackupDirectory {
 
 /// Locks a directory and removes unfinished backups.
 fn prepare(path: &Path) -> Result<files::DirLock> {
+    let owner = Owner::of(path);
     let lock = files::lock_dir(path)?;
+    owner.give_created();
+    owner.give(&path.join("LOCK"));
+
     remove_unfinished(path)?;
     // Create the file now, so that it can be overwritten even when the disk is full.
     if !path.join(LAST_TRY).exists()
@@ -98,6 +104,7 @@ fn prepare(path: &Path) -> Result<files::DirLock> {
     {
         tracing::warn!(%error, "failed to create the backup status file");
     }
+    owner.give(&path.join(LAST_TRY));
     Ok(lock)
 }
 
@@ -105,11 +112,17 @@ fn remove_unfinished(path: &Path) -> Result<()> {
     let fault = |err| Error::io("list", path, err);
     for entry in fs::read_dir(path).map_err(fault)? {
         let entry = entry.map_err(fault)?;
-        if entry.file_name().to_str().is_some_and(|name| name.starts_with(UNFINISHED)) {
+        if entry.file_name().to_str().is_some_and(is_unfinished) {
             remove(&entry.path())?;
         }
     }
     Ok(())
+}
+
+/// Whether this or an earlier release gives an unfinished backup this name. The directory may hold other programs' files too.
+fn is_unfinished(name: &str) -> bool {
+    let is_suffix = |digits: &str| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+    name.strip_prefix(UNFINISHED).is_some_and(|rest| rest.is_empty() || rest.strip_prefix('-').is_some_and(is_suffix))
 }
 
 /// Removes a file, if it exists.
@@ -135,15 +148,12 @@ impl BackupStore for BackupDirectory {
                 Err(err) if err.kind() == io::ErrorKind::NotFound => continue,
                 Err(err) => return Err(fault(err)),
             };
-            backups.extend(BackupInfo::of_name(name, entry.path(), None, bytes));
+            backups.extend(BackupInfo::of_name(name, entry.path(), bytes));
         }
-        backups.sort_by_key(|backup| (backup.created, backup.revision));
-        self.cluster_ids.complete(&mut backups, |backup| {
-            let header = open_file(&backup.path).and_then(|file| format::header(file, &backup.path));
-            let header = header.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup"));
-            Ok(header.ok().map(|(cluster_id, _)| cluster_id))
-        })?;
-        Ok(backups)
+        self.heads.complete(backups, |backup| {
+            let head = open_file(&backup.path).and_then(|file| format::head(file, &backup.path));
+            Ok(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")).ok())
+        })
     }
 
     fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>> {
@@ -152,6 +162,7 @@ impl BackupStore for BackupDirectory {
         let path = self.path.join(format!("{UNFINISHED}-{:016x}", environment::random()));
         let file = OpenOptions::new().create_new(true).read(true).write(true).mode(0o600).open(&path);
         let file = file.map_err(|err| Error::io("create", &path, err))?;
+        Owner::of(&self.path).give(&path);
         Ok(Box::new(FileWriter { dir: self.path.clone(), begun, path, file, is_finished: false, _lock: lock }))
     }
 
@@ -183,7 +194,7 @@ impl BackupStore for BackupDirectory {
                 };
                 overwrite().map_err(|err| Error::io("write", &path, err))
             }
-            outcome => outcome,
+            outcome => outcome.inspect(|()| Owner::of(&self.path).give(&path)),
         }
     }
 
@@ -211,7 +222,7 @@ impl BackupWriter for FileWriter {
         self.file.sync_all().map_err(|err| Error::io("sync", &self.path, err))?;
         // Read back from the disk rather than the page cache, where the system supports it.
         let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
-        let Summary { header, size, .. } = format::verify(open_file(&self.path)?, &self.path)?;
+        let (head, Summary { header, size, .. }) = format::verify(open_file(&self.path)?, &self.path)?;
         check_revision(header.revision, min_revision)?;
         let name = free_name(self.begun, header.revision, |name| Ok(self.dir.join(name).exists()))?;
         let path = self.dir.join(&name);
@@ -223,7 +234,7 @@ impl BackupWriter for FileWriter {
         self.path.clone_from(&path);
         files::sync_dir(&self.dir)?;
         self.is_finished = true;
-        let info = BackupInfo::of_name(&name, path, Some(header.cluster_id), size);
+        let info = BackupInfo::of_name(&name, path, size).map(|info| info.with_head(head));
         info.ok_or_else(|| Error::Failed(format!("{name} is not the name of a backup")))
     }
 }
@@ -243,7 +254,6 @@ impl Drop for FileWriter {
 
 #[cfg(test)]
 mod tests {
-    use super::super::retention::of_cluster;
     use super::super::store::name;
     use super::*;
     use crate::snapshot::{self, Header, Item};
@@ -305,6 +315,16 @@ mod tests {
         drop(active);
         BackupDirectory::locked(dir.path()).unwrap();
         assert_eq!(files(dir.path()).len(), 4);
+    }
+
+    #[test]
+    fn foreign_files_are_not_taken_for_unfinished_backups() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["unfinished", "unfinished-6a1f00c2d3b4e597", "unfinished-thesis.tex", "unfinished.tar"] {
+            fs::write(dir.path().join(name), "").unwrap();
+        }
+        BackupDirectory::locked(dir.path()).unwrap();
+        assert_eq!(files(dir.path()), ["LOCK", "last-try", "unfinished-thesis.tex", "unfinished.tar"]);
     }
 
     #[test]
@@ -388,7 +408,8 @@ mod tests {
         let other = of(8);
         let newest = of(7);
         fs::write(dir.path().join(name(SystemTime::now(), 3)), "damaged").unwrap();
-        assert_eq!(of_cluster(store.list().unwrap(), 7), [first, newest]);
-        assert_eq!(of_cluster(store.list().unwrap(), 8), [other]);
+        let of_cluster = |id| store.list().unwrap().into_iter().filter(|backup| backup.cluster_id == Some(id)).collect::<Vec<_>>();
+        assert_eq!(of_cluster(7), [first, newest]);
+        assert_eq!(of_cluster(8), [other]);
     }
 }

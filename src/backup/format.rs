@@ -3,10 +3,13 @@
 use std::io::{BufReader, Read};
 use std::path::Path;
 
+use super::lineage::Lineage;
 use crate::client::Client;
-use crate::error::Result;
-use crate::proto::etcdserverpb::RangeRequest;
-use crate::snapshot::{Decoder, Summary};
+use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use crate::proto::internal::TimelinePoint;
+use crate::raft::members::{META_ATTRIBUTES, Members};
+use crate::snapshot::{Decoder, Header, Item, Summary};
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
@@ -14,32 +17,80 @@ const READ_BYTES: usize = 256 << 10;
 /// The bytes of a backup.
 pub(super) type BackupSource = Box<dyn Read + Send>;
 
-/// Returns the cluster's committed revision. If a backup that starts afterwards has a lower revision, it was taken from a lagging member,
-/// such as a learner.
+/// Returns the cluster's id and committed revision. If a backup that starts afterwards has a lower revision, it was taken from a
+/// lagging member, such as a learner.
 ///
 /// # Errors
 /// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.
-pub(super) async fn committed_revision(client: &Client) -> Result<i64> {
+pub(super) async fn committed(client: &Client) -> Result<ResponseHeader> {
     let request = RangeRequest { key: vec![0].into(), count_only: true, ..RangeRequest::default() };
-    let header = client.range(request).await?.header;
-    Ok(header.map_or(0, |header| header.revision))
+    Ok(client.range(request).await?.header.unwrap_or_default())
+}
+
+/// The origin of a backup, as recorded at its beginning.
+#[derive(Clone, Debug)]
+pub(super) struct Head {
+    pub cluster_id: u64,
+    /// `None` if the backup is damaged right after its header.
+    pub lineage: Option<Lineage>,
 }
 
 /// The cluster ID and revision from the header of a backup. Errors name `path`.
 ///
 /// # Errors
 /// The same errors as [`verify`].
+#[cfg(feature = "object-store")]
 pub(super) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
     let decoder = Decoder::new(BufReader::new(source), path)?;
     Ok((decoder.header().cluster_id, decoder.header().revision))
+}
+
+/// Reads the beginning of a backup: one frame if its timeline has an id, and otherwise most of its metadata. Errors name `path`.
+///
+/// # Errors
+/// The same errors as [`verify`].
+pub(super) fn head(source: impl Read, path: &Path) -> Result<Head> {
+    let mut decoder = Decoder::new(BufReader::new(source), path)?;
+    let lineage = match read_lineage(&mut decoder, path) {
+        Err(Error::Corrupt { .. }) => None,
+        lineage => Some(lineage?),
+    };
+    Ok(Head { cluster_id: decoder.header().cluster_id, lineage })
 }
 
 /// Reads and verifies a whole backup. Errors name `path`.
 ///
 /// # Errors
 /// `Format` if the format is not supported, `Corrupt` if the backup is damaged, and `Io` if it cannot be read.
-pub(super) fn verify(source: impl Read, path: &Path) -> Result<Summary> {
-    reader(source, path)?.finish()
+pub(super) fn verify(source: impl Read, path: &Path) -> Result<(Head, Summary)> {
+    let mut decoder = reader(source, path)?;
+    let lineage = Some(read_lineage(&mut decoder, path)?);
+    Ok((Head { cluster_id: decoder.header().cluster_id, lineage }, decoder.finish()?))
+}
+
+fn read_lineage(decoder: &mut Decoder<impl Read>, path: &Path) -> Result<Lineage> {
+    let mut members = Members::default();
+    while members.timeline().id == 0
+        && let Some(Item::Meta { key, value }) = decoder.next_item()?
+        && (key[..] < *META_ATTRIBUTES || key.starts_with(META_ATTRIBUTES))
+    {
+        members.load(&key, &value).map_err(|what| Error::Corrupt { path: path.to_owned(), offset: None, what })?;
+    }
+    Ok(lineage(decoder.header(), &members))
+}
+
+/// The lineage of a backup with this header and these members. Its time is the end of the second in the header.
+pub(super) fn lineage(header: &Header, members: &Members) -> Lineage {
+    let timeline = members.timeline();
+    let point = TimelinePoint {
+        cluster_id: header.cluster_id,
+        timeline: timeline.id,
+        revision: header.revision,
+        index: header.applied.index,
+        created_ms: header.created_unix_s.saturating_mul(1000).saturating_add(999),
+    };
+    let incarnations = if timeline.id == 0 { members.incarnations() } else { timeline.incarnations.clone() };
+    Lineage { point, predecessors: timeline.predecessors.clone(), incarnations }
 }
 
 /// Reads the items of a backup: metadata first, then the history. Items are unverified until all have been read.

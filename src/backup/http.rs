@@ -2,12 +2,13 @@
 //!
 //! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's own client needs either a
 //! second cryptography library, aws-lc, or a process-wide rustls provider, which a library must not install in its host. This client uses
-//! hyper and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. Backup parts are large, so a new
-//! connection per request is cheap, and it avoids stale connections.
+//! hyper and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. It verifies certificates as
+//! members do, so a self-signed one may be marked as a CA. Backup parts are large, so a new connection per request is cheap, and it avoids
+//! stale connections.
 //!
 //! # Invariants
-//! - The `timeout` option limits the wait for the response headers, and then for each chunk of the body. The connection is closed when the
-//!   response is dropped.
+//! - The `timeout` option limits the time without progress: in sending the request, in waiting for the response headers, and between two
+//!   chunks of the response. The connection is closed when the response is dropped.
 //! - Plain HTTP is rejected unless the options allow it.
 //!
 //! # Caveats
@@ -17,7 +18,7 @@ mod proxy;
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -33,16 +34,25 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpResponseBody, HttpService,
 };
 use object_store::{ClientConfigKey, ClientOptions};
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::parse_duration;
 use proxy::Proxies;
+
+/// A request's body is passed to the connection in chunks of this size, each of which counts as progress.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// The progress of bytes in the socket's buffers cannot be observed. So up to [`BUFFERED_BYTES_MAX`] of a request extend its timeout by the
+/// time that they take at [`DRAIN_BYTES_PER_SECOND`].
+const BUFFERED_BYTES_MAX: u64 = 4 << 20;
+const DRAIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
 /// The TLS configuration with the root certificates, which are loaded on the first `https` request.
 type Roots = Arc<OnceLock<Result<Arc<ClientConfig>, String>>>;
@@ -57,11 +67,13 @@ impl HttpConnector for StoreConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let invalid = |why: String| object_store::Error::Generic { store: "HTTP", source: why.into() };
         let option = |key: ClientConfigKey| options.get_config_value(&key);
-        // The spellings of `true` that object_store accepts.
-        let is_set = |key| option(key).is_some_and(|text| ["1", "true", "on", "yes", "y"].contains(&&*text.to_ascii_lowercase()));
+        let is_set = |key| option(key).is_some_and(|text| is_true(&text));
         let unsupported = [
             (option(ClientConfigKey::ProxyCaCertificate).is_some(), "a proxy's CA has to be among the system's CAs"),
-            (is_set(ClientConfigKey::AllowInvalidCertificates), "invalid certificates are not supported"),
+            (
+                is_set(ClientConfigKey::AllowInvalidCertificates),
+                "certificates are always verified, and SSL_CERT_FILE may name a self-signed one",
+            ),
             (is_set(ClientConfigKey::NoSystemCertificates), "only the system's CAs are supported"),
             (is_set(ClientConfigKey::Http2Only), "HTTP/2 is not supported"),
         ];
@@ -83,6 +95,11 @@ impl HttpConnector for StoreConnector {
             response_timeout: duration(ClientConfigKey::Timeout, "timeout", Duration::from_secs(30))?,
         }))
     }
+}
+
+/// Whether `object_store` reads the text as `true`.
+pub(super) fn is_true(text: &str) -> bool {
+    ["1", "true", "on", "yes", "y"].contains(&&*text.to_ascii_lowercase())
 }
 
 #[derive(Debug)]
@@ -137,8 +154,7 @@ impl HttpService for StoreTransport {
         let connected = tokio::time::timeout(self.connect_timeout, self.connect(&to, is_tls, proxy)).await;
         let (mut sender, connection) = connected.map_err(|_| timed_out("no connection", self.connect_timeout))??;
         let limit = self.response_timeout;
-        let response = tokio::time::timeout(limit, sender.send_request(http::Request::from_parts(parts, body))).await;
-        let (head, body) = response.map_err(|_| timed_out("no response", limit))?.map_err(hyper_error)?.into_parts();
+        let (head, body) = send(&mut sender, http::Request::from_parts(parts, body), limit).await?.into_parts();
         let body = ResponseBody { body, _connection: connection, limit, deadline: Box::pin(tokio::time::sleep(limit)) };
         Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body)))
     }
@@ -161,13 +177,32 @@ impl StoreTransport {
     }
 }
 
+/// Sends a request, and waits for the response headers. Fails after `timeout` without progress.
+async fn send(
+    sender: &mut SendRequest<RequestBody>,
+    request: HttpRequest,
+    timeout: Duration,
+) -> Result<http::Response<Incoming>, HttpError> {
+    let (sent, mut progress) = watch::channel(0);
+    let mut response = std::pin::pin!(sender.send_request(request.map(|body| RequestBody { body, unsent: Bytes::new(), sent })));
+    loop {
+        let buffered = BUFFERED_BYTES_MAX.min(*progress.borrow_and_update());
+        let limit = timeout.saturating_add(Duration::from_secs(buffered / DRAIN_BYTES_PER_SECOND));
+        tokio::select! {
+            response = &mut response => return response.map_err(hyper_error),
+            Ok(()) = progress.changed() => {}
+            () = tokio::time::sleep(limit) => return Err(timed_out("no response", limit)),
+        }
+    }
+}
+
 /// The host of a URL, without the brackets of an IPv6 address.
 fn host_of(url: &Uri) -> &str {
     url.host().unwrap_or_default().trim_matches(['[', ']'])
 }
 
 /// A connection for one request, and the task that drives it.
-type HttpConnection = (SendRequest<HttpRequestBody>, AbortOnDropHandle<()>);
+type HttpConnection = (SendRequest<RequestBody>, AbortOnDropHandle<()>);
 
 async fn start_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Result<HttpConnection, HttpError> {
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(hyper_error)?;
@@ -178,16 +213,45 @@ async fn start_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
 
 /// The TLS configuration with the system's CAs.
 fn roots() -> Result<Arc<ClientConfig>, String> {
-    let found = rustls_native_certs::load_native_certs();
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(found.certs);
-    if roots.is_empty() {
-        return Err("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle".into());
-    }
+    let verifier = crate::tls::system_verifier().ok_or("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle")?;
     #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(|err| err.to_string())?;
-    Ok(Arc::new(config.with_root_certificates(roots).with_no_client_auth()))
+    Ok(Arc::new(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth()))
+}
+
+/// A request body that reports how many of its bytes the connection has taken.
+struct RequestBody {
+    body: HttpRequestBody,
+    /// The rest of the body's current frame.
+    unsent: Bytes,
+    sent: watch::Sender<u64>,
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = HttpError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
+        if self.unsent.is_empty() {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) if frame.is_data() => self.unsent = frame.into_data().unwrap_or_default(),
+                other => return Poll::Ready(other),
+            }
+        }
+        let bytes = self.unsent.len().min(CHUNK_BYTES);
+        self.sent.send_modify(|sent| *sent += bytes as u64);
+        Poll::Ready(Some(Ok(Frame::data(self.unsent.split_to(bytes)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.unsent.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        // The hint of the inner body is exact.
+        SizeHint::with_exact(self.body.size_hint().lower() + self.unsent.len() as u64)
+    }
 }
 
 /// A response body with a per-chunk timeout. It keeps the connection open.

@@ -1,7 +1,8 @@
 //! Opens the store or the backup at a location: a path or, with the cargo feature `object-store`, a URL.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use tokio_util::sync::CancellationToken;
 
@@ -9,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::bucket::Bucket;
 use super::directory::BackupDirectory;
 use super::format::BackupSource;
-use super::store::{BackupStore, PREFIX, SUFFIX, open_file};
+use super::store::{BackupStore, PREFIX, SUFFIX, open_file, parse_name};
 use crate::config::{BackupConfig, BackupLocation, StoreOptions};
 use crate::error::{Error, Result};
 
@@ -18,7 +19,7 @@ use crate::error::{Error, Result};
 /// # Errors
 /// `Config` for an invalid location or option. A directory that is not shared can also fail with `Locked` or `Io`.
 pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
-    Ok(match BackupLocation::parse(&config.dir)? {
+    Ok(match parse_store(&config.dir)? {
         BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path)),
         BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?),
         BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, stop)?,
@@ -30,10 +31,24 @@ pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationT
 /// # Errors
 /// `Config` for an invalid location or option.
 pub(super) fn store_to_read(location: &Path, options: &StoreOptions) -> Result<Arc<dyn BackupStore>> {
-    Ok(match BackupLocation::parse(location)? {
+    Ok(match parse_store(location)? {
         BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path)),
         BackupLocation::ObjectStore(url) => bucket(&url, options, &CancellationToken::new())?,
     })
+}
+
+fn parse_store(location: &Path) -> Result<BackupLocation> {
+    if let Some(warning) = BackupLocation::likely_mistake(location) {
+        tracing::warn!("{warning}");
+    }
+    BackupLocation::parse(location)
+}
+
+/// The store that holds a backup, and the time in the backup's name; `None` if the file is not named as in a store.
+pub(super) fn store_of(file: &Path) -> Option<(PathBuf, SystemTime)> {
+    let (created, _) = parse_name(file.file_name()?.to_str()?)?;
+    let store = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    Some((store.to_owned(), created))
 }
 
 /// Opens one backup, given its path or URL.
@@ -46,7 +61,7 @@ pub(super) fn open(file: &Path, options: &StoreOptions) -> Result<BackupSource> 
         BackupLocation::ObjectStore(url) => {
             let parts = url.rsplit_once('/').filter(|(store, _)| BackupLocation::is_object_store(Path::new(store)));
             let Some((store, name)) = parts else {
-                return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}")));
+                return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}, or add --latest")));
             };
             bucket(store, options, &CancellationToken::new())?.open(name)
         }

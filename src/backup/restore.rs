@@ -1,9 +1,9 @@
 //! Restores a backup into the data directory of a member of a new cluster, offline. The previous member is [kept](crate::storage::replace).
 //!
 //! The new cluster always gets a new ID, even with the same members, URLs and token, so members of the old cluster that are still running
-//! are rejected. The new cluster's revision is [far above](crate::config::BUMP_REVISION) the backup's, and all earlier revisions are marked
-//! as compacted. This cancels existing watches, and ensures that a revision that clients have already seen is never reused for different
-//! data.
+//! are rejected. The new cluster's revision is [far above](super::revision) all known ones, and all earlier revisions are marked as
+//! compacted. This cancels existing watches, and ensures that a revision that clients have already seen is never reused for different data.
+//! The new cluster's [timeline](crate::raft::timeline) forks from the backup's.
 //!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
@@ -13,10 +13,11 @@
 //!
 //! # Invariants
 //! - The backup is read and verified in one pass; if it is damaged, the partial output is removed.
+//! - Files that root creates get the [owner](Owner) of the data directory.
 //!
 //! # Caveats
 //! - Members restored from different files cannot form a cluster, because their cluster IDs differ. Restoring the same file with the same
-//!   member list over an earlier restore is rejected unless the token differs.
+//!   member list over an earlier restore is rejected unless the bump is raised, or, without a bump, the token differs.
 //! - A backup may be old, so leases restart with their full TTL once the cluster has a leader, and alarms are not restored. Restoring etcd
 //!   files without a revision bump is treated as a migration: alarms are kept, and leases keep the remaining TTL of their last checkpoint.
 //! - Only the member is replaced. To restore the other state of an embedded node too, use [`embed::restore`](crate::embed::restore()).
@@ -26,12 +27,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use prost::Message;
 
 use super::offline::OfflineState;
+use super::owner::Owner;
 use super::restorable::Restorable;
+use super::revision::{self, REVISION_MAX, first_revision, known_in};
+use super::store::BackupInfo;
+use super::{format, lineage, location};
 use crate::auth::Caller;
 use crate::auth::store::META_ENABLED;
-use crate::config::{Config, RestoreOptions, Url};
+use crate::config::{BUMP_REVISION, Config, RestoreOptions, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::mvcc::META_COMPACTED;
@@ -40,17 +46,17 @@ use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users;
 use crate::proto::internal::{self, AuthChange, Command};
 use crate::raft::alarms::META_ALARM;
+use crate::raft::members::{META_ATTRIBUTES, Members};
 use crate::raft::restored::{self, is_kept, renewed};
-use crate::raft::seed::{self, Seed};
+use crate::raft::seed::{self, Meta, Seed};
+use crate::raft::timeline::META_TIMELINE;
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::snapshot::{Item, Summary};
+use crate::status::unix_ms;
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::files;
 use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
 use crate::util::environment;
-
-/// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
-const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,22 +92,59 @@ pub struct Restored {
 /// remaining WAL entries once it has a leader, so the result does not include those writes.
 ///
 /// # Errors
-/// `Config` for invalid options; `Format` or `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io`
-/// if a file operation fails. These errors leave the directory unchanged. `Failed` means that swapping the previous member for the new one
-/// was interrupted, or may not survive a power failure; the message gives the location of the previous member.
+/// `Config` for invalid options, or if one of several members needs a larger [bump](RestoreOptions::bump_revision); `Format` or
+/// `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io` if a file operation fails. These errors
+/// leave the directory unchanged. `Failed` means that swapping the previous member for the new one was interrupted, or may not survive a
+/// power failure; the message gives the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
-    restore_as(file.as_ref(), options, false)
+    restore_as(file.as_ref(), options, None)
 }
 
-/// Like [`restore`]. With `is_embedded`, the token in the options is unique, so the IDs are derived from it alone, as in a bootstrap.
+/// The knowledge of an embedded node that is being restored.
+pub(crate) struct FormerNode<'a> {
+    /// The highest revision [in its directory](known_in).
+    pub revision: i64,
+    /// Its backup store.
+    pub store: Option<&'a Path>,
+}
+
+/// Like [`restore`]. For an embedded `node`, the token in the options is unique, so the IDs are derived from it alone, as in a bootstrap.
 /// Authentication is also disabled, because the other nodes have no credentials.
 ///
 /// # Errors
 /// The same errors as [`restore`].
-pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: bool) -> Result<Restored> {
+pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<FormerNode<'_>>) -> Result<Restored> {
+    let member = options.data_dir.join(MEMBER);
+    let parent = Owner::of(&options.data_dir);
+    let owner = Owner::of(&member).or(&parent);
+    let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
+
+    let restored = restore_member(file, options, node, &owner);
+
+    // Even a failed restore may have created the lock file.
+    owner.give(&member.join("LOCK"));
+    if let Ok(restored) = &restored {
+        parent.give_created();
+        for path in restored.aside.iter().chain([&member]) {
+            owner.give(path);
+        }
+        if let Some((wal, log_owner)) = log {
+            log_owner.give(&files::resolved(wal));
+            log_owner.or(&owner).give_created();
+        }
+    }
+    restored
+}
+
+fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode<'_>>, owner: &Owner) -> Result<Restored> {
     let config = options.bootstrap_config()?;
     if file.is_dir() && options.bump_revision > 0 {
-        return Err(Error::Config("bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()));
+        let what = if file.join(MEMBER).exists() {
+            "bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()
+        } else {
+            format!("{} is a directory; name a backup in it, or add --latest", file.display())
+        };
+        return Err(Error::Config(what));
     }
     crate::storage::kind::check_restore_target(&options.data_dir)?;
     finish_interrupted(&options.data_dir)?;
@@ -112,13 +155,23 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
         etcd => etcd,
     };
     let source = Restorable::open(file, options)?;
-    let bump = options.bump_revision;
-    let newest = source.revision();
-    let revision = newest.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);
-    let too_far = || Error::Config(format!("bump-revision is {bump}; added to the backup's revision {newest} it exceeds the maximum"));
-    let revision = revision.ok_or_else(too_far)?;
 
-    let member = NewMember { file, options, config, source, etcd, revision, is_embedded, alarms: 0, has_auth: false };
+    let stored = stored_backups(file, node.as_ref().and_then(|node| node.store), options);
+    let in_directory = match &node {
+        Some(node) => node.revision,
+        None if options.bump_revision == 0 => 0,
+        None => {
+            let _lock = files::lock_if_used(&options.data_dir.join(MEMBER))?;
+            known_in(&options.data_dir)
+        }
+    };
+    let known = stored.iter().map(|backup| backup.revision).filter(|revision| *revision <= REVISION_MAX).fold(in_directory, i64::max);
+    let revision = first_revision(source.revision(), known, options.bump_revision, config.initial_members()?.len() < 2)?;
+
+    let is_embedded = node.is_some();
+    let former = Members::default();
+    let member =
+        NewMember { file, options, config, source, etcd, revision, stored, owner, is_embedded, alarms: 0, has_auth: false, former };
     let (restored, aside) = replace_member(&options.data_dir, options.wal_dir.as_deref(), |dir| member.write(dir))?;
     let restored = Restored { aside, ..restored };
     tracing::info!(
@@ -130,6 +183,21 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, is_embedded: boo
         "restored a backup"
     );
     Ok(restored)
+}
+
+/// The backups beside `file`, and those in a node's own store. A store that cannot be listed does not prevent a restore.
+fn stored_backups(file: &Path, own: Option<&Path>, options: &RestoreOptions) -> Vec<BackupInfo> {
+    let beside = location::store_of(file).map(|(store, _)| store);
+    let own = own.filter(|own| beside.as_deref() != Some(*own));
+    let mut backups = Vec::new();
+    for store in beside.as_deref().into_iter().chain(own) {
+        match location::store_to_read(store, &options.store_options).and_then(|store| store.list()) {
+            Ok(found) => backups.extend(found),
+            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, "cannot check the backup store for the revisions of earlier restores"),
+        }
+    }
+    backups
 }
 
 /// Whether an import keeps etcd's cluster. A member of a multi-member cluster leaves that cluster only if `initial_cluster` is set.
@@ -174,12 +242,17 @@ struct NewMember<'a> {
     source: Restorable,
     /// Set if the source is an etcd data directory, which stays locked until the new member is written.
     etcd: Option<EtcdDirectory>,
-    /// The source's revision plus the revision bump.
+    /// The new cluster's first revision.
     revision: i64,
+    /// The backups in the stores that are known to this restore.
+    stored: Vec<BackupInfo>,
+    owner: &'a Owner,
     is_embedded: bool,
     /// The number of alarms, and whether authentication is enabled. Both are determined while copying.
     alarms: usize,
     has_auth: bool,
+    /// The backup's members and timeline, which are collected while copying.
+    former: Members,
 }
 
 impl NewMember<'_> {
@@ -201,7 +274,8 @@ impl NewMember<'_> {
                 let backup = this.borrow_mut().source.finish()?;
                 let (identity, seed) = this.borrow_mut().new_cluster(&backup)?;
                 let compacted = is_bumped.then(|| (META_COMPACTED, Bytes::copy_from_slice(&revision.to_be_bytes())));
-                let metas = compacted.into_iter().chain([seed.membership_meta()]).collect();
+                let timeline = this.borrow().timeline(&backup);
+                let metas = compacted.into_iter().chain(timeline).chain([seed.membership_meta()]).collect();
                 cluster = Some((backup, identity, seed));
                 Ok(metas)
             },
@@ -235,6 +309,8 @@ impl NewMember<'_> {
         dir.set_identity(identity)?;
         seed::write_log(dir.wal(), &seed, &mut std::iter::empty())?;
         dir.claim_log()?;
+        revision::record(dir.member(), revision)?;
+        self.owner.give(dir.member());
         files::sync_dir(dir.member())?;
         Ok(restored)
     }
@@ -249,6 +325,9 @@ impl NewMember<'_> {
             };
             self.alarms += usize::from(is_move && key.starts_with(META_ALARM));
             self.has_auth |= key == META_ENABLED;
+            if key == META_TIMELINE || key.starts_with(META_ATTRIBUTES) {
+                self.former.load(&key, &value).map_err(|what| Error::Corrupt { path: self.file.to_owned(), offset: None, what })?;
+            }
             if is_move || key == META_COMPACTED {
                 return Ok(Some(Item::Meta { key, value }));
             }
@@ -259,10 +338,23 @@ impl NewMember<'_> {
         }
     }
 
+    /// The new cluster's timeline. Data in etcd's format records none to fork from.
+    fn timeline(&self, backup: &Summary) -> Option<Meta> {
+        if matches!(self.source, Restorable::Etcd(_)) {
+            return None;
+        }
+        let mut source = format::lineage(&backup.header, &self.former);
+        if let Some((_, created)) = location::store_of(self.file) {
+            source.point.created_ms = unix_ms(created);
+        }
+        let timeline = self.former.timeline().fork(source.point, &lineage::replaced_by(&source, &self.stored));
+        Some((META_TIMELINE, timeline.encode_to_vec().into()))
+    }
+
     /// Creates the member's identity and its new cluster. Outside the embedded mode, the IDs depend on the backup's checksum.
     fn new_cluster(&mut self, backup: &Summary) -> Result<(Identity, Seed)> {
         if !self.is_embedded {
-            self.config.initial_cluster_token = token(&self.config, backup)?;
+            self.config.initial_cluster_token = token(&self.config, backup, self.options.bump_revision)?;
         }
         let peer_urls = self.config.advertised_peer_urls(&Config::default().listen_peer_urls);
         let ids = if self.is_embedded { IdScheme::Sha256 } else { IdScheme::Sha1 };
@@ -302,17 +394,17 @@ impl NewMember<'_> {
 
 /// The token that the new IDs are derived from. Members get the same token only if they are restored from the same file into the same
 /// cluster.
-fn token(config: &Config, backup: &Summary) -> Result<String> {
+fn token(config: &Config, backup: &Summary, bump: u64) -> Result<String> {
     let digest: String = backup.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
     let random = if config.initial_members()?.len() < 2 { environment::random() } else { 0 };
-    Ok(format!("{} restored {digest} {random:x}", config.initial_cluster_token))
+    // A repeated restore needs a raised bump, and must neither join the first one's members nor those with another bump.
+    let raised = if bump > BUMP_REVISION { format!(" {bump}") } else { String::new() };
+    Ok(format!("{} restored {digest} {random:x}{raised}", config.initial_cluster_token))
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
-
-    use prost::Message;
 
     use super::*;
     use crate::bolt::{BoltWriter, BucketSize};
@@ -390,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_restore_needs_new_token() {
+    fn repeated_restore_of_several_members_needs_a_larger_bump() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("a backup");
         let header = snapshot::Header { cluster_id: 7, revision: 1, ..snapshot::Header::default() };
@@ -399,8 +491,10 @@ mod tests {
         options.initial_cluster = "default=http://127.0.0.1:1,other=http://127.0.0.1:2".into();
         options.initial_advertise_peer_urls = vec!["http://127.0.0.1:1".parse().unwrap()];
         let first = restore(&file, &options).unwrap();
-        assert!(matches!(restore(&file, &options), Err(Error::Config(what)) if what.contains("--initial-cluster-token")));
-        options.initial_cluster_token = "another".into();
+        assert!(matches!(restore(&file, &options), Err(Error::Config(what)) if what.contains("--bump-revision 2000000000")));
+        let unbumped = RestoreOptions { bump_revision: 0, mark_compacted: false, ..options.clone() };
+        assert!(matches!(restore(&file, &unbumped), Err(Error::Config(what)) if what.contains("--initial-cluster-token")));
+        options.bump_revision = 2 * BUMP_REVISION;
         let second = restore(&file, &options).unwrap();
         assert!(second.cluster_id != first.cluster_id);
         assert!(second.aside.unwrap().file_name().unwrap().to_str().unwrap().starts_with("old-"));

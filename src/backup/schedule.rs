@@ -4,8 +4,8 @@
 //! schedule "0 */12 * * *"    next(10:00) = 12:00    next(12:00) = 24:00    plus a random delay up to the jitter
 //! ```
 //!
-//! A scheduled time is skipped if a backup is in progress or the process is down. A failed backup is retried with backoff, until it
-//! succeeds or the next scheduled time comes first.
+//! A backup is due by age: if a scheduled time has passed since the newest one, as while the process was down, it is made up. A failed
+//! backup is retried with backoff, until it succeeds or the next scheduled time comes first.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,6 +19,10 @@ const SLEEP_MAX: Duration = Duration::from_secs(30);
 /// The first and the longest delay before a failed backup is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// How long a cluster without any backup runs before it makes one, unless a scheduled time comes first. A new cluster is usually being
+/// filled meanwhile.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// When backups are due.
 #[derive(Debug)]
@@ -52,6 +56,14 @@ impl Schedule {
             self.retries.reset();
         }
         Some(Attempt { due: scheduled? + self.delay(), is_retry: false })
+    }
+
+    /// When to make up for a missed backup, given the time of the `newest` one; `None` if none was missed.
+    pub fn make_up(&self, newest: Option<SystemTime>, now: SystemTime) -> Option<SystemTime> {
+        let Some(newest) = newest else { return Some(now + FIRST_BACKUP_DELAY) };
+        // The jitter of the missed time may not be over yet.
+        let missed = self.timetable.next(newest)?;
+        (missed <= now).then(|| now.max(missed + self.delay()))
     }
 
     /// A random delay below the jitter.
@@ -136,6 +148,15 @@ mod tests {
         // A success starts the delays again.
         assert_eq!(schedule.next(now, false), Some(Attempt { due: next_hour, is_retry: false }));
         assert_eq!(schedule.next(next_hour, true), Some(Attempt { due: next_hour + RETRY_DELAY, is_retry: true }));
+    }
+
+    #[test]
+    fn backup_is_due_by_age() {
+        let schedule = Schedule::new(timetable("@daily"), Duration::from_secs(5));
+        let now = at("2026-11-23T12:00:00Z");
+        assert_eq!(schedule.make_up(Some(at("2026-11-23T00:00:03Z")), now), None);
+        assert_eq!(schedule.make_up(Some(at("2026-11-22T23:59:00Z")), now), Some(now));
+        assert_eq!(schedule.make_up(None, now), Some(now + FIRST_BACKUP_DELAY));
     }
 
     #[test]

@@ -16,8 +16,10 @@ use chrono::{DateTime, NaiveDateTime, SubsecRound, Utc};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
-use super::format::BackupSource;
+use super::format::{BackupSource, Head};
+use super::lineage::Lineage;
 use crate::error::{Error, Result};
+use crate::status::unix_ms;
 use crate::util::sync::lock;
 
 pub(super) const LAST_TRY: &str = "last-try";
@@ -36,7 +38,7 @@ const ERROR_BYTES: usize = 600;
 
 /// A directory or bucket with backups. All methods may block.
 pub(super) trait BackupStore: Send + Sync + 'static {
-    /// The complete backups, oldest first. Only their headers are read.
+    /// The complete backups, oldest first. Only their beginnings are read.
     ///
     /// # Errors
     /// `Io` if the store cannot be listed.
@@ -108,19 +110,35 @@ pub struct BackupInfo {
     /// The ID of the cluster that was backed up, from the backup's header. `None` if the header cannot be read because the backup is
     /// damaged or not accessible.
     pub cluster_id: Option<u64>,
+    /// The ID of the backup's [timeline](super#timelines). `None` if it is unreadable, or if the cluster had none, as before its upgrade
+    /// from release 0.1.3.
+    pub timeline: Option<u64>,
     /// The revision of the backup. Later writes are not in it.
     pub revision: i64,
     /// The backup's size in bytes.
     pub bytes: u64,
     /// Whether the backup's content is valid.
     pub soundness: Soundness,
+    /// `None` if the beginning of the backup is unreadable.
+    pub(super) lineage: Option<Lineage>,
 }
 
 impl BackupInfo {
     /// Builds the info from a backup's name, and marks the backup as verified when written. `None` if `name` is not a backup name.
-    pub(super) fn of_name(name: &str, path: PathBuf, cluster_id: Option<u64>, bytes: u64) -> Option<BackupInfo> {
+    pub(super) fn of_name(name: &str, path: PathBuf, bytes: u64) -> Option<BackupInfo> {
         let (created, revision) = parse_name(name)?;
-        Some(BackupInfo { name: name.to_owned(), path, created, cluster_id, revision, bytes, soundness: Soundness::WhenWritten })
+        let name = name.to_owned();
+        let soundness = Soundness::WhenWritten;
+        Some(BackupInfo { name, path, created, cluster_id: None, timeline: None, revision, bytes, soundness, lineage: None })
+    }
+
+    /// Adds the backup's origin.
+    pub(super) fn with_head(self, Head { cluster_id, mut lineage }: Head) -> BackupInfo {
+        if let Some(lineage) = &mut lineage {
+            lineage.point.created_ms = unix_ms(self.created);
+        }
+        let timeline = lineage.as_ref().map(|lineage| lineage.point.timeline).filter(|id| *id != 0);
+        BackupInfo { cluster_id: Some(cluster_id), timeline, lineage, ..self }
     }
 }
 
@@ -169,32 +187,41 @@ impl LastTry {
     }
 }
 
-/// A cache of the cluster IDs in backup headers. Backups are immutable, so each header is read once.
+/// A cache of the heads of backups. Backups are immutable, so each intact head is read once.
 #[derive(Default)]
-pub(super) struct ClusterIds(Mutex<BTreeMap<String, u64>>);
+pub(super) struct Heads(Mutex<BTreeMap<String, Head>>);
 
-impl ClusterIds {
-    /// Fills in the cluster IDs, calling `read_header` on a cache miss. Evicts backups that are not in the list.
+impl Heads {
+    /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` on a cache miss. Evicts backups that are not in the list.
     ///
     /// # Errors
-    /// The first error of `read_header`, which is not called again afterwards.
-    pub fn complete(&self, backups: &mut [BackupInfo], read_header: impl Fn(&BackupInfo) -> Result<Option<u64>>) -> Result<()> {
-        let known = lock(&self.0).clone();
+    /// The first error of `read_head`, which is not called again afterwards.
+    pub fn complete(
+        &self,
+        mut backups: Vec<BackupInfo>,
+        read_head: impl Fn(&BackupInfo) -> Result<Option<Head>>,
+    ) -> Result<Vec<BackupInfo>> {
+        backups.sort_by_key(|backup| (backup.created, backup.revision));
+        let mut known = lock(&self.0).clone();
         let mut found = BTreeMap::new();
         let mut outcome = Ok(());
-        for backup in backups {
-            backup.cluster_id = match known.get(&backup.name) {
-                Some(id) => Some(*id),
-                None if outcome.is_err() => None,
-                None => read_header(backup).unwrap_or_else(|err| {
+        let completed = backups.into_iter().map(|backup| {
+            let head = match known.remove(&backup.name) {
+                None if outcome.is_ok() => read_head(&backup).unwrap_or_else(|err| {
                     outcome = Err(err);
                     None
                 }),
+                head => head,
             };
-            found.extend(backup.cluster_id.map(|id| (backup.name.clone(), id)));
-        }
+            let Some(head) = head else { return backup };
+            if head.lineage.is_some() {
+                found.insert(backup.name.clone(), head.clone());
+            }
+            backup.with_head(head)
+        });
+        let completed = completed.collect();
         *lock(&self.0) = found;
-        outcome
+        outcome.map(|()| completed)
     }
 }
 

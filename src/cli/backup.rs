@@ -90,6 +90,8 @@ pub enum BackupCommand {
 pub struct RestoreCommand {
     /// The backup: a file or its URL.
     pub file: PathBuf,
+    /// Whether `file` is a store, whose [latest](crate::backup::latest) backup is restored.
+    pub latest: bool,
     /// The member to restore the backup to.
     pub options: RestoreOptions,
     /// Whether to restore an embedded node, configured by its environment variables. An empty `options.data_dir` then defaults to the data
@@ -111,7 +113,7 @@ Each backup is read and verified; the exit code is 1 if one is damaged.";
 const RESTORE_DESCRIPTION: &str =
     "Restore a backup as a member of a new cluster. The data directory, --data-dir DIR, must not be in use; an \
 existing member is moved to DIR/old-<time>. The new cluster gets a new ID. To restore several members, restore the same file on each with \
-the same --initial-cluster. To restore the same file to the same members again, set a different --initial-cluster-token.
+the same --initial-cluster. If they need a larger --bump-revision, as after an earlier restore, the error names it.
 
 With --node, restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, \
 ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes, with their data moved away, once it serves; \
@@ -132,12 +134,13 @@ struct RestoreFlags {
     data_dir: Option<PathBuf>,
     mark_compacted: Option<bool>,
     node: bool,
+    latest: bool,
     options: RestoreOptions,
 }
 
 #[rustfmt::skip]
 static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
-    set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
+    set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups of the cluster's timeline; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
 ];
 
 #[rustfmt::skip]
@@ -149,6 +152,7 @@ static LIST_FLAGS: &[Flag<ListFlags>] = &[
 #[rustfmt::skip]
 static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of the new member. With --node the default is KV_DATA_DIR.", data_dir = path),
+    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a directory or URL with backups. Restore the latest, unless their timelines leave it in doubt.", latest = boolean),
     set!("Flags", "name", ValueKind::Text, "default", "Human-readable name of the new member.", options.name = text),
     set!("Flags", "initial-cluster", ValueKind::Text, "", "Members of the new cluster, as name=url,name=url. Empty: only this member.", options.initial_cluster = text),
     set!("Flags", "initial-advertise-peer-urls", ValueKind::List, "", "Comma-separated peer URLs of this member. Empty: those in --initial-cluster, or else http://localhost:2380.", options.initial_advertise_peer_urls = urls),
@@ -209,7 +213,11 @@ pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (
 
 /// `data_dir` is the default of `--data-dir`.
 pub(super) fn parse_import(matches: &ArgMatches, etcd_dir: PathBuf, data_dir: Option<PathBuf>) -> Result<RestoreCommand> {
-    restore_command(matches, etcd_dir, data_dir, RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })
+    let command = restore_command(matches, etcd_dir, data_dir, RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })?;
+    if command.latest {
+        return Err(Error::Config("--latest chooses among backups; use it with `quorate restore`".into()));
+    }
+    Ok(command)
 }
 
 pub(super) fn parse_restore(matches: &ArgMatches) -> Result<RestoreCommand> {
@@ -217,9 +225,9 @@ pub(super) fn parse_restore(matches: &ArgMatches) -> Result<RestoreCommand> {
 }
 
 fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf>, defaults: RestoreOptions) -> Result<RestoreCommand> {
-    let mut flags = RestoreFlags { data_dir, mark_compacted: None, node: false, options: defaults };
+    let mut flags = RestoreFlags { data_dir, mark_compacted: None, node: false, latest: false, options: defaults };
     apply(matches, RESTORE_FLAGS, &mut flags)?;
-    let RestoreFlags { data_dir, mark_compacted, node, mut options } = flags;
+    let RestoreFlags { data_dir, mark_compacted, node, latest, mut options } = flags;
     let is_bumped = options.bump_revision > 0;
     if node {
         let RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, etcd_max_learners, rejoin, .. } = options.clone();
@@ -240,7 +248,7 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
         options.mark_compacted = mark_compacted.unwrap_or(is_bumped);
         options.bootstrap_config()?;
     }
-    Ok(RestoreCommand { file, options, node })
+    Ok(RestoreCommand { file, latest, options, node })
 }
 
 #[cfg(test)]

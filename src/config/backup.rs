@@ -54,7 +54,8 @@ pub struct BackupConfig {
     pub schedule: Option<String>,
     /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most [`JITTER_MAX`]. Default: 5 s.
     pub jitter: Duration,
-    /// The number of backups to keep; 0 keeps all. Older backups are removed once a new backup has been verified. Default: 5.
+    /// The number of backups to keep; 0 keeps all. Older backups of the same timeline are removed once a new backup has been verified.
+    /// Default: 5.
     pub keep: usize,
     /// Maximum age of a backup. Older backups, except the newest, are removed once a new backup has been verified. Default: `None` (no
     /// limit).
@@ -188,6 +189,20 @@ impl BackupLocation {
         Self::parse_text(location).map_err(wrong)
     }
 
+    /// A warning if a location is a relative directory only because it is misspelled. A leading `./` confirms the directory.
+    pub fn likely_mistake(location: &Path) -> Option<String> {
+        let text = location.to_str().filter(|text| !text.contains("://"))?;
+        let first = text.split('/').next()?;
+        let intent = match text.split_once(':') {
+            _ if first.starts_with('~') => "only a shell expands ~, so write the full path of the home directory".to_owned(),
+            _ if !first.contains(':') => return None,
+            Some(("file", path)) => format!("did you mean file:///{}?", path.trim_start_matches('/')),
+            Some((scheme, rest)) if SCHEMES.contains(&scheme) => format!("did you mean {scheme}://{}?", rest.trim_start_matches('/')),
+            _ => "to use another machine's directory, mount it and name the mount point".to_owned(),
+        };
+        Some(format!("the location of backups, {text:?}, is a local directory below the working directory; {intent}"))
+    }
+
     /// Like [`parse`](Self::parse), but the error only describes the valid forms.
     pub fn parse_text(location: &Path) -> std::result::Result<BackupLocation, String> {
         let Some((scheme, rest)) = location.to_str().and_then(|text| text.split_once("://")) else {
@@ -269,7 +284,9 @@ pub struct RestoreOptions {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Distinguishes the new cluster from others with the same members. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
-    /// The amount to add to the revision. Default: [`BUMP_REVISION`].
+    /// The amount to add to the backup's revision. If the data directory or the backup store knows of revisions that come close to the
+    /// result, a single member adds it to the highest of them instead, and one of several members is refused. 0 keeps the backup's revision
+    /// in any case. Default: [`BUMP_REVISION`].
     pub bump_revision: u64,
     /// Whether to mark all earlier revisions as compacted, so that existing watches are cancelled. Must be set if and only if the revision
     /// is bumped. Default: true.
@@ -416,6 +433,23 @@ mod tests {
             assert!(why.contains(right) && !why.contains("hunter2") && !why.contains("key@"), "{why}");
             let debug = format!("{config:?}");
             assert!(debug.contains("aws_secret_access_key") && !debug.contains("hunter2") && !debug.contains("key@"), "{debug}");
+        }
+    }
+
+    #[test]
+    fn misspelled_location_names_the_likely_intent() {
+        for (text, intent) in [
+            ("s3:/bucket/a", "did you mean s3://bucket/a?"),
+            ("gs:bucket", "did you mean gs://bucket?"),
+            ("file:/mnt/b", "did you mean file:///mnt/b?"),
+            ("nas:/export", "mount it"),
+            ("~/backups", "home directory"),
+        ] {
+            let warning = BackupLocation::likely_mistake(Path::new(text)).unwrap();
+            assert!(warning.contains(intent), "{warning}");
+        }
+        for text in ["backups", "/mnt/nas:/export", "./s3:/bucket", "./~", "backups/12:00", "s3://bucket", "file:///b"] {
+            assert_eq!(BackupLocation::likely_mistake(Path::new(text)), None, "{text}");
         }
     }
 

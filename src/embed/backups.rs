@@ -12,25 +12,28 @@
 //! [`crate::backup`] creates, retains and deletes backups; this module decides which node does that, and when.
 //!
 //! # Invariants
-//! - An unreachable, full or slow store causes only a failed backup and a log line. The store is not accessed at startup, occupies at most
+//! - An unreachable, full or slow store causes only a failed backup and a log line. The store does not delay the start, occupies at most
 //!   [`THREADS`] threads of the node's pool, and delays shutdown by no more than [`CANCEL_TIMEOUT`].
 //! - `newestAt` and the age cover only the node's own cluster; backups of a former cluster in the same store do not count.
 //! - A node reports a backup as missed only if it should be in the node's own store: see [`Expected`].
+//! - A cluster that started empty beside the backups of another warns of them, and never removes them.
 //!
 //! # Caveats
-//! - If the leader changes exactly when a backup is due, the backup may be made twice or skipped. A new leader does not retry a
-//!   backup that failed on its predecessor.
+//! - A new leader makes up for a backup that it does not find in its store. So a backup may be made twice, if the leader changes during
+//!   it, or if each node has its own directory.
 //! - An unresponsive store blocks the thread that accessed it until it responds, even after the node has stopped.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use crate::backup::{self, BackupConfig, BackupInfo, Backups, RunsSchedule, Status};
+use crate::backup::{self, BackupConfig, BackupInfo, Backups, Duty, RunsSchedule, Status};
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
 use crate::metrics::Counters;
-use crate::status::unix_ms;
+use crate::proto::node::Origin;
+use crate::status::{NodeWarning, unix_ms};
 use crate::util::sync::lock;
 use crate::util::timetable::Timetable;
 
@@ -104,6 +107,30 @@ pub(super) struct NodeBackups {
     /// The servers' cluster id.
     cluster: Option<u64>,
     expectation: Arc<Expectation>,
+    is_server: bool,
+    /// The warning that the store's location is probably misspelled.
+    misspelled: Option<String>,
+    /// When and why the last periodic listing has failed.
+    listing_failure: Mutex<Option<(SystemTime, String)>>,
+    /// The result of [`stranded`] at the last listing.
+    stranded: Mutex<Option<String>>,
+}
+
+/// Describes the backups that a cluster seems to have left behind: it started empty, and the store has backups of another cluster that has
+/// made none since.
+fn stranded(backups: &[BackupInfo], own: u64, origin: &Origin) -> Option<String> {
+    if origin.is_restored {
+        return None;
+    }
+    let others = || backups.iter().filter(|backup| backup.cluster_id.is_some_and(|id| id != own));
+    let running: BTreeSet<_> =
+        others().filter(|backup| unix_ms(backup.created) > origin.created_ms).map(|backup| backup.cluster_id).collect();
+    let last = others().filter(|backup| !running.contains(&backup.cluster_id)).max_by_key(|backup| backup.revision)?;
+    Some(format!(
+        "this cluster started empty, but its store has backups of an earlier one, such as {0}. To get that data back, stop the nodes and \
+         run `quorate restore {0} --node --rejoin` on one of them; otherwise move those backups away",
+        last.path.display()
+    ))
 }
 
 impl NodeBackups {
@@ -133,18 +160,19 @@ impl NodeBackups {
             expectation.set(Expected::Own, expectation.started);
         }
         let mut config = config.clone();
-        if is_leader.is_none() {
+        let is_server = is_leader.is_some();
+        if !is_server {
             config.schedule = None;
         }
         let shared_expectation = expectation.clone();
-        // Called at each scheduled time.
-        let runs_schedule: RunsSchedule = Arc::new(move || {
-            let leads = is_leader.as_ref().is_some_and(|is_leader| is_leader());
-            shared_expectation.set(if leads { Expected::Own } else { Expected::Nothing }, SystemTime::now());
-            leads
-        });
-        let backups = Backups::shared(client, config, counters.clone(), runs_schedule)?;
-        Ok(NodeBackups { backups, counters, cluster, expectation })
+        let duty = Duty {
+            runs_schedule: Arc::new(move || is_leader.as_ref().is_some_and(|is_leader| is_leader())),
+            on_due: Box::new(move |leads| shared_expectation.set(if leads { Expected::Own } else { Expected::Nothing }, SystemTime::now())),
+        };
+        let misspelled = BackupLocation::likely_mistake(&config.dir);
+        let backups = Backups::shared(client, config, counters.clone(), duty)?;
+        let listing_failure = Mutex::default();
+        Ok(NodeBackups { backups, counters, cluster, expectation, is_server, misspelled, listing_failure, stranded: Mutex::default() })
     }
 
     pub async fn back_up(&self) -> Result<BackupInfo> {
@@ -154,7 +182,7 @@ impl NodeBackups {
     pub async fn status(&self) -> Result<Status> {
         let status = self.backups.status().await?;
         let now = SystemTime::now();
-        self.counters.backups.see(backup::newest(&status.backups, self.cluster, now));
+        self.counters.backups.see(self.cluster.and_then(|cluster| backup::newest(&status.backups, cluster, None, now)));
         let own = self.backups.last_try().map(|last| last.at);
         if let Some(last) = status.last_try.as_ref().filter(|last| Some(last.at) > own) {
             self.expectation.see_foreign_attempt(last.at, now);
@@ -162,15 +190,41 @@ impl NodeBackups {
         Ok(status)
     }
 
-    /// Lists the store periodically, until the future is dropped.
-    pub async fn watch(&self) {
+    /// Lists the store periodically, until the future is dropped. `origin` returns the cluster's origin, once it is known.
+    pub async fn watch(&self, origin: impl Fn() -> Option<Origin>) {
         let mut ticks = tokio::time::interval(self.expectation.interval);
         loop {
             ticks.tick().await;
-            if let Err(error) = self.status().await {
-                tracing::debug!(%error, "failed to list the backup store");
+            match self.status().await {
+                Ok(status) => {
+                    *lock(&self.listing_failure) = None;
+                    let found = self.cluster.zip(origin()).and_then(|(own, origin)| stranded(&status.backups, own, &origin));
+                    let before = std::mem::replace(&mut *lock(&self.stranded), found.clone());
+                    if let (None, Some(warning)) = (before, found) {
+                        tracing::warn!("{warning}");
+                    }
+                }
+                Err(error) if self.is_server => {
+                    let warning = format!("the backup store is not usable: {error}");
+                    if lock(&self.listing_failure).replace((SystemTime::now(), warning.clone())).is_none() {
+                        tracing::warn!("{warning}");
+                    }
+                }
+                // A client needs no access to the store.
+                Err(error) => tracing::debug!(%error, "failed to list the backup store"),
             }
         }
+    }
+
+    /// The problems that no failed or missed backup shows.
+    pub fn warnings(&self) -> Vec<NodeWarning> {
+        // A failed attempt is reported by itself, and a later backup shows that the store works.
+        let last = self.backups.last_try();
+        let is_news = |at: SystemTime| last.as_ref().is_none_or(|last| last.outcome.is_ok() && last.at < at);
+        let listing = lock(&self.listing_failure).clone().filter(|(at, _)| is_news(*at)).map(|(_, warning)| warning);
+        let store = self.misspelled.clone().or(listing).or_else(|| self.backups.pruning_failure());
+        let stranded = lock(&self.stranded).clone();
+        stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()
     }
 
     /// Whether a backup is being made.

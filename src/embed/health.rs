@@ -217,6 +217,7 @@ impl Report {
                 None => mirror.staleness().map(NodeWarning::MirrorStale),
             }),
         ];
+        let of_backups = self.facts().backups.into_iter().flat_map(|backups| backups.warnings());
         let misread = self.misread_settings.iter().cloned().map(NodeWarning::SettingMisread);
         let of_cluster = node.iter().flat_map(|node| warnings::all(node));
         let reports = node.iter().flat_map(|node| node.server_reports());
@@ -224,7 +225,7 @@ impl Report {
             cluster,
             foreign_nodes: self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect(),
             zones: reports.map(|(member, report)| (member, report.zone)).filter(|(_, zone)| !zone.is_empty()).collect(),
-            warnings: warnings.into_iter().flatten().chain(misread).chain(of_cluster).collect(),
+            warnings: warnings.into_iter().flatten().chain(misread).chain(of_cluster).chain(of_backups).collect(),
             uses_other_servers: router.is_some_and(|router| !router.uses_member()),
         }
     }

@@ -205,6 +205,7 @@ impl StateMachine {
                 *lock(&self.cluster_version) = Some(version);
                 Ok(Reply::ClusterVersion(Nothing {}))
             }
+            Some(command::Op::MemberAttributes(_)) if let Some(timeline) = &command.timeline => Ok(self.change_timeline(timeline)),
             Some(command::Op::MemberAttributes(attributes)) => {
                 let membership = lock(&self.applied).membership.clone();
                 let change = lock(&self.members).publish(attributes, membership.membership());
@@ -271,10 +272,21 @@ impl StateMachine {
             return Err(ApplyError::AuthOldRevision.into());
         }
         let hash = TokenHash::try_from(login.token_hash.as_ref()).map_err(|_| ApplyError::InvalidAuthToken)?;
-        // The index of this entry, which follows the last fully applied one.
-        let index = lock(&self.applied).log_id.map_or(0, |applied| applied.index) + 1;
-        self.tokens.insert(hash, login.user.clone(), index, self.expiry_time());
+        self.tokens.insert(hash, login.user.clone(), self.current_index(), self.expiry_time());
         Ok(DONE)
+    }
+
+    fn change_timeline(&self, timeline: &internal::TimelineChange) -> Reply {
+        let revision = self.store().revision();
+        let index = self.current_index();
+        let stored = timeline.change.as_ref().and_then(|change| lock(&self.members).timeline.apply(change, revision, index));
+        self.save(stored);
+        DONE
+    }
+
+    /// The index of the entry that is being applied, which follows the last fully applied one.
+    fn current_index(&self) -> u64 {
+        lock(&self.applied).log_id.map_or(0, |applied| applied.index) + 1
     }
 
     /// Records the remaining TTLs of leases, skipping those that no longer exist.

@@ -226,19 +226,21 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<(u64, Mem
     Ok(newest)
 }
 
-/// Appends a single-member membership, with that member as the leader of a new term, and waits until the entry is durable.
+/// Appends a single-member membership, with that member as the leader of a new term, and then the command `first`. Waits until
+/// both entries are durable.
 ///
 /// # Errors
 /// As [`Wal::append`], or a failed write.
-pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member) -> Result<()> {
+pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member, first: internal::Command) -> Result<()> {
     let state = wal.log_state();
     let voted = vote(wal).map_err(Error::failed)?;
     let term = 1 + voted.map_or(0, |vote| vote.leader_id.term).max(state.last.map_or(0, |last| last.term));
     durable(|done| wal.save_vote(encode_vote(&Vote::new_committed(term, id)), done)).await?;
     let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).map_err(Error::failed)?;
-    let payload = encode_payload(&EntryPayload::Membership(membership));
-    let entry = LogEntry { id: wal::LogId { term, node: 0, index: state.next() }, payload };
-    durable(|done| wal.append(vec![entry], done)).await
+    let payloads = [EntryPayload::Membership(membership), EntryPayload::Normal(super::Proposal::new(vec![first]))];
+    let entry = |(index, payload)| LogEntry { id: wal::LogId { term, node: 0, index }, payload: encode_payload(payload) };
+    let entries = (state.next()..).zip(&payloads).map(entry).collect();
+    durable(|done| wal.append(entries, done)).await
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {

@@ -1,4 +1,5 @@
-//! Member state outside the Raft membership: the attributes that each member has published, and the ids of removed members.
+//! Cluster state outside the Raft membership: the attributes that each member has published, the ids of removed members, and the
+//! [timeline](super::timeline).
 //!
 //! ```text
 //! membership entry: a, b, c        ->  c removed: its id is recorded permanently, and its attributes are deleted
@@ -16,13 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 
-use crate::proto::internal::{Member, MemberAttributes};
+use crate::proto::internal::{Member, MemberAttributes, Timeline};
 use crate::storage::history::META_BYTES_MAX;
 
 use super::Membership;
+use super::timeline::META_TIMELINE;
 
 /// Metadata key prefixes. They are stored on disk and must not change.
-const META_ATTRIBUTES: &[u8] = b"member/attributes/";
+pub(crate) const META_ATTRIBUTES: &[u8] = b"member/attributes/";
 const META_REMOVED: &[u8] = b"member/removed/";
 
 /// The size limit, in bytes, for the names and URLs of all members combined, and also for one member's attributes. Either is stored as a
@@ -42,6 +44,7 @@ pub(crate) fn can_be_stored<'a>(members: impl IntoIterator<Item = &'a Member>) -
 pub(crate) struct Members {
     attributes: BTreeMap<u64, MemberAttributes>,
     removed: BTreeSet<u64>,
+    pub(super) timeline: Timeline,
 }
 
 /// A metadata change: the key and its new value, or `None` to delete it.
@@ -49,7 +52,7 @@ pub(super) type StoredChange = (Vec<u8>, Option<Bytes>);
 
 impl Members {
     pub fn new(attributes: BTreeMap<u64, MemberAttributes>, removed: BTreeSet<u64>) -> Members {
-        Members { attributes, removed }
+        Members { attributes, removed, timeline: Timeline::default() }
     }
 
     /// Loads a metadata entry. Returns whether it concerned a member.
@@ -62,17 +65,25 @@ impl Members {
             self.attributes.insert(parse_member(member)?, attributes);
         } else if let Some(member) = name.strip_prefix(META_REMOVED) {
             self.removed.insert(parse_member(member)?);
+        } else if name == META_TIMELINE {
+            self.timeline = Timeline::decode(value.clone()).map_err(|err| err.to_string())?;
         } else {
             return Ok(false);
         }
         Ok(true)
     }
 
-    /// All attributes and removed ids as metadata entries.
+    /// All of this state as metadata entries.
     pub fn metas(&self) -> impl Iterator<Item = (Vec<u8>, Bytes)> {
         let attributes =
             self.attributes.iter().map(|(&id, attributes)| (member_name(META_ATTRIBUTES, id), attributes.encode_to_vec().into()));
-        attributes.chain(self.removed.iter().map(|&id| (member_name(META_REMOVED, id), Bytes::new())))
+        let removed = self.removed.iter().map(|&id| (member_name(META_REMOVED, id), Bytes::new()));
+        let timeline = (self.timeline != Timeline::default()).then(|| (META_TIMELINE.to_vec(), self.timeline.encode_to_vec().into()));
+        timeline.into_iter().chain(attributes).chain(removed)
+    }
+
+    pub fn timeline(&self) -> &Timeline {
+        &self.timeline
     }
 
     /// A member's published attributes.
@@ -96,6 +107,11 @@ impl Members {
     /// The incarnation of a member's data directory, once it is known.
     pub fn incarnation(&self, id: u64) -> Option<u64> {
         self.attributes.get(&id).map(|attributes| attributes.incarnation).filter(|incarnation| *incarnation != 0)
+    }
+
+    /// The known incarnations of all members.
+    pub fn incarnations(&self) -> Vec<u64> {
+        self.attributes.keys().filter_map(|id| self.incarnation(*id)).collect()
     }
 
     /// Records a member's attributes, if it belongs to the cluster and they can be stored.

@@ -9,7 +9,8 @@
 //!
 //! # Invariants
 //! - Every acknowledged write that this member had is kept, because it is unknown which of its last entries were committed.
-//! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice.
+//! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice. Its
+//!   [timeline] forks, so that its backups are told from those of the old cluster.
 //! - Nothing is changed while a majority is still up.
 //! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
 //!   joined since. A start without the flag re-arms it.
@@ -19,8 +20,9 @@ use futures_util::StreamExt;
 use super::bootstrap::members_at_each;
 use crate::channel::ChannelConnector;
 use crate::error::{Error, Result};
-use crate::raft::Membership;
+use crate::proto::internal::timeline_change::Change;
 use crate::raft::log::append_forced;
+use crate::raft::{Membership, timeline};
 use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
 use crate::util::environment;
@@ -60,7 +62,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     // Set the id first: if startup is interrupted now, the next start resumes here.
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;
-    append_forced(wal, identity.member_id, own).await?;
+    append_forced(wal, identity.member_id, own, timeline::command(Change::ForcedFrom(old))).await?;
     dir.set_forced(true)?;
     tracing::warn!(
         old = %format_args!("{old:x}"),

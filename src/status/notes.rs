@@ -35,6 +35,10 @@ pub(crate) enum NodeWarning {
     MirrorStale(String),
     /// A setting keeps the reading of an earlier release.
     SettingMisread(String),
+    /// The cluster started empty, and its backup store has the backups of an earlier one.
+    StrandedBackups(String),
+    /// The backup store is misspelled, cannot be listed, or does not let old backups be removed.
+    BackupStore(String),
     DuplicateNode(String),
     ClockOffset(String),
     JoinUnreachable(String),
@@ -58,6 +62,8 @@ impl NodeWarning {
             NodeWarning::MirrorFailed(text) => ("mirror-failed", text),
             NodeWarning::MirrorStale(text) => ("mirror-stale", text),
             NodeWarning::SettingMisread(text) => ("setting-misread", text),
+            NodeWarning::StrandedBackups(text) => ("stranded-backups", text),
+            NodeWarning::BackupStore(text) => ("backup-store", text),
             NodeWarning::DuplicateNode(text) => ("duplicate-node", text),
             NodeWarning::ClockOffset(text) => ("clock-offset", text),
             NodeWarning::JoinUnreachable(text) => ("join-unreachable", text),

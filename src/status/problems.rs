@@ -88,6 +88,14 @@ fn node_problem(node: &str, found: &NodeWarning) -> Problem {
             let action = "Stop the copy, and move its data directory away. Keep it if both have accepted writes (docs/embedding.md).";
             warning(id, "Two processes have the id of one node", detail, action)
         }
+        NodeWarning::StrandedBackups(_) => {
+            let action = "Restore before more is written: a restore discards this cluster's writes (docs/backup-and-restore.md).";
+            warning(id, "The cluster started empty beside earlier backups", detail, action)
+        }
+        NodeWarning::BackupStore(_) => {
+            let action = "Check `KV_BACKUP_STORE`, and the permissions that this node has there (docs/backup-and-restore.md).";
+            warning(id, "The backup store has a problem", detail, action)
+        }
         NodeWarning::ClockOffset(_) => {
             warning(id, "A clock is wrong", detail, "Synchronize the clocks, such as with NTP. Certificates depend on them.")
         }

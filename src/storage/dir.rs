@@ -7,6 +7,7 @@
 //!     identity                format version, cluster id, member id, name and incarnation
 //!     removed                 the member was removed from its cluster
 //!     forced                  --force-new-cluster was applied; removed by the first start without that flag
+//!     restored-at             the revision at which a restore created this member
 //!     peers                   the last known addresses of the other members
 //!     lost-entries            the term and index of an acknowledged entry that the log lacks; limits whom the member votes for
 //!     wal/                    the Raft log (elsewhere with --wal-dir)

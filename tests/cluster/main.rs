@@ -10,4 +10,5 @@ mod members;
 mod objects;
 mod recovery;
 mod snapshots;
+mod timelines;
 mod tls;

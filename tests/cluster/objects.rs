@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::bucket::{Fault, SECRET, Store};
+use harness::bucket::{Fault, KEY, SECRET, Store};
+use harness::certificates::Ca;
 use harness::{ports, until};
 use quorate::backup::{self, BackupConfig, Backups, RestoreOptions, Soundness, StoreOptions, restore};
 use quorate::embed::{Access, EmbedConfig, Node};
@@ -280,11 +281,74 @@ async fn shutdown_during_an_upload_leaves_no_parts() {
     server.shutdown().await.unwrap();
 }
 
-fn quorate(store: &Store, args: &[&str]) -> (i32, String, String) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn object_lock_and_a_slow_uplink_get_their_backups() {
+    let home = tempfile::tempdir().unwrap();
+    let server = member(&home.path().join("data"), false).await;
+    let store = Store::start();
+    let back_up = async |fault, options| {
+        store.set(fault);
+        let backups = Backups::start(&server, store_config(&store, options)).unwrap();
+        let made = backups.back_up().await.unwrap();
+        assert_eq!(backups.status().await.unwrap().last_try.unwrap().outcome, Ok(made.name));
+        backups.shutdown().await;
+    };
+    back_up(Fault::ObjectLock, &[]).await;
+
+    // The upload takes longer than the timeout, but never stalls.
+    create(&server.client(), "large".into(), vec![0; 1_000_000]).await;
+    back_up(Fault::Slow, &[("aws_timeout", "1s")]).await;
+
+    for number in 0..8 {
+        create(&server.client(), format!("large/{number}"), vec![0; 1_000_000]).await;
+    }
+    back_up(Fault::ObjectLock, &[]).await;
+    assert_eq!(store.uploads(), 0, "the upload without checksums is aborted");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wrong_settings_of_a_bucket_are_named() {
+    let home = tempfile::tempdir().unwrap();
+    let server = member(&home.path().join("data"), false).await;
+    let store = Store::start();
+    let endpoint = format!("http://{}", server.client_addrs()[0]);
+    let save = |variables: &[(&str, &str)]| {
+        let mut command = command(&store, &["backup", "save", &store.url(), "--keep=1", "--endpoints", &endpoint]);
+        let (code, _, stderr) = harness::outcome(command.envs(variables.iter().copied()));
+        (code, stderr)
+    };
+    let check = |(code, stderr): (i32, String), wanted_code: i32, cause: &str| {
+        assert_eq!(code, wanted_code, "{stderr}");
+        assert!(stderr.contains(cause), "{stderr}");
+    };
+    let quiet = (0, String::new());
+
+    assert_eq!(save(&[("AWS_ACCESS_KEY_ID", &format!("{KEY}\n"))]), quiet);
+    check(save(&[("AWS_ENDPOINT", "127.0.0.1:1")]), 1, "AWS_ENDPOINT is \"127.0.0.1:1\"");
+
+    let signed = Ca::self_signed("store", &["127.0.0.1"], rcgen::ExtendedKeyUsagePurpose::ServerAuth);
+    let other = Ca::self_signed("other", &["127.0.0.1"], rcgen::ExtendedKeyUsagePurpose::ServerAuth);
+    let https = store.serve_tls(&signed).await;
+    let trusting = |file: &Path| save(&[("AWS_ENDPOINT", &https), ("SSL_CERT_FILE", file.to_str().unwrap())]);
+    assert_eq!(trusting(&signed.write(home.path(), "store").0), quiet);
+    check(trusting(&other.write(home.path(), "other").0), 1, "set SSL_CERT_FILE");
+
+    store.set(Fault::Skewed);
+    check(save(&[]), 1, "clock");
+    store.set(Fault::Undeletable);
+    check(save(&[]), 0, "permission to list, read, write and delete");
+    server.shutdown().await.unwrap();
+}
+
+fn command(store: &Store, args: &[&str]) -> Command {
     let mut binary = Command::new(harness::binary());
-    harness::outcome(
-        binary.args(args).env_clear().envs(store.options().into_iter().map(|(name, value)| (name.to_ascii_uppercase(), value))),
-    )
+    binary.args(args).env_clear().envs(store.options().into_iter().map(|(name, value)| (name.to_ascii_uppercase(), value)));
+    binary
+}
+
+fn quorate(store: &Store, args: &[&str]) -> (i32, String, String) {
+    harness::outcome(&mut command(store, args))
 }
 
 /// Runs the binary as from a shell, configured by the object store's own environment variables.
@@ -310,7 +374,8 @@ async fn binary_saves_lists_and_restores_with_a_store() {
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["backups"][1]["cluster"], &json["backups"][1]["path"]), (&cluster.clone().into(), &paths[1].clone().into()));
     let elsewhere = home.path().join("elsewhere");
-    let (code, said, why) = quorate(&store, &["restore", &paths[1], "--data-dir", elsewhere.to_str().unwrap()]);
+    let (code, said, why) = quorate(&store, &["restore", &url, "--latest", "--data-dir", elsewhere.to_str().unwrap()]);
+    assert!(said.starts_with(&format!("restored {}\n", paths[1])), "{said}{why}");
     assert!(code == 0 && said.contains("at revision 1000000002 with 1 keys"), "{said}{why}");
 
     // The object is damaged after the upload.

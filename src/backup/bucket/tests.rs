@@ -117,10 +117,26 @@ fn opens_each_kind_of_store() {
         ("s3://bucket", &[("aws_timeout", "soon")], "timeout"),
         ("s3://bucket", &[("hunter", "hunter2")], "no option \"hunter\""),
         ("https://example.com/a", &[], "s3://"),
+        ("s3://bucket", &[("aws_endpoint", "127.0.0.1:9000")], "aws_endpoint is \"127.0.0.1:9000\"; it must be a URL"),
+        ("s3://bucket", &[("endpoint", "localhost:9000")], "begins with https://"),
+        ("s3://bucket", &[("aws_endpoint", "https://127.0.0.1/a b")], "begins with https://"),
+        ("s3://bucket", &[("aws_endpoint", "http://user:hunter2@127.0.0.1")], "AWS_ALLOW_HTTP"),
+        ("s3://bucket", &[("aws_region", "eu central")], "aws_region is \"eu central\""),
+        ("s3://bucket", &[("aws_session_token", "hunter2\nmore")], "aws_session_token contains a line break"),
+        ("az://container", &[("azure_storage_endpoint", "127.0.0.1")], "begins with https://"),
     ] {
         let why = bucket(url, options).err().unwrap().to_string();
         assert!(why.contains(want) && why.contains(url) && !why.contains("hunter2"), "{why}");
     }
+}
+
+#[test]
+fn panic_in_a_request_is_an_error_and_not_a_shutdown() {
+    async fn panics(_: Arc<dyn ObjectStore>) -> object_store::Result<()> {
+        panic!("a header is invalid")
+    }
+    let bucket = bucket("s3://bucket", &[("aws_endpoint", "https://127.0.0.1:1"), ("aws_skip_signature", "true")]).unwrap();
+    assert!(matches!(bucket.client.request("read", "x", panics), Err(Error::Io { .. })));
 }
 
 /// A plain request names its absolute URL, and a TLS connection starts with `CONNECT`. The store's name is never resolved.

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use quorate::Error;
-use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, Restored, Soundness};
+use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, Restored, Soundness, StoreOptions};
 use quorate::cli::{BackupCommand, ClusterSource, RestoreCommand};
 use quorate::embed::EmbedConfig;
 use quorate::operator::Cluster;
@@ -85,11 +85,21 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize) -> CommandOutcome {
 }
 
 pub fn restore(mut command: RestoreCommand) -> ExitCode {
+    if command.latest {
+        match backup::latest(&command.file, &StoreOptions::default()) {
+            Ok(latest) => command.file = latest.path,
+            Err(error) => return super::failure(&error),
+        }
+    }
+
     let restored = with_progress(if command.file.is_dir() { "importing" } else { "restoring" }, |progress| {
         command.options.progress = progress;
         if command.node { restore_node(&command) } else { restore_member(&command) }
     });
     finish(restored.map(|(mut text, restored)| {
+        if command.latest {
+            text.insert_str(0, &format!("restored {}\n", command.file.display()));
+        }
         // Writing to a String cannot fail.
         if let Some(aside) = &restored.aside {
             let _ = writeln!(text, "the previous data is kept in {}", aside.display());
@@ -154,7 +164,9 @@ fn as_table(listing: &Listing) -> String {
         let cluster = cluster(backup).unwrap_or_else(|| "unknown".into());
         let created = time(*created);
         let soundness = soundness(&backup.soundness);
-        let _ = writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  {soundness}");
+        let timeline = timeline(backup).unwrap_or_else(|| "none".into());
+        let _ =
+            writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  timeline {timeline}  {soundness}");
     }
     if listing.backups.is_empty() {
         text.push_str("there are no backups\n");
@@ -175,6 +187,7 @@ fn as_json(listing: &Listing) -> String {
             "path": backup.path.display().to_string(),
             "created": time(backup.created),
             "cluster": cluster(backup),
+            "timeline": timeline(backup),
             "revision": backup.revision,
             "bytes": backup.bytes,
             "soundness": soundness(&backup.soundness),
@@ -191,6 +204,10 @@ fn as_json(listing: &Listing) -> String {
 /// The ID of a backup's cluster, in hexadecimal as in etcdctl.
 fn cluster(backup: &BackupInfo) -> Option<String> {
     backup.cluster_id.map(|id| format!("{id:x}"))
+}
+
+fn timeline(backup: &BackupInfo) -> Option<String> {
+    backup.timeline.map(|id| format!("{id:x}"))
 }
 
 fn soundness(soundness: &Soundness) -> String {

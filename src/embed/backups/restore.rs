@@ -35,7 +35,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::backup::{RestoreOptions, Restored, restore_as};
+use crate::backup::{FormerNode, Owner, RestoreOptions, Restored, known_in, restore_as};
 use crate::embed::bootstrap::node_dir::ETCD_MARKER;
 use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
 use crate::embed::bootstrap::{node_dir, record_file, state_file};
@@ -65,8 +65,8 @@ pub struct RestoredNode {
 
 /// Restores a backup as the server of a new cluster, in the directory of the node with this configuration. See the [module](self). It
 /// blocks on the disk. `file` may be the URL of a backup in an object store. The new revision is the backup's revision plus
-/// `bump_revision`. Pass [`BUMP_REVISION`](crate::backup::BUMP_REVISION), or 0 to keep the revision if no client has ever watched the
-/// store.
+/// [`bump_revision`](RestoreOptions::bump_revision). Pass [`BUMP_REVISION`](crate::backup::BUMP_REVISION), or 0 to keep the revision if no
+/// client has ever watched the store.
 ///
 /// # Errors
 /// `Config`, also when the node's address is not known; `Format` or `Corrupt` for a file that is not a backup, or a damaged one; `Locked`
@@ -93,10 +93,14 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let name = config.hostname.clone();
     let data_dir = &config.data_dir;
     let is_new = !data_dir.exists();
+    let owner = Owner::of(data_dir);
     let _hold = lock_dir(data_dir)?;
+    owner.give_created();
+    owner.give(&data_dir.join("LOCK"));
     // Lock the server's directory too, because the server may be running without a node.
     let member = data_dir.join(node_dir::SERVER).join("member");
     let _old = if member.exists() { Some(lock_dir(&member)?) } else { None };
+    owner.give(&member.join("LOCK"));
     let working = data_dir.join(RESTORING);
     if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
 
@@ -105,6 +109,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let cluster = rand::random();
     let made = || -> Result<(Restored, Option<PathBuf>)> {
         make_dir(&working)?;
+        // The server's files and its log get the owner of this directory.
+        owner.give(&working);
         let node = node_dir::create_id(&working, config.uses_own_ca())?;
         let decision =
             Decision { cluster, founders: vec![NodeInfo { node, name: name.clone(), peer_url: peer.clone(), client_url: client }] };
@@ -116,12 +122,15 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         options.initial_cluster_token = token(&decision);
         options.mark_compacted = options.bump_revision > 0;
         options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
-        let restored = restore_as(file.as_ref(), &options, true)?;
+        let revision = if options.bump_revision > 0 { known_in(data_dir) } else { 0 };
+        let former = FormerNode { revision, store: config.backup.as_ref().map(|backup| backup.dir.as_path()) };
+        let restored = restore_as(file.as_ref(), &options, Some(former))?;
         let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };
         let adopts = if options.rejoin { lost_clusters(data_dir, &restored)? } else { Vec::new() };
         let origin = Some(Origin { created_ms: unix_ms(SystemTime::now()), is_restored: true, adopts });
         record_file::write(&working, &RecordFile { record: Some(Record { origin, ..Record::default() }), ..RecordFile::default() })?;
         state_file::write(&working, node, &NodeState::Bound { role: Role::Server, known })?;
+        owner.give(&working);
         Ok((restored, swap_in(data_dir, &working)?))
     };
     let (mut server, aside) = made().inspect_err(|_| {
@@ -132,6 +141,9 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
             let _ = fs::remove_dir(data_dir);
         }
     })?;
+    if let Some(aside) = &aside {
+        owner.give(aside);
+    }
     server.aside = aside;
     // The staging directory is empty by now.
     let _ = fs::remove_dir_all(&working);

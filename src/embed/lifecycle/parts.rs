@@ -315,7 +315,7 @@ impl NodeParts {
     ) -> Error {
         let watch_backups = async {
             if let Some(backups) = &self.backups {
-                backups.watch().await;
+                backups.watch(|| self.node.record.get(|record| record.origin.clone())).await;
             }
             pending().await
         };

@@ -85,6 +85,7 @@ impl ClusterMembership {
             unix_ms,
             is_disk_full,
             condition,
+            timeline: Some(known.timeline().clone()),
         })
     }
 

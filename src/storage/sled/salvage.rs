@@ -22,7 +22,20 @@ impl DamagedStore {
     /// `Corrupt` if sled cannot open its database; `Io`.
     pub fn open_copy(dir: &Path, copy: &Path) -> Result<DamagedStore> {
         copy_dir_with(dir, copy, copy_readable)?;
+        Self::open(copy)
+    }
 
+    /// As [`open_copy`](Self::open_copy), but much cheaper: the large values are left out, and read as damaged.
+    pub fn open_copy_of_small_values(dir: &Path, copy: &Path) -> Result<DamagedStore> {
+        copy_dir_with(dir, copy, |from, to| {
+            let parent = from.parent().and_then(Path::file_name).unwrap_or_default();
+            let is_large = parent.to_string_lossy().starts_with(VALUES) || from.ends_with("reserve");
+            if is_large { std::fs::write(to, []) } else { copy_readable(from, to) }
+        })?;
+        Self::open(copy)
+    }
+
+    fn open(copy: &Path) -> Result<DamagedStore> {
         // `CURRENT` is not needed if there is only one store that it can have named.
         let generations = directories(copy, GENERATION)?;
         let values = directories(copy, VALUES)?;

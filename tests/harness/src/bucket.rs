@@ -13,7 +13,12 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::certificates::Signed;
 use crate::lock;
 
 pub const KEY: &str = "a-key";
@@ -40,6 +45,14 @@ pub enum Fault {
     Denied,
     /// Refuses to read any object.
     Frozen,
+    /// Refuses uploads without a checksum, as a bucket with Object Lock does.
+    ObjectLock,
+    /// Refuses to delete objects.
+    Undeletable,
+    /// Refuses every request because of the client's clock.
+    Skewed,
+    /// Takes two seconds to receive a large upload.
+    Slow,
 }
 
 #[derive(Default)]
@@ -97,6 +110,29 @@ impl Store {
             ("aws_secret_access_key", SECRET.into()),
             ("aws_allow_http", "1".into()),
         ]
+    }
+
+    /// Serves the store over TLS too, for as long as the current runtime lives. Returns the endpoint.
+    pub async fn serve_tls(&self, signed: &Signed) -> String {
+        let chain = vec![CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap()];
+        let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).unwrap();
+        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("https://{}", listener.local_addr().unwrap());
+
+        let plain = self.at;
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let handshake = acceptor.accept(stream);
+                tokio::spawn(async move {
+                    let mut outer = handshake.await?;
+                    tokio::io::copy_bidirectional(&mut outer, &mut tokio::net::TcpStream::connect(plain).await?).await
+                });
+            }
+        });
+        endpoint
     }
 
     pub fn set(&self, fault: Fault) {
@@ -208,7 +244,24 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         return stream.shutdown(Shutdown::Both);
     }
     let mut body = vec![0; length];
-    reader.read_exact(&mut body)?;
+    for piece in body.chunks_mut(length.div_ceil(20).max(1)) {
+        reader.read_exact(piece)?;
+        if fault == Fault::Slow && length > 100_000 {
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+    let refusal = match (fault, method.as_str()) {
+        (Fault::Skewed, _) => Some(("403 Forbidden", "RequestTimeTooSkewed", "")),
+        (Fault::Undeletable, "DELETE") => Some(("403 Forbidden", "AccessDenied", "")),
+        (Fault::ObjectLock, "PUT") if !headers.contains_key("x-amz-checksum-sha256") => {
+            Some(("400 Bad Request", "InvalidRequest", "Content-MD5 or a checksum is required with Object Lock"))
+        }
+        _ => None,
+    };
+    if let Some((status, code, message)) = refusal {
+        let error = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
+        return reply(&stream, status, &[], error.as_bytes(), method != "HEAD");
+    }
     if fault == Fault::Denied {
         let quoted = format!("<Error><Code>SignatureDoesNotMatch</Code><Sent>{SECRET}</Sent></Error>");
         return reply(&stream, "403 Forbidden", &[], quoted.as_bytes(), method != "HEAD");

@@ -1,0 +1,367 @@
+//! Makes backups, one at a time: on request and when they are due. Removes the expired ones, and reports the results.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime};
+
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::retention::Retention;
+use super::schedule::{Attempt, Schedule, sleep_until};
+use super::store::{BackupInfo, BackupStore, LastTry};
+use super::{format, lineage, location, newest};
+use crate::client::Client;
+use crate::config::{BackupConfig, BackupLocation};
+use crate::error::{Error, Result};
+use crate::metrics::Counters;
+use crate::util::backoff::Backoff;
+use crate::util::sync::lock;
+
+/// Bytes written to the store per batch. Reading from the member pauses until the batch is written.
+const WRITE_BYTES: usize = 1 << 20;
+
+/// How often a backup starts over after a remote member has broken it off. A member that has stopped, or has found damage, refuses the next
+/// request, so the client turns to its next endpoint.
+const RESTARTS_MAX: usize = 3;
+
+/// The delays between checks whether this process has become responsible for the schedule, and its cluster answers.
+const DUTY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+
+/// How long a schedule without further times waits before it is evaluated again, in case the clock was wrong.
+const EXHAUSTED_DELAY: Duration = Duration::from_secs(3600);
+
+/// Returns whether this process is currently responsible for scheduled backups.
+pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
+
+/// The part of a process in a schedule that several share.
+pub(crate) struct Duty {
+    pub runs_schedule: RunsSchedule,
+    /// Called whenever a backup is due, with whether this process makes it.
+    pub on_due: Box<dyn Fn(bool) + Send + Sync>,
+}
+
+/// The kind of cluster that is backed up.
+pub(super) enum Source {
+    /// A member, which has a directory for itself. `timeline` is its timeline's id at the start, if it runs in this process.
+    Member { timeline: Option<u64> },
+    /// An embedded node, which shares the store with the others. Its cluster has a random id.
+    Node(Duty),
+}
+
+#[derive(Default)]
+pub(super) struct Activity {
+    pub is_running: bool,
+    pub last_try: Option<LastTry>,
+    pub next: Option<SystemTime>,
+    pub pruning_failure: Option<String>,
+    /// The number of backups that this process has made.
+    made: u64,
+}
+
+pub(super) struct BackupMaker {
+    client: Client,
+    pub config: BackupConfig,
+    pub store: Arc<dyn BackupStore>,
+    counters: Option<Arc<Counters>>,
+    source: Source,
+    /// Held during a backup.
+    making: tokio::sync::Mutex<()>,
+    /// Held while listing, so that an unresponsive store blocks only one thread.
+    listing: Arc<tokio::sync::Mutex<()>>,
+    activity: Mutex<Activity>,
+    /// All tasks, including blocking ones. Shutdown waits for them.
+    pub tasks: TaskTracker,
+    pub stop: CancellationToken,
+}
+
+impl BackupMaker {
+    /// Checks the settings, and opens the store.
+    ///
+    /// # Errors
+    /// As [`location::store`].
+    pub fn open(client: Client, config: BackupConfig, counters: Option<Arc<Counters>>, source: Source) -> Result<BackupMaker> {
+        config.validate()?;
+        let stop = CancellationToken::new();
+        let is_shared = matches!(source, Source::Node(_));
+        let store = location::store(&config, is_shared, &stop)?;
+        // Other stores may be slow to respond, and must not block this thread.
+        let last_try = if is_shared || BackupLocation::is_object_store(&config.dir) { None } else { store.read_last_try() };
+        Ok(BackupMaker {
+            client,
+            config,
+            store,
+            counters,
+            source,
+            making: Default::default(),
+            listing: Default::default(),
+            activity: Mutex::new(Activity { last_try, ..Activity::default() }),
+            tasks: TaskTracker::new(),
+            stop,
+        })
+    }
+
+    pub fn activity(&self) -> MutexGuard<'_, Activity> {
+        lock(&self.activity)
+    }
+
+    pub async fn list(&self) -> Result<Vec<BackupInfo>> {
+        self.read_store(|store| store.list()).await
+    }
+
+    /// Reads the store on a thread that may block.
+    pub async fn read_store<T: Send + 'static>(&self, read: impl FnOnce(&dyn BackupStore) -> Result<T> + Send + 'static) -> Result<T> {
+        let listing = self.listing.clone().lock_owned().await;
+        let store = self.store.clone();
+        self.blocking(move || {
+            let _listing = listing;
+            read(&*store)
+        })
+        .await
+    }
+
+    /// Runs backups when they are due, until the future is dropped.
+    pub async fn follow(self: Arc<Self>, mut schedule: Schedule) {
+        let mut after = SystemTime::now();
+        let mut has_failed = false;
+        // Whether the last scheduled time passed while this process was down, or was left to another.
+        let mut may_have_missed = true;
+        let mut made = 0;
+        loop {
+            let attempt = schedule.next(after, has_failed);
+            self.activity().next = attempt.as_ref().map(|attempt| attempt.due);
+            let Some(Attempt { due, is_retry }) = attempt else {
+                tracing::warn!(schedule = self.config.schedule, "the backup schedule has no further times");
+                tokio::time::sleep(EXHAUSTED_DELAY).await;
+                after = SystemTime::now();
+                continue;
+            };
+
+            let is_extra = tokio::select! {
+                biased;
+                slept = sleep_until(due) => match slept {
+                    Ok(()) => is_retry,
+                    Err(now) => {
+                        // The clock was set back, perhaps by years. Schedule from the earlier time, so that no pending backup is skipped.
+                        after = after.min(now);
+                        continue;
+                    }
+                },
+                () = self.until_missed(&schedule, due), if may_have_missed => true,
+            };
+            after = SystemTime::now();
+            has_failed = false;
+            may_have_missed = !self.accept_duty();
+
+            // A backup on request may have made a retry or a make-up unnecessary.
+            let made_before = std::mem::replace(&mut made, self.activity().made);
+            if may_have_missed || (is_extra && made != made_before) {
+                continue;
+            }
+            let Ok(_making) = self.making.try_lock() else {
+                // The retry is dropped if the backup in progress succeeds.
+                has_failed = true;
+                continue;
+            };
+            has_failed = self.attempt().await.is_err();
+            made = self.activity().made;
+            // Skip scheduled times that passed during the backup.
+            after = SystemTime::now();
+        }
+    }
+
+    /// Whether this process makes the backup that is due now.
+    fn accept_duty(&self) -> bool {
+        let Source::Node(duty) = &self.source else { return true };
+        let is_responsible = (duty.runs_schedule)();
+        (duty.on_due)(is_responsible);
+        is_responsible
+    }
+
+    /// Waits until this process is responsible, and then until it is time to make up for a missed backup. Never returns if none was missed.
+    /// `scheduled` is the time of the next regular backup.
+    async fn until_missed(&self, schedule: &Schedule, scheduled: SystemTime) {
+        let (runs_schedule, timeline) = match &self.source {
+            Source::Member { timeline } => (None, *timeline),
+            Source::Node(duty) => (Some(&duty.runs_schedule), None),
+        };
+        let mut backoff = DUTY_BACKOFF;
+        let committed = loop {
+            if runs_schedule.is_none_or(|runs| runs())
+                && let Ok(committed) = format::committed(&self.client).await
+            {
+                break committed;
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        };
+
+        // If the store cannot be listed, an attempt now reports why, long before the scheduled time.
+        let Ok(mut stored) = self.list().await else { return };
+        // A backup that is ahead of the cluster belongs to an earlier one with the same id.
+        stored.retain(|backup| backup.revision <= committed.revision);
+        let now = SystemTime::now();
+        let Some(due) = schedule.make_up(newest(&stored, committed.cluster_id, timeline, now), now) else { return pending().await };
+        self.activity().next = Some(due.min(scheduled));
+        tokio::time::sleep(due.duration_since(now).unwrap_or_default()).await;
+    }
+
+    /// Creates a backup, after waiting for any backup in progress.
+    pub async fn back_up(&self) -> Result<BackupInfo> {
+        let _making = self.making.lock().await;
+        self.attempt().await
+    }
+
+    /// Creates a backup and reports the result. The caller holds `making`.
+    async fn attempt(&self) -> Result<BackupInfo> {
+        let begun = SystemTime::now();
+        self.activity().is_running = true;
+        // Reset the flag even if this future is dropped.
+        let _running = Running(self);
+        let mut made = self.make(begun).await;
+        for _ in 0..RESTARTS_MAX {
+            let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
+            tracing::warn!(%error, "restarting the backup");
+            made = self.make(begun).await;
+        }
+        let made = made.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
+
+        let counters = self.counters.as_ref().map(|counters| &counters.backups);
+        match &made {
+            Ok(made) => {
+                tracing::info!(name = %made.name, revision = made.revision, bytes = made.bytes, took = ?begun.elapsed().ok(), "made a backup");
+                self.remove_expired(made).await;
+                self.activity().made += 1;
+                if let Some(counters) = counters {
+                    counters.made.inc();
+                    counters.note(made.created);
+                }
+            }
+            Err(error) => {
+                tracing::error!(%error, dir = %self.config.dir.display(), "backup failed");
+                if let Some(counters) = counters {
+                    counters.fail(SystemTime::now(), error.to_string());
+                }
+            }
+        }
+
+        let last = LastTry { at: begun, outcome: made.as_ref().map(|made| made.name.clone()).map_err(Error::to_string) };
+        self.activity().last_try = Some(last.clone());
+        let store = self.store.clone();
+        if let Err(error) = self.blocking(move || store.write_last_try(&last)).await {
+            tracing::warn!(%error, "cannot store the result of the backup");
+        }
+        made
+    }
+
+    async fn make(&self, begun: SystemTime) -> Result<BackupInfo, Failure> {
+        let store = self.store.clone();
+        let mut writer = self.blocking(move || store.create(begun)).await?;
+        let min_revision = format::committed(&self.client).await?.revision;
+        let mut source = self.client.backup().await?;
+        let mut more = true;
+        while more {
+            let mut chunks = Vec::new();
+            let mut bytes = 0;
+            while more && bytes < WRITE_BYTES {
+                match source.next().await.map_err(Failure::Interrupted)? {
+                    Some(chunk) => {
+                        bytes += chunk.len();
+                        chunks.push(chunk);
+                    }
+                    None => more = false,
+                }
+            }
+            // If this future is dropped, the blocking thread drops the writer, which removes its file.
+            writer = self.blocking(move || chunks.iter().try_for_each(|chunk| writer.write(chunk)).map(|()| writer)).await?;
+            self.config.progress.iter().for_each(|progress| progress.add(bytes));
+        }
+        drop(source);
+        let stop = self.stop.clone();
+        Ok(self.blocking(move || writer.finish(min_revision, &stop)).await?)
+    }
+
+    /// Runs work that blocks on the disk. It continues if the future is dropped.
+    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+        self.tasks.spawn_blocking(work).await.map_err(join_error)?
+    }
+
+    /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
+    async fn remove_expired(&self, new: &BackupInfo) {
+        let is_cluster_unique = matches!(self.source, Source::Node(_));
+        let retention = Retention { keep: self.config.keep, keep_for: self.config.keep_for, is_cluster_unique };
+        let store = self.store.clone();
+        let new = new.clone();
+        let removed = self.blocking(move || {
+            let stored = match store.list() {
+                Err(_) if !retention.has_limit() => return Ok(()),
+                stored => stored?,
+            };
+            warn_of_retained(&stored, &new, retention);
+
+            let mut outcome = Ok(());
+            for backup in retention.expired(&stored, &new, SystemTime::now()) {
+                match store.remove(&backup.name) {
+                    Ok(()) => tracing::info!(name = %backup.name, "removed an old backup"),
+                    // Keep going with the remaining backups.
+                    Err(error) => outcome = outcome.and(Err(error)),
+                }
+            }
+            outcome
+        });
+        let failure = removed.await.err().map(|error| format!("cannot remove old backups: {error}"));
+        if let Some(failure) = &failure {
+            tracing::warn!("{failure}");
+        }
+        self.activity().pruning_failure = failure;
+    }
+}
+
+/// Logs the backups that an operator would take for earlier ones of the `new` backup, but that retention spares.
+fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retention) {
+    let Some(own) = &new.lineage else { return };
+    let is_same_cluster = |backup: &BackupInfo| backup.cluster_id == new.cluster_id && backup.created < new.created;
+    let others = lineage::readable(stored).filter(|(backup, other)| is_same_cluster(backup) && !own.supersedes(other));
+    if let Some((other, _)) = others.max_by_key(|(backup, _)| backup.revision) {
+        tracing::warn!(
+            "the store has backups of this cluster id that the cluster does not continue, such as {}: it may have started empty or lost \
+             writes. They are kept until you restore one, or move them away",
+            other.name
+        );
+    }
+
+    if !retention.has_limit() {
+        return;
+    }
+    if new.timeline.is_none() && own.incarnations.is_empty() && !retention.is_cluster_unique {
+        tracing::warn!("old backups are not removed, because the cluster's timeline has no id yet; it gets one once it is upgraded");
+    }
+    for backup in stored.iter().filter(|backup| backup.lineage.is_none()) {
+        tracing::warn!(name = %backup.name, "a backup is retained because its timeline is unreadable");
+    }
+}
+
+/// Why a backup was not made.
+enum Failure {
+    /// The member failed while it was sending its data.
+    Interrupted(Error),
+    Other(Error),
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure::Other(error)
+    }
+}
+
+/// Marks the backup as finished when dropped.
+struct Running<'a>(&'a BackupMaker);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        self.0.activity().is_running = false;
+    }
+}
+
+pub(super) fn join_error(err: tokio::task::JoinError) -> Error {
+    if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("the backup task failed: {err}")) }
+}

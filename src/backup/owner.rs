@@ -1,0 +1,57 @@
+//! Gives the files that root creates in a service's directory to that directory's owner, so that the service can open them.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use crate::storage::files;
+
+/// The owner of a directory that is about to be written. It has no effect unless this process is root and the owner is not.
+#[derive(Debug)]
+pub(crate) struct Owner {
+    /// The user and the group.
+    ids: Option<(u32, u32)>,
+    /// The outermost of the directory and its parents that did not exist.
+    missing: Option<PathBuf>,
+}
+
+impl Owner {
+    /// The owner of a directory or, if it does not exist yet, of its nearest parent that does.
+    pub fn of(dir: &Path) -> Owner {
+        let mut owner = Owner { ids: None, missing: None };
+        if !rustix::process::geteuid().is_root() {
+            return owner;
+        }
+        for path in files::resolved(dir).ancestors() {
+            if let Ok(found) = path.metadata() {
+                owner.ids = (found.uid() != 0).then(|| (found.uid(), found.gid()));
+                break;
+            }
+            owner.missing = Some(path.to_owned());
+        }
+        owner
+    }
+
+    /// Uses the user and group of `other` if root is the owner.
+    pub fn or(self, other: &Owner) -> Owner {
+        Owner { ids: self.ids.or(other.ids), ..self }
+    }
+
+    /// Gives away a file, or a directory with its content, if it exists. Links are not followed.
+    ///
+    /// A failure is only a warning, because a service that runs as root in a container may lack the capability, and does not need it.
+    pub fn give(&self, path: &Path) {
+        if let Some((user, group)) = self.ids
+            && path.symlink_metadata().is_ok()
+            && let Err(error) = files::set_owner(path, user, group)
+        {
+            tracing::warn!(%error, "if the service does not run as root, run `chown -R {user}:{group}` on {}", path.display());
+        }
+    }
+
+    /// Gives away the directories that were missing, with their content.
+    pub fn give_created(&self) {
+        if let Some(created) = &self.missing {
+            self.give(created);
+        }
+    }
+}

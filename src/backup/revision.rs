@@ -1,0 +1,110 @@
+//! The revision at which a restored cluster starts. It lies far above all revisions that the data directory or the backup store knows of,
+//! so that none gets a second meaning.
+//!
+//! # Caveats
+//! - A cluster that has left neither its directory nor a backup is unknown. The operator then has to raise the bump.
+
+use std::path::{Path, PathBuf};
+
+use prost::Message;
+
+use super::offline::scratch_dir;
+use crate::config::BUMP_REVISION;
+use crate::error::{Error, Result};
+use crate::proto::internal::Applied;
+use crate::storage::files;
+use crate::storage::history::salvage::DamagedHistory;
+use crate::storage::sled::DamagedStore;
+
+/// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
+pub(super) const REVISION_MAX: i64 = i64::MAX / 2;
+
+/// The file in which a restored member keeps its first revision, for the case that its state becomes unreadable.
+const RESTORED_AT: &str = "restored-at";
+
+/// Adds the bump to the backup's revision. If that leaves less than half of the margin above the `known` revision, a member that `is_alone`
+/// adds the bump to `known` instead. A bump of 0 asks for the backup's own revision.
+///
+/// # Errors
+/// `Config` if the revision is too large, or if it has to be raised for one of several members, which may each know other revisions.
+pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_alone: bool) -> Result<i64> {
+    let above = |base: i64| {
+        let revision = base.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);
+        revision.ok_or_else(|| Error::Config(format!("bump-revision is {bump}; added to the revision {base} it exceeds the maximum")))
+    };
+    let planned = above(backup)?;
+    let margin = bump.min(BUMP_REVISION).div_ceil(2);
+    if bump == 0 || planned.saturating_sub_unsigned(margin) >= known {
+        return Ok(planned);
+    }
+    if is_alone {
+        return above(known);
+    }
+
+    // A round number is likely to be the same on all members.
+    let needed = (known.abs_diff(backup) + BUMP_REVISION / 2).next_multiple_of(BUMP_REVISION);
+    Err(Error::Config(format!(
+        "the data directory or the backup store knows of revision {known}, so a cluster that starts at {planned} could reuse revisions for \
+         other data; restore every member with --bump-revision {needed}, or with the highest number that any of them asks for"
+    )))
+}
+
+/// Records the first revision of a restored member.
+pub(super) fn record(member: &Path, revision: i64) -> Result<()> {
+    files::write_whole(member, RESTORED_AT, format!("{revision}\n").as_bytes())
+}
+
+/// The highest revision of the member in a data directory, and of those that were set aside there; 0 if there is none. It may lack the
+/// last seconds of writes. The members must not be running, and are not changed.
+pub(crate) fn known_in(data_dir: &Path) -> i64 {
+    let mut dirs = vec![data_dir.to_owned()];
+    // A member on its own disk keeps its predecessors there.
+    for parent in [data_dir, &data_dir.join("member")] {
+        for prefix in ["old-", "removed-", "changing-"] {
+            dirs.extend(files::list_with_prefix(parent, prefix).into_iter().flatten().map(|(_, path)| path));
+        }
+    }
+    let members: Vec<PathBuf> = dirs.iter().flat_map(|dir| [dir.join("member"), dir.join("server/member")]).collect();
+
+    let recorded = members.iter().filter_map(|member| std::fs::read_to_string(member.join(RESTORED_AT)).ok()?.trim().parse().ok());
+    let states = members.iter().map(|member| member.join("state")).filter(|state| state.is_dir());
+    let stored = states.filter_map(|state| {
+        let revision = stored_revision(&state, data_dir);
+        revision.inspect_err(|error| tracing::warn!(%error, "cannot read the revision of the previous data in {}", state.display())).ok()
+    });
+    recorded.chain(stored).filter(|revision| *revision <= REVISION_MAX).max().unwrap_or(0)
+}
+
+/// Reads the revision of a state from a copy in `parent`, because sled writes to the files that it opens.
+fn stored_revision(state: &Path, parent: &Path) -> Result<i64> {
+    let scratch = scratch_dir(parent)?;
+    let store = DamagedStore::open_copy_of_small_values(state, &scratch.path().join("copy"))?;
+    let applied = DamagedHistory::open(store).and_then(|history| Applied::decode(history.applied()).ok());
+    let missing = || Error::Corrupt { path: state.to_owned(), offset: None, what: "it has no readable position".into() };
+    applied.map(|applied| applied.revision).ok_or_else(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BUMP: i64 = BUMP_REVISION as i64;
+
+    #[test]
+    fn revision_is_raised_only_if_the_margin_is_gone() {
+        for (known, bump, first) in
+            [(0, BUMP, BUMP + 7), (90_000, BUMP, BUMP + 7), (BUMP, BUMP, 2 * BUMP), (BUMP + 9, BUMP, 2 * BUMP + 9), (7, 1, 8), (BUMP, 0, 7)]
+        {
+            assert_eq!(first_revision(7, known, bump as u64, true).unwrap(), first, "{known} {bump}");
+        }
+    }
+
+    #[test]
+    fn one_of_several_members_is_told_a_bump_that_suffices() {
+        for (known, needed) in [(BUMP / 2 + 8, 2 * BUMP), (BUMP + 9, 2 * BUMP), (5 * BUMP / 2 + 7, 3 * BUMP)] {
+            let error = first_revision(7, known, BUMP_REVISION, false).unwrap_err().to_string();
+            assert!(error.contains(&format!("--bump-revision {needed},")), "{error}");
+            assert_eq!(first_revision(7, known, needed as u64, false).unwrap(), 7 + needed);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Gives the cluster's [timeline](crate::raft::timeline) its id, before its first backup.
+//!
+//! # Invariants
+//! - A backup never fails for want of an id, because it may be needed most when the cluster cannot commit.
+//! - No id is proposed while a member is seen to run an earlier release, which would miss it. A silent member is not waited for.
+//! - An id that a peer has is adopted, not replaced.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::Member;
+use crate::error::Result;
+use crate::proto::internal::timeline_change::Change;
+use crate::proto::internal::{Timeline, TimelinePoint};
+use crate::proto::peer::MembersRequest;
+use crate::raft::timeline::command;
+use crate::util::environment;
+use crate::util::sync::lock;
+
+/// How long the other members may take to report their timelines.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Member {
+    /// The cluster's timeline, as far as this member has applied the log.
+    pub fn timeline(&self) -> Timeline {
+        lock(&self.machine.members).timeline().clone()
+    }
+
+    /// Commits an id for the timeline, if it has none and the cluster is able to.
+    pub async fn name_timeline(&self) {
+        let can_commit = self.leadership.has_leader() && !self.leadership.is_learner() && !self.fitness.is_disk_full();
+        if self.timeline().id == 0
+            && can_commit
+            && let Err(error) = Box::pin(self.propose_timeline()).await
+        {
+            tracing::warn!(%error, "failed to commit an id for the cluster's timeline; the next backup tries again");
+        }
+    }
+
+    async fn propose_timeline(&self) -> Result<()> {
+        self.reads.barrier().await?;
+        let mut own = self.timeline();
+        if own.id != 0 {
+            return Ok(());
+        }
+        let Some(mut others) = self.timelines_of_peers().await else {
+            tracing::info!("the cluster's timeline gets its id once all members are upgraded");
+            return Ok(());
+        };
+
+        // This member may have run an earlier release when the timeline forked or was named. A peer may lag behind a fork.
+        if let (None, Some(forked)) = (own.parent, others.iter().find(|other| other.parent.is_some())) {
+            own = forked.clone();
+        }
+        others.retain(|other| other.id != 0 && other.parent == own.parent);
+        let named = others.pop().unwrap_or_else(|| {
+            let index = self.machine.applied_log_id().map_or(0, |id| id.index);
+            let now = TimelinePoint::at_entry(self.identity.cluster_id, 0, self.store().revision(), index);
+            own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations())
+        });
+        self.proposer.propose_command(command(Change::Name(named))).await.map(drop)
+    }
+
+    /// The timelines of the other members that respond; `None` if one of them runs a release without timelines.
+    async fn timelines_of_peers(&self) -> Option<Vec<Timeline>> {
+        let mut members = self.membership.members().1;
+        members.remove(&self.ctx.id());
+        let requests = members.iter().map(|(id, known)| {
+            let client = self.ctx.network.client(*id, &known.member);
+            async move { client.call(MembersRequest::default(), PEER_TIMEOUT).await.ok() }
+        });
+        join_all(requests).await.into_iter().flatten().map(|response| response.timeline).collect()
+    }
+}

@@ -1,0 +1,132 @@
+//! A cluster's timeline: one unbroken sequence of revisions. Backups carry it, so that those of different histories are told apart.
+//!
+//! The cluster id cannot serve, because members that lose their disks and start with the same flags get the same id again.
+//!
+//! ```text
+//! bootstrap            no id, no parent
+//! first backup         id 5e0c…                          the timeline is named through the log
+//! restore or force     no id, parent 5e0c… at r900       all members derive this from the same backup or entry
+//! first backup         id 91ab…, parent 5e0c… at r900
+//! ```
+//!
+//! The id is drawn [when it is first needed](crate::member), so members that are restored separately need not agree on a random number.
+//!
+//! # Invariants
+//! - The first name that is committed stays until the timeline forks.
+//! - Every release can read a log, a snapshot and a state with a timeline. Earlier ones apply the [command] without effect, and ignore the
+//!   metadata entry. So a member that has run one may lack the timeline; it then adopts that of its peers.
+//!
+//! # Caveats
+//! - Copies of a data directory share their timeline, even if they go on separately.
+
+use super::members::StoredChange;
+use crate::proto::internal::command::Op;
+use crate::proto::internal::timeline_change::Change;
+use crate::proto::internal::{Command, MemberAttributes, Timeline, TimelineChange, TimelinePoint};
+
+/// The metadata key. It is stored on disk and must not change. It sorts before all others, so it is in the first bytes of a backup.
+pub(crate) const META_TIMELINE: &[u8] = b"/timeline";
+
+/// Maximum predecessors of a timeline. Beyond it the most remote are forgotten, and their backups count as unrelated.
+const PREDECESSORS_MAX: usize = 64;
+
+impl TimelinePoint {
+    /// The point at a log entry. It includes every backup of that state, whenever it was made.
+    pub(crate) fn at_entry(cluster_id: u64, timeline: u64, revision: i64, index: u64) -> TimelinePoint {
+        TimelinePoint { cluster_id, timeline, revision, index, created_ms: u64::MAX }
+    }
+
+    /// Identifies the timeline. The cluster id is part of it, because an earlier release forces a new cluster without a fork.
+    pub(crate) fn key(&self) -> (u64, u64) {
+        (self.cluster_id, self.timeline)
+    }
+
+    /// Orders the points of one timeline. The time matters only between backups of the same state.
+    pub(crate) fn order(&self) -> (i64, u64, u64) {
+        (self.revision, self.index, self.created_ms)
+    }
+
+    /// Whether `other` is this point, or an earlier one of the same timeline.
+    pub(crate) fn reaches(&self, other: &TimelinePoint) -> bool {
+        self.key() == other.key() && other.order() <= self.order()
+    }
+}
+
+impl Timeline {
+    /// A new timeline that forks from this one at `fork`, and also takes the place of the timelines up to the points in `replaced`.
+    pub(crate) fn fork(&self, fork: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
+        let predecessors = merged([&[fork], replaced, &self.predecessors].concat());
+        Timeline { parent: Some(fork), predecessors, ..Timeline::default() }
+    }
+
+    /// This timeline with an id. `now` is its last point without one.
+    pub(crate) fn named(&self, id: u64, now: TimelinePoint, incarnations: Vec<u64>) -> Timeline {
+        Timeline { id, parent: self.parent, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations }
+    }
+
+    /// Applies a change in the entry at `index`, at which the store has `revision`. Returns the metadata to store, if any.
+    pub(super) fn apply(&mut self, change: &Change, revision: i64, index: u64) -> Option<StoredChange> {
+        *self = match change {
+            Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => named.clone(),
+            Change::Name(_) => return None,
+            Change::ForcedFrom(cluster_id) => self.fork(TimelinePoint::at_entry(*cluster_id, self.id, revision, index), &[]),
+        };
+        Some((META_TIMELINE.to_vec(), Some(prost::Message::encode_to_vec(self).into())))
+    }
+}
+
+/// Keeps the last point of each timeline, in the order in which the timelines first appear.
+fn merged(points: Vec<TimelinePoint>) -> Vec<TimelinePoint> {
+    let mut merged: Vec<TimelinePoint> = Vec::new();
+    for point in points {
+        match merged.iter().position(|known| known.key() == point.key()) {
+            Some(at) if point.reaches(&merged[at]) => merged[at] = point,
+            None if merged.len() < PREDECESSORS_MAX => merged.push(point),
+            _ => {}
+        }
+    }
+    merged
+}
+
+/// The log command for a change. To an earlier release it publishes the attributes of member 0, which no cluster has.
+pub(crate) fn command(change: Change) -> Command {
+    let timeline = Some(Box::new(TimelineChange { change: Some(change) }));
+    Command { op: Some(Op::MemberAttributes(MemberAttributes::default())), timeline, ..Command::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(timeline: &Timeline, id: u64) -> Change {
+        Change::Name(timeline.named(id, TimelinePoint::at_entry(1, 0, 5, 9), Vec::new()))
+    }
+
+    #[test]
+    fn first_name_stays_until_the_timeline_forks() {
+        let mut timeline = Timeline::default();
+        let [first, second] = [7, 8].map(|id| name(&timeline, id));
+        assert!(timeline.apply(&first, 5, 10).is_some());
+        assert!(timeline.apply(&second, 5, 11).is_none());
+        assert_eq!(timeline.id, 7);
+
+        timeline.apply(&Change::ForcedFrom(1), 6, 12);
+        assert_eq!(timeline.parent, Some(TimelinePoint::at_entry(1, 7, 6, 12)));
+        assert!(timeline.apply(&second, 6, 13).is_none(), "the name was meant for the parent");
+        let third = name(&timeline, 9);
+        timeline.apply(&third, 6, 14);
+        assert_eq!(timeline.id, 9);
+
+        // A member that ran an earlier release at the time has missed all of this.
+        let mut late = Timeline::default();
+        late.apply(&Change::Name(timeline.clone()), 6, 15);
+        assert_eq!(late, timeline);
+    }
+
+    #[test]
+    fn most_remote_predecessors_are_forgotten() {
+        let fork = |timeline: Timeline, id| timeline.fork(TimelinePoint::at_entry(id, id, 1, 1), &[]);
+        let last = (1..=100).fold(Timeline::default(), fork);
+        assert!(last.predecessors.iter().map(|point| point.timeline).eq((37..=100).rev()));
+    }
+}
