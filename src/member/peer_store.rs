@@ -5,8 +5,9 @@
 //! ```
 //!
 //! The file follows the latest membership in this member's log asynchronously, so its addresses may be stale and are only a starting point.
-//! Nothing waits for the write, and a failed write is not fatal.
+//! Nothing waits for the write, and a failed write is not fatal. A directory that has since been mounted at the path is left alone.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -15,6 +16,7 @@ use tokio::runtime::Handle;
 use crate::error::Result;
 use crate::raft::Membership;
 use crate::storage::dir;
+use crate::storage::files::check_in_place;
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -23,6 +25,8 @@ type Peers = Vec<(u64, Vec<String>)>;
 /// Persists the other members' addresses in the background.
 pub(super) struct PeerStore {
     dir: PathBuf,
+    /// The directory that was at the path when the member started.
+    handle: Option<File>,
     newest: Mutex<Peers>,
     /// The file's contents; `None` if unknown. Locked during a write.
     stored: Mutex<Option<Peers>>,
@@ -30,7 +34,7 @@ pub(super) struct PeerStore {
 
 impl PeerStore {
     pub fn new(dir: PathBuf) -> Arc<PeerStore> {
-        Arc::new(PeerStore { dir, newest: Mutex::default(), stored: Mutex::default() })
+        Arc::new(PeerStore { handle: File::open(&dir).ok(), dir, newest: Mutex::default(), stored: Mutex::default() })
     }
 
     /// Stores the other members' addresses, if this member is in `membership`.
@@ -56,9 +60,36 @@ impl PeerStore {
         if stored.as_ref() == Some(&newest) {
             return;
         }
-        match dir::set_peers(&self.dir, &newest) {
+
+        let in_place = self.handle.as_ref().map_or(Ok(()), |handle| check_in_place(handle, &self.dir));
+        match in_place.and_then(|()| dir::set_peers(&self.dir, &newest)) {
             Ok(()) => *stored = Some(newest),
             Err(err) => tracing::warn!(error = %err, "failed to store the addresses of the other members"),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn other_directory_at_the_path_is_not_written() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("member");
+        fs::create_dir(&path).unwrap();
+        let store = PeerStore::new(path.clone());
+        let files_after_saving = |peer: u64| {
+            *lock(&store.newest) = vec![(peer, vec!["http://127.0.0.1:2380".into()])];
+            store.write();
+            fs::read_dir(&path).unwrap().count()
+        };
+        assert_eq!(files_after_saving(1), 1);
+
+        fs::rename(&path, root.path().join("hidden")).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert_eq!(files_after_saving(2), 0);
     }
 }
