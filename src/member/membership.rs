@@ -65,6 +65,8 @@ pub(crate) struct ClusterMembership {
     one_change: Mutex<()>,
     /// How long an added server may make no progress before it is removed again. Unlimited if unset.
     promotion_timeout: OnceLock<Duration>,
+    /// The progress of the added servers that vote already, and are still catching up.
+    lagging_voters: std::sync::Mutex<promotion::StallTimers>,
 }
 
 /// How long a promotion waits for a learner to catch up. Clients time out after five seconds, and should get the reason first.
@@ -100,7 +102,8 @@ impl ClusterMembership {
     ) -> Arc<ClusterMembership> {
         let one_change = Mutex::new(());
         let promotion_timeout = OnceLock::new();
-        Arc::new(ClusterMembership { ctx, leader, reads, proposer, fitness, one_change, promotion_timeout })
+        let lagging_voters = Default::default();
+        Arc::new(ClusterMembership { ctx, leader, reads, proposer, fitness, one_change, promotion_timeout, lagging_voters })
     }
 
     /// Adds a member, as a voter or a learner. Returns its id.

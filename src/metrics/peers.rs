@@ -88,6 +88,8 @@ pub struct PeerMetrics {
     disconnected: Counter,
     sent_snapshots: Transfers,
     received_snapshots: Transfers,
+    /// The snapshot chunks that the member has acknowledged, and its reports of a running installation. Not exported.
+    pub snapshot_steps: Counter,
 }
 
 impl Default for PeerMetrics {
@@ -101,6 +103,7 @@ impl Default for PeerMetrics {
             disconnected: Counter::default(),
             sent_snapshots: Transfers::default(),
             received_snapshots: Transfers::default(),
+            snapshot_steps: Counter::default(),
         }
     }
 }

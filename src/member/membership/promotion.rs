@@ -11,11 +11,12 @@
 //! ```
 //!
 //! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. Its vote can then
-//! elect one of them if the leader is lost while it catches up, which the dead server's cannot.
+//! elect one of them if the leader is lost while it catches up, which the dead server's cannot. If it stalls after that, it is not removed,
+//! because its seat would be empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced.
 //!
 //! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
 //! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
-//! Only the timer that detects a learner without progress ([`StalledLearners`]) restarts with each new leader.
+//! Only the timer that detects a learner without progress ([`StallTimers`]) restarts with each new leader.
 //!
 //! # The leader's loop
 //! [`promote_learners`](ClusterMembership::promote_learners) polls the membership, and checks in this order:
@@ -45,8 +46,7 @@
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
 //! - There are one, three or five voters, both before and after a change. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed together with the rest of its group, which cannot be promoted
-//!   without it. Progress means that its log grows, that it is up and has the whole log, or that it is receiving a snapshot (a stalled
-//!   transfer times out by itself).
+//!   without it. Progress means that its log grows, that it is up and has the whole log, or that it accepts or installs a snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -65,6 +65,7 @@ use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 use crate::util::environment::{Fault, has_fault};
+use crate::util::sync::lock;
 
 /// The allowed numbers of voting servers. An even number is no safer than the odd number below it.
 const SERVERS: [usize; 3] = [1, 3, 5];
@@ -246,25 +247,25 @@ impl MembershipView {
     }
 }
 
-/// For each learner, its matched index and the time of its last progress.
+/// For each server that is catching up, a number that grows with its progress, and the time at which it last grew.
 #[derive(Default)]
-struct StalledLearners(BTreeMap<u64, (u64, Instant)>);
+pub(super) struct StallTimers(BTreeMap<u64, (u64, Instant)>);
 
-impl StalledLearners {
-    /// Returns the learners that have made no progress for `limit`. Each item of `all` is a learner's id, its matched index, and whether it
-    /// counts as progressing anyway: it is up and has the whole log, or it is receiving a snapshot.
+impl StallTimers {
+    /// Returns the servers that have made no progress for `limit`. Each item of `all` is a server's id, its progress, and whether it
+    /// counts as progressing anyway, because it is up and has the whole log.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
         let mut seen = BTreeMap::new();
         let mut stalled = Vec::new();
-        for (id, matched, progresses) in all {
+        for (id, progress, is_in_sync) in all {
             let since = match self.0.get(&id) {
-                Some(&(before, since)) if matched <= before && !progresses => since,
+                Some(&(before, since)) if progress <= before && !is_in_sync => since,
                 _ => now,
             };
             if now.duration_since(since) >= limit {
                 stalled.push(id);
             }
-            seen.insert(id, (matched, since));
+            seen.insert(id, (progress, since));
         }
         self.0 = seen;
         stalled
@@ -292,11 +293,11 @@ impl ClusterMembership {
 
     /// Promotes learners whenever this member leads.
     pub(in crate::member) async fn promote_learners(self: Arc<Self>) {
-        let mut stalled = StalledLearners::default();
+        let mut stalled = StallTimers::default();
         loop {
             self.ctx.next_tick(POLL_INTERVAL).await;
             if !self.ctx.leadership.is_leader() || !is_changing(self.ctx.raft.metrics().borrow_watched().membership_config.membership()) {
-                stalled = StalledLearners::default();
+                stalled = StallTimers::default();
                 self.ctx.leadership.leads().await;
                 continue;
             }
@@ -307,7 +308,7 @@ impl ClusterMembership {
         }
     }
 
-    async fn promotion_step(&self, stalled: &mut StalledLearners) -> Result<()> {
+    async fn promotion_step(&self, stalled: &mut StallTimers) -> Result<()> {
         self.leave_joint().await?;
         let Some(view) = self.view() else { return Ok(()) };
         if let Some(id) = view.ready_voter() {
@@ -318,16 +319,10 @@ impl ClusterMembership {
         }
         let Some(step) = view.added_servers_step() else { return Ok(()) };
         let added: Vec<u64> = added_servers(&view.membership).into_keys().collect();
-        let progress = added.iter().map(|&id| {
-            let is_sent_snapshot = self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot());
-            let matched = view.members.get(&id).map_or(0, |member| member.matched);
-            (id, matched, is_sent_snapshot || (view.is_in_sync(id) && view.is_active(id)))
-        });
-        let limit = self.promotion_timeout.get().copied().unwrap_or(Duration::MAX);
-        let stalled = stalled.find_stalled(Instant::now(), limit, progress);
+        let stalled = self.find_stalled(stalled, &view, &added);
         let reason = match step {
             Step::Remove(reason) => reason,
-            _ if !stalled.is_empty() => format!("{} has made no progress for {limit:?}", hex_list(&stalled)),
+            _ if !stalled.is_empty() => format!("{} has made no progress for {:?}", hex_list(&stalled), self.promotion_timeout()),
             Step::Wait => return Ok(()),
             Step::Promote(membership) => {
                 if self.append_within_timeout(Plan::Replace(membership), view.at).await? {
@@ -345,6 +340,35 @@ impl ClusterMembership {
             );
         }
         Ok(())
+    }
+
+    /// As the leader, returns those of the `lagging` voters that have made no progress for the promotion timeout. Call this periodically,
+    /// also on a follower: the timers start over with each leader.
+    pub fn stalled_voters(&self, lagging: &[u64]) -> Vec<u64> {
+        let view = if !lagging.is_empty() && self.ctx.leadership.is_leader() { self.view() } else { None };
+
+        let mut timers = lock(&self.lagging_voters);
+        match view {
+            Some(view) => self.find_stalled(&mut timers, &view, lagging),
+            None => {
+                *timers = StallTimers::default();
+                Vec::new()
+            }
+        }
+    }
+
+    fn find_stalled(&self, timers: &mut StallTimers, view: &MembershipView, servers: &[u64]) -> Vec<u64> {
+        let progress = servers.iter().map(|&id| {
+            // A transfer in flight is no progress by itself, because one that has stalled is started again.
+            let snapshot_steps = self.ctx.counters().peers.get(id).map_or(0, |peer| peer.snapshot_steps.get());
+            let matched = view.members.get(&id).map_or(0, |member| member.matched);
+            (id, matched + snapshot_steps, view.is_in_sync(id) && view.is_active(id))
+        });
+        timers.find_stalled(Instant::now(), self.promotion_timeout(), progress)
+    }
+
+    fn promotion_timeout(&self) -> Duration {
+        self.promotion_timeout.get().copied().unwrap_or(Duration::MAX)
     }
 
     /// Completes a committed joint membership, if there is one, by moving to its last set.
@@ -540,11 +564,11 @@ mod tests {
     fn learners_without_progress_are_reported() {
         let start = Instant::now();
         let limit = Duration::from_secs(300);
-        let mut learners = StalledLearners::default();
+        let mut learners = StallTimers::default();
         let mut find_stalled =
             |after: u64, all: &[(u64, u64, bool)]| learners.find_stalled(start + Duration::from_secs(after), limit, all.iter().copied());
         assert!(find_stalled(0, &[(1, 0, false), (2, 0, false), (3, 7, true)]).is_empty());
-        // 1 receives entries, 2 receives a snapshot, 3 has the whole log; then each stalls.
+        // 1 receives entries, 2 is in sync for a moment, 3 has the whole log; then each stalls.
         assert!(find_stalled(299, &[(1, 5, false), (2, 0, true), (3, 7, true)]).is_empty());
         assert!(find_stalled(598, &[(1, 5, false), (2, 0, false), (3, 7, true)]).is_empty());
         assert_eq!(find_stalled(599, &[(1, 5, false), (2, 0, false), (3, 7, false)]), [1, 2]);

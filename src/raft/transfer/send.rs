@@ -105,6 +105,13 @@ impl MemberClient {
         Ok(vote)
     }
 
+    fn record_progress(&self) {
+        self.link.record_transfer();
+        if let Some(peer) = self.network.transport.counters().peers.get(self.id()) {
+            peer.snapshot_steps.inc();
+        }
+    }
+
     /// Whether the member is up, and accepts snapshots.
     async fn check_accepts_snapshots(&self) -> Result<(), Status> {
         // A chunk at this offset belongs to no snapshot, so the call has no effect.
@@ -164,7 +171,7 @@ impl MemberClient {
             }
             upload.unacknowledged.pop_front();
             upload.progressed = Instant::now();
-            self.link.record_transfer();
+            self.record_progress();
             self.network.transport.counters().snapshot_sent_bytes.add(range.end - range.start);
             window = if sent.elapsed() < CHUNK_LATENCY { (window + 1).min(window_max) } else { (window - 1).max(1) };
         }
@@ -185,7 +192,7 @@ impl MemberClient {
                 // The installation is running. It may take as long as it needs.
                 Ok(Some(Outcome::Pending(_))) => {
                     responded = Instant::now();
-                    self.link.record_transfer();
+                    self.record_progress();
                 }
                 Ok(None) => return Err(Status::internal("the response has no outcome")),
                 Err(status) if status.code() == Code::FailedPrecondition || responded.elapsed() > STALL_TIMEOUT => return Err(status),
