@@ -50,7 +50,10 @@ impl ServerCluster<'_> {
             let (desired, observed) = self.observe().await;
             let plan = reconciler.plan(Instant::now(), &desired, &observed);
             self.publish(&observed, &plan);
-            if let Some(step) = plan.step.filter(|_| in_flight.is_terminated()) {
+
+            if in_flight.is_terminated()
+                && let Some(step) = plan.step
+            {
                 in_flight.set(async move { (self.execute(&step).await, step) }.fuse());
             }
             tokio::select! {

@@ -55,6 +55,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "LateDisks",
     "Unmount",
     "Leftover",
+    "StalledSuccessor",
     "growths from one server",
     "copies with the same address",
     "leaders lost during a succession",

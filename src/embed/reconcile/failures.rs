@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::state::{ObservedServer, Stage};
+use super::state::ObservedServer;
 use crate::embed::bootstrap::paxos::NodeId;
 
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
@@ -25,7 +25,7 @@ pub(super) struct FailureRecord {
 
 #[derive(Default)]
 pub(super) struct FailedPromotions {
-    /// The nodes that are promoted and do not vote yet, by member id.
+    /// The nodes that are promoted and are not established yet, by member id.
     waiting: BTreeMap<u64, NodeId>,
     /// The nodes that were promoted since the last observation.
     expected: Vec<NodeId>,
@@ -34,7 +34,7 @@ pub(super) struct FailedPromotions {
 }
 
 impl FailedPromotions {
-    /// Follows the membership. A member that disappears before it votes has failed. The first backoff is twice `unit`.
+    /// Follows the membership. A member that disappears before it votes and has the data has failed. The first backoff is twice `unit`.
     pub fn update(&mut self, now: Instant, unit: Duration, servers: &[ObservedServer]) {
         for node in std::mem::take(&mut self.expected) {
             if servers.iter().all(|server| server.node != Some(node)) {
@@ -45,11 +45,11 @@ impl FailedPromotions {
         for (member, node) in std::mem::take(&mut self.waiting) {
             match servers.iter().find(|server| server.member == member) {
                 None => self.note(now, unit, node),
-                Some(server) if server.stage == Stage::Voter => drop(self.failed.remove(&node)),
+                Some(server) if server.is_established() => drop(self.failed.remove(&node)),
                 Some(_) => {}
             }
         }
-        let waiting = servers.iter().filter(|server| server.stage != Stage::Voter);
+        let waiting = servers.iter().filter(|server| !server.is_established());
         self.waiting = waiting.filter_map(|server| Some((server.member, server.node?))).collect();
     }
 
@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn failed_client_backs_off_exponentially() {
-        use Stage::{Promoted, Voter};
+        use super::super::state::Stage::{self, Promoted, Voter};
+
         let start = Instant::now();
         let mut failures = FailedPromotions::default();
         let mut update = |at: u64, members: &[(u64, Stage)]| {

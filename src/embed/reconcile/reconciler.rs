@@ -12,6 +12,7 @@
 //! | there are more servers than desired, and one has been silent for `replace_after` or is the fourth and has lost its data | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
 //! | servers have been missing for `replace_after` | promote the best clients, up to the next odd number |
+//! | a new server votes, and has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
 //! | a server is silent or unfit | none |
 //! | a client gives a better [spread](crate::embed::placement), or a server is not eligible | move that server, once all have settled |
 //!
@@ -35,7 +36,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::failures::FailedPromotions;
-use super::state::{Desired, Observed, ObservedClient, ObservedServer, Outcome, Plan, Promotion, Purpose, Stage, Step};
+use super::state::{Desired, Lag, Observed, ObservedClient, ObservedServer, Outcome, Plan, Promotion, Purpose, Stage, Step};
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::placement::{Placement, next_move};
@@ -219,12 +220,22 @@ impl<'a> Planner<'a> {
             Some(silent) if voters % 2 == 1 => self.replace(silent),
             _ if is_short => self.grow(voters),
             Some(silent) => at_risk(format!("server {} does not answer", silent.label())),
-            None => match observed.voters().find_map(|voter| Some((voter.label(), voter.problem?))) {
-                Some((server, problem)) => at_risk(format!("server {server} cannot be relied on: {problem}")),
-                None if voters.is_multiple_of(2) => Plan::default(),
-                None => self.rebalance().unwrap_or_default(),
-            },
+            None => self.improve(voters),
         }
+    }
+
+    /// The plan for a cluster whose voters are enough, and all answer.
+    fn improve(&self, voters: usize) -> Plan {
+        // A change must leave an odd number of voters.
+        let can_swap = voters % 2 == 1;
+
+        if can_swap && let Some(stalled) = self.observed.voters().find(|voter| voter.lag == Some(Lag::Stalled)) {
+            return self.relieve(stalled);
+        }
+        if let Some((server, problem)) = self.observed.voters().find_map(|voter| Some((voter.label(), voter.problem?))) {
+            return at_risk(format!("server {server} cannot be relied on: {problem}"));
+        }
+        if can_swap { self.rebalance().unwrap_or_default() } else { Plan::default() }
     }
 
     fn tenure(&self) -> Option<&Tenure> {
@@ -321,6 +332,22 @@ impl<'a> Planner<'a> {
         Plan { step: self.promote(&[client], Purpose::Replace(silent.member)), wanted, ..plan }
     }
 
+    /// The stalled server keeps voting until its replacement has the data, so a failed attempt costs nothing.
+    fn relieve(&self, stalled: &ObservedServer) -> Plan {
+        let server = stalled.label();
+        let problem = format!("server {server} makes no progress in fetching the data");
+        if self.desired.replace_after.is_none() {
+            return at_risk(format!("{problem}: check its disk and its network, or run `quorate node replace --even-alive`"));
+        }
+
+        let Some(client) = self.best_clients(1).pop() else {
+            let plan = at_risk(format!("{problem}, and no client can replace it: check its disk and its network, or add a node"));
+            return Plan { wanted: Some((server, self.obstacles())), ..plan };
+        };
+        let step = self.promote(&[client], Purpose::Relieve(stalled.member));
+        Plan { step, ..at_risk(format!("{problem}, and a client is taking its place")) }
+    }
+
     fn grow(&self, voters: usize) -> Plan {
         let shortage = format!("the cluster has {voters} of {} servers", self.desired.servers);
         let Some(after) = self.desired.replace_after else {
@@ -332,7 +359,7 @@ impl<'a> Planner<'a> {
             return at_risk(format!("{shortage}, and too few clients can be promoted: add {}", needed - clients.len()));
         }
         let is_due = self.tenure().and_then(|tenure| tenure.short_since).is_some_and(|since| self.now - since >= after);
-        let step = self.promote(&clients, Purpose::Grow).filter(|_| is_due && !has_fault(Fault::NoRefill));
+        let step = if is_due && !has_fault(Fault::NoRefill) { self.promote(&clients, Purpose::Grow) } else { None };
         Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
     }
 
@@ -353,7 +380,7 @@ impl<'a> Planner<'a> {
         let plan = in_progress(format!("server {} is due to move to {}", server.label(), client.who.name));
         let settle = backoff_unit(self.desired).min(SETTLE_TIME);
         let has_settled = self.tenure().and_then(|tenure| tenure.whole_since).is_some_and(|since| self.now - since >= settle);
-        let due = best_move(settle).filter(|_| has_settled);
+        let due = if has_settled { best_move(settle) } else { None };
         Some(Plan { step: due.and_then(|(server, client)| self.promote(&[client], Purpose::Move(server.member))), ..plan })
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 
 use super::ReplacementStatus;
-use super::state::{Desired, Observed, ObservedClient, ObservedServer, Outcome, Plan, Promotion, Purpose, Stage, Step};
+use super::state::{Desired, Lag, Observed, ObservedClient, ObservedServer, Outcome, Plan, Promotion, Purpose, Stage, Step};
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::NodeResponse;
 use crate::embed::cluster::context::NodeContext;
@@ -62,12 +62,21 @@ impl ServerCluster<'_> {
         let reports = self.node.server_reports();
         let names = self.server.client().last_members();
         let own = self.server.member_id();
+        let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.enlisted != 0 && !listed.published;
+        let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
+        let stalled = member.membership.stalled_voters(&lagging);
+
         let own_problem = (!(self.is_used)()).then_some("it does not serve its own node");
         let observe_server = |(&id, listed): (&u64, &MemberInfo)| {
             let is_linked = || id == own || member.transport().get(id).is_some_and(|link| link.is_connected());
             let contact = leading.as_ref().and_then(|leading| leading.voters.get(&id).copied());
             let placement = reports.get(&id).map(Placement::from).unwrap_or_default();
-            let lag = (listed.member.enlisted != 0 && !listed.published).then_some("it is still fetching the data");
+            let lag = is_lagging(listed).then(|| if stalled.contains(&id) { Lag::Stalled } else { Lag::Fetching });
+            let problem = match member.fitness.problem_of(id) {
+                Some(problem) => Some(problem.description()),
+                None if id == own && own_problem.is_some() => own_problem,
+                None => lag.map(|_| "it is still fetching the data"),
+            };
             ObservedServer {
                 member: id,
                 node: nodes.get(&id).copied(),
@@ -75,7 +84,8 @@ impl ServerCluster<'_> {
                 peer_url: listed.member.peer_urls.first().cloned().unwrap_or_default(),
                 stage: stage(listed),
                 contact: contact.unwrap_or_else(|| Contact { recent: is_linked(), ago: None }),
-                problem: member.fitness.problem_of(id).map(|problem| problem.description()).or(own_problem.filter(|_| id == own)).or(lag),
+                lag,
+                problem,
                 is_fit_to_lead: leading.is_some() && placement.priority > self.config.leader_priority && member.fitness.is_equally_fit(id),
                 is_supervised: reports.get(&id).is_some_and(|report| report.is_supervised),
                 placement,
@@ -192,7 +202,7 @@ impl ServerCluster<'_> {
         let change = match *purpose {
             Purpose::Grow => promotion(clients.clone(), Vec::new(), false),
             Purpose::Replace(member) | Purpose::Succeed(member) => promotion(clients.clone(), vec![member], false),
-            Purpose::Move(member) => promotion(clients.clone(), vec![member], true),
+            Purpose::Move(member) | Purpose::Relieve(member) => promotion(clients.clone(), vec![member], true),
         };
         let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
         match (self.server.member().membership.change_in_term(Change::Enlist(change), *term).await, purpose) {
@@ -216,9 +226,12 @@ impl ServerCluster<'_> {
                      reinstalled or rolled back, check that its data disk is mounted"
                 );
             }
+            (Ok(true), Purpose::Relieve(member)) => {
+                tracing::warn!(server = %format_args!("{member:x}"), ?nodes, "a new server does not catch up: a client was promoted in its place");
+            }
             (Ok(true), Purpose::Move(member)) => tracing::info!(server = %format_args!("{member:x}"), ?nodes, "moving a server"),
         }
-        if let (Purpose::Replace(_) | Purpose::Succeed(_), [client]) = (purpose, &clients[..]) {
+        if let (Purpose::Replace(_) | Purpose::Succeed(_) | Purpose::Relieve(_), [client]) = (purpose, &clients[..]) {
             self.status.attempted(client.node);
         }
         Outcome::Done

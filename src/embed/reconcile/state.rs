@@ -48,6 +48,8 @@ pub(super) struct ObservedServer {
     pub stage: Stage,
     /// On a follower, a server counts as heard from while its link is up.
     pub contact: Contact,
+    /// Set for a promoted server that votes already, and is still fetching the data.
+    pub lag: Option<Lag>,
     /// The reason that a responsive server cannot be relied on.
     pub problem: Option<&'static str>,
     pub placement: Placement,
@@ -65,6 +67,14 @@ pub(super) enum Stage {
     Voter,
     /// A learner that was added by hand.
     Learner,
+}
+
+/// The progress of a voter that is still fetching the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Lag {
+    Fetching,
+    /// It has made no progress for the promotion timeout. Only the leader can tell.
+    Stalled,
 }
 
 #[derive(Clone, Debug)]
@@ -95,6 +105,11 @@ impl ObservedServer {
     /// The server's name and id, for display.
     pub fn label(&self) -> String {
         member_label(self.member, &self.name, &self.peer_url)
+    }
+
+    /// Whether this server votes and has the data, so that its promotion has succeeded.
+    pub fn is_established(&self) -> bool {
+        self.stage == Stage::Voter && self.lag.is_none()
     }
 
     /// Whether a client runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server.
@@ -147,6 +162,8 @@ pub(super) enum Purpose {
     Succeed(u64),
     /// To take over from this member, which is up.
     Move(u64),
+    /// To replace this member, which is up and has stalled while it was fetching the data.
+    Relieve(u64),
 }
 
 /// The outcome of a step.

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use super::state::{ObservedServer, Stage};
+use super::state::ObservedServer;
 use crate::embed::bootstrap::paxos::NodeId;
 use crate::metrics::node::ReplacementFigures;
 use crate::util::sync::lock;
@@ -46,24 +46,28 @@ impl ReplacementStatus {
     /// Follows the membership, and returns the figures; `None` without `KV_REPLACE_AFTER`.
     pub(super) fn update(&self, servers: &[ObservedServer], wanted: Option<(String, Vec<String>)>) -> Option<ReplacementFigures> {
         let mut counts = lock(&self.counts);
-        if let Some((server, refused)) = wanted.as_ref().filter(|_| counts.wanted.is_none()) {
+        if counts.wanted.is_none()
+            && let Some((server, refused)) = &wanted
+        {
             tracing::warn!(server, ?refused, "a server is due for replacement, and no client can replace it");
         }
         counts.wanted = wanted;
         if let Some((client, member)) = counts.last {
-            // A node that takes the place of its own former member has two members, of which the new one does not vote.
+            // A node that takes the place of its own former member has two members, of which the new one is not established.
             let own = servers.iter().filter(|server| server.node == Some(client) && member.is_none_or(|member| member == server.member));
-            let found = own.min_by_key(|server| server.stage == Stage::Voter);
+            let found = own.min_by_key(|server| server.is_established());
             match (member, found) {
                 (None, None) => {}
                 (Some(_), None) => {
-                    tracing::warn!("failed to replace a dead server: the promoted client has not started as a server, or was removed");
+                    tracing::warn!(
+                        "failed to replace a dead server: the promoted client has not started, has not caught up, or was removed"
+                    );
                     counts.failed += 1;
                     counts.last = None;
                 }
                 (_, Some(server)) => {
                     counts.begun += u64::from(member.is_none());
-                    counts.last = (server.stage != Stage::Voter).then_some((client, Some(server.member)));
+                    counts.last = (!server.is_established()).then_some((client, Some(server.member)));
                 }
             }
         }
@@ -73,6 +77,7 @@ impl ReplacementStatus {
 
 #[cfg(test)]
 mod tests {
+    use super::super::state::Stage;
     use super::super::tests::server;
     use super::*;
 

@@ -22,6 +22,7 @@ pub(super) fn server(id: u64) -> ObservedServer {
         peer_url,
         stage: Stage::Voter,
         contact: Contact { recent: true, ago: Some(Duration::ZERO) },
+        lag: None,
         problem: None,
         placement: Placement::default(),
         is_supervised: true,
@@ -165,6 +166,33 @@ fn best_client_is_chosen_and_failed_ones_come_last() {
     let (server, reasons) = leader.plan().wanted.unwrap();
     assert_eq!((server.as_str(), reasons.len()), ("n3 (3)", 5), "{reasons:?}");
     assert_eq!(leader.next_promotion(), Some((2 * AFTER - 2, vec![6], Purpose::Replace(3))));
+}
+
+#[test]
+fn stalled_new_voter_is_replaced_and_comes_last() {
+    let mut leader = Leader::new(3, &[4]);
+    leader.observed.servers[2].problem = Some("it is still fetching the data");
+    leader.observed.servers[2].lag = Some(Lag::Fetching);
+    assert_eq!(leader.next_step(), None);
+
+    leader.observed.servers[2].lag = Some(Lag::Stalled);
+    assert_eq!(leader.next_promotion(), Some((0, vec![4], Purpose::Relieve(3))));
+    assert!(leader.plan().assessment.is_at_risk);
+
+    // The stalled node is a client again, and would be chosen first by its address.
+    leader.observed.servers[2] = server(4);
+    leader.observed.clients = Leader::new(3, &[3, 5]).observed.clients;
+    leader.observed.servers[1].contact = SILENT;
+    assert_eq!(leader.next_promotion().unwrap().1, [5]);
+}
+
+#[test]
+fn stalled_new_voter_is_left_to_an_operator_without_replace_after() {
+    let mut leader = Leader::new(3, &[4]);
+    leader.desired.replace_after = None;
+    leader.observed.servers[2].lag = Some(Lag::Stalled);
+    assert_eq!(leader.next_step(), None);
+    assert!(leader.plan().assessment.pending.contains("quorate node replace --even-alive"));
 }
 
 #[test]

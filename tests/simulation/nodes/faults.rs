@@ -1,5 +1,6 @@
 //! The events in the life of a fleet's machines.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::sim::{End, HostNetwork, Image, NetworkConditions};
@@ -27,6 +28,8 @@ enum Event {
     Unmount,
     /// A server is reinstalled, and the leader is lost while the successor catches up.
     Succession,
+    /// A server is reinstalled, and its successor answers, but receives no large message.
+    StalledSuccessor,
     /// A server of an abandoned cluster runs for a while.
     Leftover,
     /// A machine is destroyed, and an empty one appears elsewhere.
@@ -52,7 +55,7 @@ const EVENTS: [Event; 13] = [
 ];
 
 /// These need `KV_REPLACE_AFTER`.
-const LOSSES: [Event; 3] = [Event::Replace, Event::Remove, Event::Remove];
+const LOSSES: [Event; 4] = [Event::Replace, Event::Remove, Event::Remove, Event::StalledSuccessor];
 
 /// Larger fleets are not cloned as a whole, to keep runs short.
 const MACHINES_MAX: usize = 7;
@@ -108,6 +111,7 @@ pub async fn inject(fleet: &mut Fleet) -> Result<(), Violation> {
             fleet.pause(4000..5000).await;
         }
         Event::Succession => lose_leader_during_succession(fleet).await?,
+        Event::StalledSuccessor => stall_successor(fleet).await?,
         Event::Leftover => boot_leftover(fleet).await?,
         Event::Replace | Event::Remove => {
             let member = fleet.cluster.id(host).filter(|_| matches!(event, Event::Remove) && fleet.servers().contains(&machine));
@@ -166,10 +170,8 @@ async fn lose_leader_during_succession(fleet: &mut Fleet) -> Result<(), Violatio
     let machine = *fleet.servers().choose(&mut fleet.rng).unwrap();
     let host = fleet.machines[machine].host;
 
-    // The successor needs about ten seconds for this data.
-    for number in 0..20 {
-        fleet.cluster.at(host, |client| async move { client.put(format!("ballast/{number}"), vec![0; 10_000]).await }).await;
-    }
+    // The successor needs about ten seconds for the ballast.
+    put_ballast(fleet, host).await;
     for other in 0..fleet.cluster.slot_count() {
         fleet.cluster.net().set_link(other, host, NetworkConditions { bytes_per_ms: 20, ..NetworkConditions::default() });
     }
@@ -190,6 +192,42 @@ async fn lose_leader_during_succession(fleet: &mut Fleet) -> Result<(), Violatio
         fleet.until_live("after the leader was lost during a succession").await?;
         fleet.start(leader);
     }
+    Ok(())
+}
+
+async fn put_ballast(fleet: &Fleet, host: usize) {
+    for number in 0..20 {
+        fleet.cluster.at(host, |client| async move { client.put(format!("ballast/{number}"), vec![0; 10_000]).await }).await;
+    }
+}
+
+/// While the fault lasts, another client has to become a server.
+async fn stall_successor(fleet: &mut Fleet) -> Result<(), Violation> {
+    if fleet.machines.len() == fleet.server_count() {
+        let spare = fleet.add(&Image::default());
+        fleet.start(spare);
+        fleet.until_redundant().await?;
+    }
+
+    let machine = *fleet.servers().choose(&mut fleet.rng).unwrap();
+    let host = fleet.machines[machine].host;
+    put_ballast(fleet, host).await;
+    for other in 0..fleet.cluster.slot_count() {
+        fleet.cluster.net().set_link(other, host, NetworkConditions { packet_bytes_max: 8000, ..NetworkConditions::default() });
+    }
+    overwrite(fleet, machine, &Image::default()).await;
+
+    let has_other_servers = |fleet: &Fleet| {
+        let others: Vec<usize> = fleet.machines.iter().map(|machine| machine.host).filter(|other| *other != host).collect();
+        let members: BTreeSet<u64> = others.iter().filter_map(|other| fleet.cluster.id(*other)).collect();
+        let is_settled = |(sets, is_committed): (Vec<BTreeSet<u64>>, bool)| is_committed && sets.iter().all(|set| set.is_subset(&members));
+        match fleet.cluster.leader().and_then(|leader| fleet.cluster.voter_sets(leader)).map(is_settled) {
+            Some(true) => Ok(()),
+            _ => Err(format!("convergence: node {host} cannot catch up, and is not replaced")),
+        }
+    };
+    fleet.until(RECOVERY_TIMEOUT, has_other_servers).await?;
+    fleet.cluster.net().set(NetworkConditions::default());
     Ok(())
 }
 
