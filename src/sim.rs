@@ -424,7 +424,9 @@ impl Cluster {
         match how {
             End::Killed => {
                 // Writes in flight may or may not survive.
-                if let Some(stepper) = running.stepper.filter(|_| rng.random_ratio(1, 2)) {
+                if let Some(stepper) = running.stepper
+                    && rng.random_ratio(1, 2)
+                {
                     let _ = stepper.drain();
                 }
                 slot.disk.kill();

@@ -20,6 +20,7 @@ use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{Run, previous_url};
 use crate::embed::cluster::member::other_voters;
+use crate::embed::cluster::rediscovery;
 use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::proto::node::{Extension, Report};
 
@@ -60,6 +61,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         return;
     }
     node.roster.set_clock_offset(who.node, *clock_offset_ms);
+
+    // The rest of a response counts only if it is from a server.
     if !node.is_server(who.node) {
         return;
     }
@@ -81,13 +84,19 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.log_failure("store the cluster record", merged.await);
         node.apply_record();
     }
+
+    // A server with a leader speaks for a quorum, which may therefore declare this node's data obsolete.
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }
-    if let Some(certificates) = node.certificates.as_ref().filter(|_| !extension.certificate.is_empty() && node.role() == Role::Client) {
+
+    if node.role() == Role::Client
+        && !extension.certificate.is_empty()
+        && let Some(certificates) = &node.certificates
+    {
         let stored = async {
             certificates.install(extension.certificate.to_vec())?;
             node.record.update_file(|file| file.certificate = extension.certificate.clone()).await
@@ -108,11 +117,13 @@ pub(super) async fn observe(
 ) -> Sender {
     let Some(ours) = node.known() else {
         // Do not join a cluster that is read-only because it has discovered an older cluster.
-        if let Some(view) = view.filter(|_| report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty())) {
+        let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
+        if is_writable && let Some(view) = view {
             node.driver.announced(view.clone()).await;
         }
         return Sender::Other;
     };
+
     if cluster != ours.decision.cluster {
         if let Some(report) = report {
             meet_foreign(node, &ours, cluster, report).await;
@@ -125,18 +136,19 @@ pub(super) async fn observe(
     if let Some(holder) = other_process_of(node, Run::new(who, report), &ours).await {
         return Sender::Duplicate(holder);
     }
+
     // Older releases send no report. Their nodes announce themselves only if they accept a promotion or are servers.
     let unreported = || Report { leader_priority: DEFAULT_PRIORITY, accepts_promotion: view.is_none(), ..Report::default() };
     let report =
         report.cloned().or_else(|| Some(node.roster.get(who.node)?.report).filter(|before| before.version.is_empty() && view.is_some()));
     let report = report.unwrap_or_else(unreported);
     merge_older_clusters(node, &report).await;
-    let server_target = report.server_target.filter(|_| node.role() == Role::Server);
+    let server_target = if node.role() == Role::Server { report.server_target } else { None };
     node.roster.note(who.clone(), report);
     node.merge_server_target(server_target).await;
-    let member = node.member();
-    if let Some(member) = &member {
-        crate::embed::cluster::rediscovery::hint(member, node, who);
+
+    if let Some(member) = node.member() {
+        rediscovery::hint(&member, node, who);
     }
     if let Some(view) = view
         && view.as_of > ours.as_of

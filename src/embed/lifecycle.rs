@@ -219,7 +219,7 @@ impl Supervisor<'_> {
 
     /// The node's address, unless it is configured.
     fn detected_address(&self) -> Option<IpAddr> {
-        self.config.advertise_ip.filter(|_| self.detects_address)
+        if self.detects_address { self.config.advertise_ip } else { None }
     }
 
     /// Ends the role, so that the node starts again at its new address.

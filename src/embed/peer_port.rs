@@ -107,6 +107,7 @@ async fn serve_poll(
         response.is_node_removed = true;
         return log_refusal(node, Some(who.node), &format!("node {} ({}) was removed from the cluster", who.node, who.name));
     }
+
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
     // A request may be old. Only a response proves that its sender is running now.
@@ -116,6 +117,7 @@ async fn serve_poll(
     {
         meet_twin(node, &twin, report.as_ref());
     }
+
     let sender = observe(node, who, cluster, view.as_ref(), theirs.report.as_ref()).await;
     response.has_leader = node.server.has_leader();
     match sender {
@@ -125,10 +127,13 @@ async fn serve_poll(
     }
     let servers = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
     response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
-    let Some(report) = theirs.report.as_ref().filter(|_| node.role() == Role::Server) else { return };
+
+    // Only a server speaks for the cluster.
+    let (Role::Server, Some(report)) = (node.role(), &theirs.report) else { return };
     response.nodes = node.roster.count_recent() as u32;
     response.authority_time_ms = unix_ms(node.record.authority_time());
     response.is_member_removed = node.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
+
     let identity = match identity {
         Some(identity) if owns_id(node, identity).await => Some(identity),
         Some(_) => return log_refusal(node, Some(who.node), "another key is pinned to the node's id, or no more keys can be pinned"),
@@ -138,7 +143,10 @@ async fn serve_poll(
         let gets_keys = identity.is_some() && report.member != 0 && !response.is_member_removed && node.is_server(who.node);
         response.record = Some(node.record.get(|record| if gets_keys { record.clone() } else { record.public() }));
     }
-    if let (Some(identity), Some(certificates)) = (identity.filter(|_| theirs.wants_certificate), &node.certificates) {
+
+    if theirs.wants_certificate
+        && let (Some(identity), Some(certificates)) = (identity, &node.certificates)
+    {
         let subject = Subject { node: identity.node, key: identity.key.clone(), server: None, is_read_only: false };
         // Issuing fails if this server has just started and lacks the CA's key. The node then asks again in its next poll.
         response.certificate = certificates::issue(&node.record, &subject, certificates.lifetime).unwrap_or_default().into();

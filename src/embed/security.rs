@@ -74,7 +74,9 @@ impl Security {
                 options.tls = config.etcd_tls.clone();
                 (options.username, options.password) = (config.username.clone(), config.password.clone());
                 let is_open = |url: &&Url| !url.is_tls() && !url.listen_ip().is_some_and(|ip| ip.is_loopback());
-                if let Some(url) = config.addr.iter().find(is_open).filter(|_| !config.username.is_empty()) {
+                if !config.username.is_empty()
+                    && let Some(url) = config.addr.iter().find(is_open)
+                {
                     tracing::warn!(%url, "ETCD_PASSWORD is sent in plain text: use https:// in KV_ADDR, and set TLS_ETCD_CA");
                 }
                 ETCD

@@ -98,7 +98,7 @@ impl LeaderClient {
 
     /// The link to the leader; `None` if no leader is known or this member is the leader.
     fn link(&self) -> Option<Arc<Link>> {
-        self.ctx.network.transport.get(self.ctx.leadership.leader()).filter(|_| !self.ctx.leadership.is_leader())
+        if self.ctx.leadership.is_leader() { None } else { self.ctx.network.transport.get(self.ctx.leadership.leader()) }
     }
 
     /// Sends a request that must not be executed twice.

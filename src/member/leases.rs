@@ -99,7 +99,8 @@ impl LeaseKeeper {
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
         let term = if leads { now.current_term } else { 0 };
         // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then.
-        let confirmed = now.last_quorum_acked.filter(|_| leads && !self.ctx.leadership.is_sole_voter()).map(|sent| sent.into_inner());
+        let confirmed =
+            if leads && !self.ctx.leadership.is_sole_voter() { now.last_quorum_acked.map(|sent| sent.into_inner()) } else { None };
         let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
         if term != before {
             self.restart_clocks(term);
@@ -277,7 +278,7 @@ impl LeaseKeeper {
     pub async fn serve_time_to_live(&self, request: TimeToLiveRequest) -> Result<TimeToLiveResponse> {
         let asked = Instant::now();
         let leads = !self.ctx.is_state_unreliable() && self.confirm(asked).await;
-        let remaining = self.remaining_here(request.id, asked).filter(|_| leads);
+        let remaining = if leads { self.remaining_here(request.id, asked) } else { None };
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
     }
 

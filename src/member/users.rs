@@ -86,7 +86,7 @@ impl Users {
             return Ok(Caller::default());
         }
         let Some(token) = token else {
-            let name = certificate.filter(|_| self.ctx.options.users.by_certificate);
+            let name = if self.ctx.options.users.by_certificate { certificate } else { None };
             return Ok(name.map_or_else(Caller::default, |name| Caller::user(name, revision)));
         };
         let Ok(token) = std::str::from_utf8(token) else { return Err(Unidentified::InvalidToken) };

@@ -116,7 +116,10 @@ impl Members {
 
     /// Records a member's attributes, if it belongs to the cluster and they can be stored.
     pub(super) fn publish(&mut self, attributes: &MemberAttributes, membership: &Membership) -> Option<StoredChange> {
-        membership.get_node(&attributes.id).filter(|_| attributes.encoded_len() <= MEMBERS_BYTES_MAX)?;
+        if membership.get_node(&attributes.id).is_none() || attributes.encoded_len() > MEMBERS_BYTES_MAX {
+            return None;
+        }
+
         let mut attributes = attributes.clone();
         if let Some(known) = self.incarnation(attributes.id) {
             attributes.incarnation = known;

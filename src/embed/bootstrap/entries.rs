@@ -67,7 +67,11 @@ impl JoinEntries {
     /// The records that this node reports to others; none unless the list is open.
     pub fn seen(&mut self, records: &Records, is_own: impl Fn(&str) -> bool) -> SeenRecords {
         self.is_open |= records.has_pool(&self.configured);
-        let addresses: Vec<String> = records.expand(&self.configured).into_iter().filter(|_| self.is_open).take(JOIN_MAX).collect();
+        if !self.is_open {
+            return SeenRecords::default();
+        }
+
+        let addresses: Vec<String> = records.expand(&self.configured).into_iter().take(JOIN_MAX).collect();
         SeenRecords { own: addresses.iter().filter(|address| is_own(address)).cloned().collect(), addresses }
     }
 

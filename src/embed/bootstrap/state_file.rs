@@ -114,7 +114,9 @@ fn state_to_json(state: &NodeState) -> Value {
                 })),
             });
             // The field is omitted if it is empty, which is nearly always the case.
-            if let Some(unbound) = unbound.as_object_mut().filter(|_| !met.is_empty()) {
+            if !met.is_empty()
+                && let Some(unbound) = unbound.as_object_mut()
+            {
                 unbound.insert("met".into(), met.iter().map(|(entry, cluster)| (entry.clone(), hex(*cluster))).collect());
             }
             json!({ "unbound": unbound })

@@ -54,7 +54,11 @@ impl Token {
     }
 
     fn mac(&self, kind: Kind, envelope: &Envelope) -> Option<Hmac<Sha256>> {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret).ok().filter(|_| self.is_set())?;
+        if !self.is_set() {
+            return None;
+        }
+
+        let mut mac = Hmac::<Sha256>::new_from_slice(&self.secret).ok()?;
         mac.update(&envelope.version.to_be_bytes());
         mac.update(&[kind as u8]);
         for part in [&envelope.to, &envelope.nonce, &envelope.body] {

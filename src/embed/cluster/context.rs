@@ -259,7 +259,7 @@ impl NodeContext {
             is_ineligible,
             is_checking: self.known().is_some_and(|known| self.identity.is_checking(&known, self.me())),
             clock_ms: wall_clock_ms(),
-            server_target: self.record.server_target().filter(|_| is_server),
+            server_target: if is_server { self.record.server_target() } else { None },
             assessment: self.server.assessment(),
             member: self.server.id(),
             record_digest: digest.record,

@@ -55,8 +55,11 @@ impl Roster {
         if !nodes.contains_key(&who.node) {
             // A client with the same name and address is the same machine before its disk was wiped, so forget it.
             nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
-            let oldest = nodes.iter().min_by_key(|(_, contact)| contact.last).map(|(&node, _)| node);
-            oldest.filter(|_| nodes.len() >= NODES_MAX).and_then(|oldest| nodes.remove(&oldest));
+            if nodes.len() >= NODES_MAX
+                && let Some((&oldest, _)) = nodes.iter().min_by_key(|(_, contact)| contact.last)
+            {
+                nodes.remove(&oldest);
+            }
         }
         nodes.insert(who.node, Contact { who, report, last: now, since, clock_offset_ms });
     }

@@ -92,7 +92,9 @@ pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, nod
         let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
         let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
         let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
-        if let Some(ip) = sources.iter().find(|ip| !ip.is_loopback()).filter(|_| !sources.contains(&detected)) {
+        if !sources.contains(&detected)
+            && let Some(ip) = sources.iter().find(|ip| !ip.is_loopback())
+        {
             return *ip;
         }
     }
@@ -118,7 +120,8 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
         }
         // A name that does not resolve may belong to another machine that starts later.
         let internet = || if has_data { source_ip(INTERNET) } else { None };
-        if let Some(own) = before.or(loopback.filter(|_| all)).or_else(internet) {
+        let local = if all { loopback } else { None };
+        if let Some(own) = before.or(local).or_else(internet) {
             return own;
         }
         if !is_logged {

@@ -165,7 +165,11 @@ impl NodeParts {
             node.server.set_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
-        let created_ms = clock_ms().filter(|_| is_founder && !self.lacks_record).map_or(CREATED_BEFORE_RECORDS, i64::unsigned_abs);
+        let created_ms = match clock_ms() {
+            Some(now) if is_founder && !self.lacks_record => now.unsigned_abs(),
+            _ => CREATED_BEFORE_RECORDS,
+        };
+
         let updated = node.record.update(|record| match role {
             Role::Client => *record = record.public(),
             Role::Server => {
@@ -174,7 +178,9 @@ impl NodeParts {
                 if promotion.is_none() {
                     record.origin.get_or_insert(ClusterOrigin { created_ms, ..ClusterOrigin::default() });
                 }
-                if let Some(tls) = node.dialer.tls.as_ref().filter(|_| !tls::is_derived(node.me().node.0)) {
+                if let Some(tls) = &node.dialer.tls
+                    && !tls::is_derived(node.me().node.0)
+                {
                     record.pin(node.me().node, tls.key().public(), SystemTime::now());
                 }
             }

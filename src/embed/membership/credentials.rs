@@ -104,7 +104,7 @@ pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revo
         named.map(|(id, entry)| (id.clone(), entry.clone())).collect()
     });
     let mut outcome = Outcome { credentials: issued, ..Outcome::default() };
-    if let Some(id) = parse_id(name).filter(|_| *force) {
+    if *force && let Some(id) = parse_id(name) {
         if node.is_server(id) {
             return Err(ineligible(NOT_A_CLIENT, format!("{id} is a server; use `quorate node remove`")));
         }
@@ -140,7 +140,9 @@ pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
     let now = SystemTime::now();
     let may_drop_expired = !has_wrong_clock(node);
     let remove = |record: &mut Record| {
-        record.ledger.iter_mut().filter(|_| may_drop_expired).for_each(|ledger| ledger.drop_expired(now));
+        if may_drop_expired && let Some(ledger) = &mut record.ledger {
+            ledger.drop_expired(now);
+        }
         ids.iter().for_each(|id| record.remove_node(*id, now, lifetime));
     };
     change_record(node, remove).await

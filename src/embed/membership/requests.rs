@@ -96,7 +96,10 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         // If this server removed itself, it would stop before it could record the removal of its node.
         return Err(ineligible(reason::NOT_READY, "a server cannot remove itself; send the request to another server"));
     }
-    let removed = node.member_nodes().get(&id).copied().filter(|_| members.get(&id).is_some_and(|listed| listed.votes));
+
+    // The removal of a learner only cancels its promotion, and leaves its node in the cluster.
+    let votes = members.get(&id).is_some_and(|listed| listed.votes);
+    let removed = if votes { node.member_nodes().get(&id).copied() } else { None };
     let was_alive = id == server.member_id() || server.member().transport().get(id).is_some_and(|link| link.is_connected());
     match remove_member(server, id).await {
         Err(Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted)) => {

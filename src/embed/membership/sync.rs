@@ -63,7 +63,9 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
                 .await;
         }
         let moved = members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own));
-        if let Some(member) = moved.filter(|_| server.member().leadership.has_leader()) {
+        if let Some(member) = moved
+            && server.member().leadership.has_leader()
+        {
             let before = &member.peer_urls;
             match server.member().membership.update(member.id, std::slice::from_ref(own)).await {
                 Ok(()) => tracing::info!(?before, now = %own, "this server has moved, and updated its address in the membership"),

@@ -156,16 +156,19 @@ impl Reconciler {
     fn update(&mut self, now: Instant, desired: &Desired, observed: &Observed) {
         self.failures.update(now, backoff_unit(desired), &observed.servers);
         self.gone.retain(|node, (at, _)| observed.clients.iter().any(|client| client.who.node == *node && client.last_heard <= *at));
-        let term = observed.term.filter(|_| observed.has_quorum());
+
+        let term = if observed.has_quorum() { observed.term } else { None };
         self.tenure.take_if(|tenure| Some(tenure.term) != term || now - tenure.last_observed >= GAP_MAX);
         let Some(term) = term else { return };
         let tenure = self.tenure.get_or_insert_with(|| Tenure::new(term, now));
         tenure.last_observed = now;
+
         let is_whole = !observed.is_changing && observed.voters().all(|voter| voter.contact.recent);
         tenure.whole_since = is_whole.then(|| tenure.whole_since.unwrap_or(now));
         let is_short = observed.voters().count() < desired.servers;
         tenure.short_since = is_short.then(|| tenure.short_since.unwrap_or(now));
         tenure.informed.retain(|member| observed.servers.iter().any(|server| server.member == *member));
+
         let own_priority = observed.voters().find(|voter| voter.member == observed.own).map_or(u32::MAX, |own| own.placement.priority);
         let better = observed.voters().filter(|voter| voter.placement.priority > own_priority && voter.is_fit_to_lead);
         tenure.fit_since = better.map(|voter| (voter.member, tenure.fit_since.get(&voter.member).copied().unwrap_or(now))).collect();
@@ -202,10 +205,13 @@ impl<'a> Planner<'a> {
         if !observed.has_quorum() {
             return at_risk("this server reaches no quorum".into());
         }
+
+        // Of several silent servers, one with a successor comes first, and then the one that has been silent for the longest.
         let silent = observed.voters().filter(|voter| !voter.contact.recent);
         let silent = silent.max_by_key(|voter| (self.successor(voter).is_some(), self.silence(voter)));
         let voters = observed.voters().count();
         let is_short = voters < self.desired.servers;
+
         if let Some(mut plan) = self.continue_change() {
             plan.assessment.is_at_risk = is_short || silent.is_some();
             return plan;
@@ -213,6 +219,7 @@ impl<'a> Planner<'a> {
         if let Some(plan) = self.remove_drained() {
             return plan;
         }
+
         match silent {
             Some(silent) if voters % 2 == 1 && self.successor(silent).is_some() => self.replace(silent),
             Some(silent) if voters > self.desired.servers => self.remove_surplus(silent),
@@ -306,6 +313,8 @@ impl<'a> Planner<'a> {
         let server = silent.label();
         let successor = self.successor(silent);
         let cause = if successor.is_some() { "has lost its data" } else { "does not answer" };
+
+        // A successor that has failed before yields to an untried client, once the server is due for replacement anyway.
         let has_failed = |client: &ObservedClient| self.reconciler.failures.record(self.now, client.who.node).times > 0;
         let is_late = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         let has_untried = is_late && self.best_clients(1).iter().any(|client| !has_failed(client));
@@ -316,6 +325,7 @@ impl<'a> Planner<'a> {
             let plan = at_risk(format!("server {server} {cause}, and the node on its machine is taking its place"));
             return Plan { step: self.promote(&[successor], Purpose::Succeed(silent.member)), ..plan };
         }
+
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace`"));
         };
@@ -376,6 +386,8 @@ impl<'a> Planner<'a> {
             let candidates: Vec<Placement> = clients.iter().map(|client| client.placement.clone()).collect();
             next_move(&placements, &candidates, |server| servers[server].is_supervised).map(|(from, to)| (servers[from], clients[to]))
         };
+
+        // A move is reported as soon as it is possible, and made only once the servers and the client have settled.
         let (server, client) = best_move(Duration::ZERO)?;
         let plan = in_progress(format!("server {} is due to move to {}", server.label(), client.who.name));
         let settle = backoff_unit(self.desired).min(SETTLE_TIME);

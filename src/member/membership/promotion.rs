@@ -152,6 +152,8 @@ impl MembershipView {
             let what = format!("{} is being promoted, and does not vote yet; wait until it does, or remove it", self.name(id));
             return Err(ineligible(reason::BUSY, what));
         }
+
+        // The id of the first server names the group.
         let mut members = self.nodes();
         let mut group = 0;
         for Enlisted { peer_urls, node } in new {
@@ -174,6 +176,7 @@ impl MembershipView {
             let member = Member { peer_urls: urls, node: node.clone(), enlisted: group, replaces: replaces.clone(), ..Member::default() };
             members.insert(id, member);
         }
+
         let voters = self.voters();
         for &id in replaces {
             if !voters.contains(&id) {
@@ -185,6 +188,7 @@ impl MembershipView {
                 return Err(ineligible(reason::STILL_ALIVE, what));
             }
         }
+
         let stay: BTreeSet<u64> = voters.iter().copied().filter(|id| !replaces.contains(id)).collect();
         let after = stay.len() + new.len();
         if !SERVERS.contains(&after) {
@@ -198,6 +202,7 @@ impl MembershipView {
             let what = format!("only {active} of the {} remaining servers are up, and {needed} are needed", stay.len());
             return Err(ineligible(reason::QUORUM_AT_RISK, what));
         }
+
         if !can_be_stored(members.values()) {
             return Err(ApplyError::RequestTooLarge.into());
         }
@@ -218,12 +223,16 @@ impl MembershipView {
             // Another membership change has intervened.
             return Some(Step::Remove(format!("with {} others there would be {} voters", goal.len() - added.len(), goal.len())));
         }
+
+        // A server may vote before it has the log only if it takes no working server's seat, and no commit depends on it.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
         let fills_dead_seats = goal.len() == voters.len() && self.count_active(&replaced) == 0;
         let fills_free_seat = replaced.is_empty() && added.len() == 1;
         let may_lag =
             (fills_dead_seats || fills_free_seat) && self.count_active(&staying) >= quorum(goal.len()) && !has_fault(Fault::HiddenVoters);
         let is_ready = added.keys().all(|id| self.is_active(*id) && (may_lag || self.is_in_sync(*id)));
+
+        // The joint membership needs a majority of both sets.
         let has_quorum = |set: &BTreeSet<u64>| self.count_active(set) >= quorum(set.len());
         if !is_ready || !has_quorum(&voters) || !has_quorum(&goal) {
             return Some(Step::Wait);
@@ -242,7 +251,7 @@ impl MembershipView {
             return up.first().or(down.first()).copied();
         }
         // With a voter down, the first of the two would be needed for every commit before it has the log.
-        let second = up.get(1).filter(|_| self.count_active(&voters) == voters.len());
+        let second = if self.count_active(&voters) == voters.len() { up.get(1) } else { None };
         up.iter().find(|id| self.is_in_sync(**id)).or(second).copied()
     }
 }

@@ -35,8 +35,10 @@ pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) ->
         // A node without a member does not upgrade connections.
         return Ok(None);
     }
-    let (ready, process, terminated) =
-        cluster.ready_member(path.to).filter(|_| cluster.starts(path.to) == start).ok_or(io::ErrorKind::ConnectionReset)?;
+    if cluster.starts(path.to) != start {
+        return Err(io::ErrorKind::ConnectionReset.into());
+    }
+    let (ready, process, terminated) = cluster.ready_member(path.to).ok_or(io::ErrorKind::ConnectionReset)?;
     if cluster.net.host(from).is_unary_only || cluster.net.host(path.to).is_unary_only {
         return Ok(None);
     }
@@ -83,7 +85,9 @@ async fn forward(
             cluster.note(&format!("{}->{} {:x}", path.from, path.to, crc32c::crc32c(&chunk)));
             decoder.buffer().put_slice(&chunk);
             while let Some((header, message)) = decoder.next(usize::MAX)? {
-                if let Some(method) = Method::from_tag(header.method).filter(|_| header.kind == kind::CALL) {
+                if header.kind == kind::CALL
+                    && let Some(method) = Method::from_tag(header.method)
+                {
                     cluster.note(&format!("{}->{} {method:?}", path.from, path.to));
                     observe_call(cluster, path.from, method, &message);
                 }

@@ -109,9 +109,12 @@ impl PaxosNode {
         if self.clusters().len() < 2 {
             self.clusters.stored.clear();
         }
-        let is_conflict = self.clusters().len() > 1;
-        let met = |(at, entry): (usize, &String)| self.clusters.at(at).filter(|_| is_conflict).map(|cluster| (entry.clone(), cluster));
-        let met: BTreeMap<String, u128> = self.list.entries.iter().enumerate().filter_map(met).collect();
+
+        let mut met = BTreeMap::new();
+        if self.clusters().len() > 1 {
+            met.extend(self.list.entries.iter().enumerate().filter_map(|(at, entry)| Some((entry.clone(), self.clusters.at(at)?))));
+        }
+
         let unbound = self.unbound()?;
         if unbound.met == met {
             return None;

@@ -49,7 +49,11 @@ impl PaxosNode {
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
     fn rank(&self) -> Option<u64> {
-        let own = self.own.filter(|_| !self.is_twice())?;
+        if self.is_twice() {
+            return None;
+        }
+        let own = self.own?;
+
         let status = |at: &usize| self.entries.get(at).filter(|entry| self.is_fresh(entry)).map(|entry| &entry.status);
         let ready: Vec<usize> = self.others().filter(|at| matches!(status(at), Some(EntryStatus::Ready(_)))).collect();
         let eligible = ready.iter().chain([&own]).filter(|at| self.is_eligible(**at)).count();
@@ -95,7 +99,11 @@ impl PaxosNode {
         let me = self.me.clone();
         let round = self.round;
         let began = self.now;
-        let Some(own) = self.own.filter(|_| !self.is_twice() && self.may_bootstrap()) else { return Vec::new() };
+        if self.is_twice() || !self.may_bootstrap() {
+            return Vec::new();
+        }
+        let Some(own) = self.own else { return Vec::new() };
+
         let Some(unbound) = self.unbound() else { return Vec::new() };
         let round = unbound.promised.map_or(0, |promised| promised.round).max(round).saturating_add(1);
         let ballot = Ballot { round, by: me.node };
