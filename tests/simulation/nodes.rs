@@ -104,7 +104,7 @@ fn node_seeds_violate_no_invariant() {
 }
 
 #[test]
-fn each_invariant_fails_without_its_guard() {
+fn invariants_find_built_in_bugs() {
     for (fault, word) in BUILT_IN_BUGS {
         let find = |seed| run(seed, Some(fault), false).violations.into_iter().find(|violation| violation.starts_with(word));
         let found = (1..=3 * DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
