@@ -10,6 +10,7 @@
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
 
+use std::future::ready;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -24,6 +25,7 @@ use super::server::{ProbeFailure, ReadAnswer, ServerProbe, read_request};
 use super::status::ClientStatus;
 use crate::client::{Client, Gate, Router};
 use crate::embed::availability::{Access, Availability, PROBE_INTERVAL, PROBE_TIMEOUT, Probe, RECOVERED, Tracker};
+use crate::embed::bootstrap::client::is_tls;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::pace::Slowdown;
 use crate::member::Member;
@@ -52,6 +54,8 @@ const ALARMS_EVERY: u32 = 10;
 
 /// The clients of a large cluster check the alarms once per this many probes.
 const SPARSE_ALARMS_EVERY: u32 = 3;
+
+const NOT_ADMITTED: &str = "no server has issued a certificate to this node yet";
 
 /// Publishes the availability to the host, the metrics, and the node's own client.
 pub(in crate::embed) struct AvailabilityPublisher {
@@ -245,7 +249,19 @@ impl StoreProber {
         self.connections.iter().filter(|connection| Some(&connection.endpoint) != self.last.as_ref()).for_each(|unused| unused.close());
     }
 
+    /// Whether every handshake would fail, because this client does not know the cluster's CA yet. All clients of a new fleet are in that
+    /// state at once, and their handshakes would take the CPU time that the servers need to admit them.
+    fn awaits_admission(&self) -> bool {
+        let Some(node) = &self.targets.node else { return false };
+        let lacks_authority = node.certificates.is_some() && node.record.get(|record| record.authorities.is_empty());
+        lacks_authority && self.targets.local.is_none() && self.targets.endpoints.borrow().iter().all(|endpoint| is_tls(endpoint))
+    }
+
     fn probe(&mut self, slowdown: Option<Slowdown>) -> BoxFuture<'static, ProbeOutcomes> {
+        if self.awaits_admission() {
+            return ready((None, Some(ProbeOutcome::failed(NOT_ADMITTED.into())))).boxed();
+        }
+
         let local = self.targets.local.clone().map(|client| in_time(probe_local(client)));
         let remote = (local.is_none() || self.well_for == 0 || !self.targets.router.uses_member()).then(|| {
             self.probes = self.probes.wrapping_add(1);
@@ -296,6 +312,11 @@ impl StoreProber {
 
     /// Measures the latency of each server except the one in this process.
     fn measure(&mut self) -> BoxFuture<'static, Vec<(String, Result<Duration, String>)>> {
+        if self.awaits_admission() {
+            let answers = self.targets.endpoints.borrow().iter().map(|endpoint| (endpoint.clone(), Err(NOT_ADMITTED.to_owned()))).collect();
+            return ready(answers).boxed();
+        }
+
         let until = Instant::now() + PROBE_TIMEOUT;
         let asked = self.connect().into_iter().map(|server| async move { (server.endpoint.clone(), server.latency(until).await) });
         join_all(asked.collect::<Vec<_>>()).boxed()
