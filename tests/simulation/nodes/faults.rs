@@ -213,7 +213,7 @@ async fn stall_successor(fleet: &mut Fleet) -> Result<(), Violation> {
     let host = fleet.machines[machine].host;
     put_ballast(fleet, host).await;
     for other in 0..fleet.cluster.slot_count() {
-        fleet.cluster.net().set_link(other, host, NetworkConditions { packet_bytes_max: 8000, ..NetworkConditions::default() });
+        fleet.cluster.net().set_link(other, host, NetworkConditions { packet_bytes_max: 3000, ..NetworkConditions::default() });
     }
     overwrite(fleet, machine, &Image::default()).await;
 
