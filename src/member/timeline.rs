@@ -53,7 +53,12 @@ impl Member {
         if let (None, Some(forked)) = (own.parent, others.iter().find(|other| other.parent.is_some())) {
             own = forked.clone();
         }
-        others.retain(|other| other.id != 0 && other.parent == own.parent);
+        others.retain(|other| other.parent == own.parent);
+
+        // Only a member that was restored beside the backup store knows which backups the restore has replaced.
+        own.predecessors.extend(others.iter().flat_map(|other| &other.predecessors));
+
+        others.retain(|other| other.id != 0);
         let named = others.pop().unwrap_or_else(|| {
             let index = self.machine.applied_log_id().map_or(0, |id| id.index);
             let now = TimelinePoint::at_entry(self.identity.cluster_id, 0, self.store().revision(), index);

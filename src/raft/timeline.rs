@@ -56,7 +56,9 @@ impl Timeline {
     /// A new timeline that forks from this one at `fork`, and also takes the place of the timelines up to the points in `replaced`.
     pub(crate) fn fork(&self, fork: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
         let predecessors = merged([&[fork], replaced, &self.predecessors].concat());
-        Timeline { parent: Some(fork), predecessors, ..Timeline::default() }
+        // Members that are restored separately must get equal parents, but the time of a backup depends on the name of each one's copy.
+        let parent = TimelinePoint { created_ms: u64::MAX, ..fork };
+        Timeline { parent: Some(parent), predecessors, ..Timeline::default() }
     }
 
     /// This timeline with an id. `now` is its last point without one.
@@ -100,6 +102,14 @@ mod tests {
 
     fn name(timeline: &Timeline, id: u64) -> Change {
         Change::Name(timeline.named(id, TimelinePoint::at_entry(1, 0, 5, 9), Vec::new()))
+    }
+
+    #[test]
+    fn members_restored_from_renamed_copies_accept_one_name() {
+        let restored = |created_ms| Timeline::default().fork(TimelinePoint { created_ms, ..TimelinePoint::at_entry(1, 7, 5, 9) }, &[]);
+        let [first, mut second] = [1000, 1999].map(restored);
+        assert!(second.apply(&name(&first, 8), 5, 10).is_some());
+        assert_eq!(second.id, 8);
     }
 
     #[test]
