@@ -116,7 +116,8 @@ pub(crate) struct FormerNode<'a> {
 pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<FormerNode<'_>>) -> Result<Restored> {
     let member = options.data_dir.join(MEMBER);
     let parent = Owner::of(&options.data_dir);
-    let owner = Owner::of(&member).or(&parent);
+    // The owner of the data directory must not get root's files by linking to them.
+    let owner = if member.is_symlink() { Owner::of(&member) } else { Owner::of(&member).or(&parent) };
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
     let restored = restore_member(file, options, node, &owner);

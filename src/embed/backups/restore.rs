@@ -100,7 +100,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     // Lock the server's directory too, because the server may be running without a node.
     let member = data_dir.join(node_dir::SERVER).join("member");
     let _old = if member.exists() { Some(lock_dir(&member)?) } else { None };
-    owner.give(&member.join("LOCK"));
+    Owner::of(&member).give(&member.join("LOCK"));
     let working = data_dir.join(RESTORING);
     if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
 
