@@ -232,8 +232,12 @@ impl Report {
 
     /// The readiness of the node's server, unless the node does not depend on it.
     pub fn readiness(&self) -> Readiness {
-        let NodeFacts { checks, mirror, .. } = self.facts();
-        let server = checks.map(|server| server.local_health()).unwrap_or_default().readiness();
+        let NodeFacts { checks, mirror, server_failure, .. } = self.facts();
+        let server = match checks {
+            Some(server) => server.local_health(),
+            None => LocalHealth { startup_delay: server_failure, ..LocalHealth::default() },
+        };
+        let server = server.readiness();
         Readiness { is_ready: server.is_ready || mirror.is_some() || self.availability.borrow().kv_write, ..server }
     }
 
