@@ -90,11 +90,18 @@ impl Cluster {
     /// `Unavailable`, with the reason for each address, if none has answered; `Config`.
     pub async fn status(&self) -> Result<ClusterStatus> {
         let deadline = Instant::now() + STATUS_TIMEOUT;
-        let answers = match &self.admin {
-            Some(admin) if self.endpoints.is_empty() => admin.statuses(deadline).await,
-            _ => self.status_pages(deadline).await?,
-        };
-        ClusterStatus::from_answers(answers)
+        if let Some(admin) = &self.admin
+            && self.endpoints.is_empty()
+        {
+            return ClusterStatus::from_answers(admin.statuses(deadline).await);
+        }
+
+        let answers = self.status_pages(deadline).await?;
+        let failures: Vec<_> =
+            answers.iter().filter_map(|(endpoint, answer)| Some((endpoint.clone(), answer.as_ref().err()?.clone()))).collect();
+        let mut status = ClusterStatus::from_answers(answers)?;
+        status.warn_of_endpoints(&failures);
+        Ok(status)
     }
 
     async fn status_pages(&self, deadline: Instant) -> Result<Vec<(String, Result<Value, String>)>> {

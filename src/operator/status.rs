@@ -58,9 +58,10 @@ impl ClusterStatus {
         let mut basis = reports.next().ok_or_else(|| Error::Unavailable(printable(&failures.join("; "))))?;
 
         let mut problems = items(&basis["problems"]).to_vec();
+        let misses_server = problems.iter().any(|problem| problem["id"].as_str().is_some_and(|id| id.starts_with("server-")));
         for report in reports {
             // A node that is cut off sees the other side of a problem that the basis already has.
-            if is_writable(&report) != is_writable(&basis) && !items(&basis["problems"]).is_empty() {
+            if is_writable(&report) != is_writable(&basis) && misses_server {
                 continue;
             }
             for problem in items(&report["problems"]).iter().filter(|problem| problem.is_object()) {
@@ -84,6 +85,27 @@ impl ClusterStatus {
             keys.remove("history");
         }
         Ok(ClusterStatus(basis))
+    }
+
+    /// Adds a warning for each of the operator's endpoints that has not answered, unless a problem may explain that already. Members check
+    /// only each other's peer ports, so they do not notice a blocked client port.
+    pub(super) fn warn_of_endpoints(&mut self, failures: &[(String, String)]) {
+        if failures.is_empty() || !self.is_healthy() {
+            return;
+        }
+
+        let warning = |(endpoint, why): &(String, String)| {
+            serde_json::json!({
+                "id": "endpoint-unusable",
+                "severity": "warning",
+                "title": format!("{endpoint} cannot be used from here"),
+                "detail": why,
+                "action": "Check the address, the firewall and the certificates of that client port.",
+            })
+        };
+        self.0["problems"] = failures.iter().map(warning).collect();
+        self.0["state"] = "warning".into();
+        self.0["verdict"] = "The members are healthy, but not all endpoints answer".into();
     }
 
     /// Whether no problem is reported.
@@ -194,5 +216,16 @@ mod tests {
     fn other_json_is_no_answer() {
         let error = ClusterStatus::from_answers(vec![("a".into(), Ok(json!([]))), ("b".into(), Err("refused".into()))]).unwrap_err();
         assert_eq!(error.to_string(), "no member can be reached: a: its answer is not a status; b: refused");
+    }
+
+    #[test]
+    fn unusable_endpoint_of_a_healthy_cluster_is_a_problem() {
+        let mut status = ClusterStatus::from_answers(vec![report("a", true, &[])]).unwrap();
+        status.warn_of_endpoints(&[]);
+        assert!(status.is_healthy());
+
+        status.warn_of_endpoints(&[("http://b:2379".into(), "connection refused".into())]);
+        assert_eq!(status.0["problems"][0]["detail"], "connection refused");
+        assert_eq!(status.0["state"], "warning");
     }
 }
