@@ -57,7 +57,8 @@ impl Link {
         state.has_missed_ping = response.is_err() && !is_busy;
         if let Ok(response) = response {
             state.condition = response.condition.and_then(|bytes| Condition::decode(bytes).ok()).map(Condition::into_received);
-            if !is_busy {
+            // A prompt answer counts anyway, or a link that has recovered would stay slow for as long as the load lasts.
+            if !is_busy || began.elapsed() < self.local.ping_interval {
                 state.pings.record(began.elapsed());
             }
         }
