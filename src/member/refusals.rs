@@ -52,6 +52,9 @@ impl Refusals {
     pub fn handle(&self, by: u64, reason: &str) -> bool {
         let ctx = &self.ctx;
         let id = ctx.id();
+        // After a restart, the leader needs a moment to find this member again.
+        let has_waited_for_leader = ctx.network.transport.epoch().elapsed() >= 2 * ctx.options.election_timeout;
+
         if reason == REMOVED {
             let members = lock(&ctx.machine.members);
             let is_certain = members.is_removed(id) || members.incarnation(by).is_some();
@@ -67,7 +70,7 @@ impl Refusals {
                  serve the right data, remove the member (etcdctl member remove {id:x}), and add it again (etcdctl member add) with another, \
                  empty data directory"
             )));
-        } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() {
+        } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() && has_waited_for_leader {
             // The process that a leader talks to is the original, even if a restarted peer has met the copy first.
             ctx.fail(Error::Failed(reason.to_owned()));
         } else {
