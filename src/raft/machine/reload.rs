@@ -68,6 +68,10 @@ impl StateMachine {
         drop(private);
 
         let (store, saved, attached) = open()?;
+        // The database may have loaded from the page cache. The member stays unfit until the scrubber has rewritten it.
+        if let Some(error) = &cursor.suspect {
+            store.history().damage().report(error);
+        }
         self.prepare(store, saved, attached)
     }
 
