@@ -89,7 +89,7 @@ pub struct PeerMetrics {
     sent_snapshots: Transfers,
     received_snapshots: Transfers,
     /// The snapshot chunks that the member has acknowledged, and its reports of a running installation. Not exported.
-    pub snapshot_steps: Counter,
+    snapshot_steps: Counter,
 }
 
 impl Default for PeerMetrics {
@@ -130,6 +130,20 @@ impl PeerMetrics {
     /// Records the start of receiving a snapshot from the member.
     pub fn begin_receiving(self: &Arc<Self>) -> Transfer {
         self.begin(|peer| &peer.received_snapshots)
+    }
+
+    /// Records that the member has acknowledged a snapshot's chunk, or is installing a snapshot.
+    pub fn record_snapshot_step(&self) {
+        /// Each transfer starts from the first chunk, so the steps of a member that keeps failing lead nowhere.
+        const FAILURES_MAX: u64 = 3;
+        if self.sent_snapshots.failures.get() < FAILURES_MAX {
+            self.snapshot_steps.inc();
+        }
+    }
+
+    /// A number that grows while the member makes progress with a snapshot.
+    pub fn snapshot_steps(&self) -> u64 {
+        self.snapshot_steps.get()
     }
 
     /// Whether a snapshot is being sent to the member.

@@ -60,6 +60,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "copies with the same address",
     "leaders lost during a succession",
     "losses of a server",
+    "stalled voters replaced",
 ];
 
 pub const NODES: Suite =

@@ -369,9 +369,14 @@ impl ClusterMembership {
     fn find_stalled(&self, timers: &mut StallTimers, view: &MembershipView, servers: &[u64]) -> Vec<u64> {
         let progress = servers.iter().map(|&id| {
             // A transfer in flight is no progress by itself, because one that has stalled is started again.
-            let snapshot_steps = self.ctx.counters().peers.get(id).map_or(0, |peer| peer.snapshot_steps.get());
+            let snapshot_steps = self.ctx.counters().peers.get(id).map_or(0, |peer| peer.snapshot_steps());
             let matched = view.members.get(&id).map_or(0, |member| member.matched);
-            (id, matched + snapshot_steps, view.is_in_sync(id) && view.is_active(id))
+            let has_log = view.is_in_sync(id) && view.is_active(id);
+            if has_log && view.voters().contains(&id) {
+                // A learner with the log waits for its group. A voter has only to apply it, so further entries are no progress.
+                return (id, 0, false);
+            }
+            (id, matched + snapshot_steps, has_log)
         });
         timers.find_stalled(Instant::now(), self.promotion_timeout(), progress)
     }

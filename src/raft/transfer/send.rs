@@ -108,7 +108,7 @@ impl MemberClient {
     fn record_progress(&self) {
         self.link.record_transfer();
         if let Some(peer) = self.network.transport.counters().peers.get(self.id()) {
-            peer.snapshot_steps.inc();
+            peer.record_snapshot_step();
         }
     }
 

@@ -1,5 +1,6 @@
 //! The events in the life of a fleet's machines.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -217,16 +218,29 @@ async fn stall_successor(fleet: &mut Fleet) -> Result<(), Violation> {
     }
     overwrite(fleet, machine, &Image::default()).await;
 
+    let former = fleet.cluster.id(host);
+    let has_voted = Cell::new(false);
     let has_other_servers = |fleet: &Fleet| {
+        let voters = fleet.cluster.leader().and_then(|leader| fleet.cluster.voter_sets(leader));
+        if let (Some((sets, _)), Some(member)) = (&voters, fleet.cluster.id(host))
+            && Some(member) != former
+            && sets[0].contains(&member)
+        {
+            has_voted.set(true);
+        }
+
         let others: Vec<usize> = fleet.machines.iter().map(|machine| machine.host).filter(|other| *other != host).collect();
         let members: BTreeSet<u64> = others.iter().filter_map(|other| fleet.cluster.id(*other)).collect();
         let is_settled = |(sets, is_committed): (Vec<BTreeSet<u64>>, bool)| is_committed && sets.iter().all(|set| set.is_subset(&members));
-        match fleet.cluster.leader().and_then(|leader| fleet.cluster.voter_sets(leader)).map(is_settled) {
+        match voters.map(is_settled) {
             Some(true) => Ok(()),
             _ => Err(format!("convergence: node {host} cannot catch up, and is not replaced")),
         }
     };
     fleet.until(RECOVERY_TIMEOUT, has_other_servers).await?;
+    if has_voted.get() {
+        fleet.count("stalled voters replaced");
+    }
     fleet.cluster.net().set(NetworkConditions::default());
     Ok(())
 }
