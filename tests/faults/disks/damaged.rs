@@ -44,8 +44,8 @@ fn value(number: usize) -> Bytes {
 
 /// Writes the keys, and waits until they are in all members' value files.
 async fn populate(cluster: &Cluster) {
-    // The last values keep the page of any other from being written again.
-    for number in 0..KEYS + 2 {
+    // Later writes repack the last block, which would leave a damaged copy unused. So further values fill a whole block after the keys'.
+    for number in (0..=KEYS).chain((KEYS + 1..).step_by(2).take(20)) {
         eventually("a put", TIMEOUT, async || cluster[0].client().put(&key(number), value(number)).await).await;
     }
     for member in cluster.iter() {
