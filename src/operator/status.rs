@@ -132,7 +132,7 @@ impl ClusterStatus {
 
     /// The verdict and the problems, with a blank line after each.
     pub fn verdict(&self) -> String {
-        // Releases up to 0.1.4 publish no verdict.
+        // Releases up to 0.1.3 publish no verdict.
         let verdict = self.0["verdict"].as_str().unwrap_or_else(|| text(&self.0["state"]));
         let reason = self.write_refusal().map(|reason| format!(": {reason}")).unwrap_or_default();
         let mut lines = vec![format!("{verdict}{reason}"), String::new()];
@@ -149,7 +149,7 @@ impl ClusterStatus {
     /// The label, role, state, lag in log entries, and address of each member.
     pub fn members(&self) -> Vec<[String; 5]> {
         let row = |server: &Value| {
-            // Releases up to 0.1.4 publish neither a label nor a state.
+            // Releases up to 0.1.3 publish neither a label nor a state.
             let id = u64::from_str_radix(text(&server["id"]), 16).unwrap_or(0);
             let label = server["label"].as_str().map_or_else(|| member_label(id, text(&server["name"]), ""), str::to_owned);
             let state = server["state"].as_str().unwrap_or(if server["error"].is_null() { "Answers" } else { "Does not answer" });

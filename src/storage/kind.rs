@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //! - Only the names of files are examined. Nothing is read, locked or changed, so a damaged directory keeps its kind.
-//! - No member is created in a node's directory, where the node would ignore it. Releases up to 0.1.4 did that, so a directory may hold
+//! - No member is created in a node's directory, where the node would ignore it. Releases up to 0.1.3 did that, so a directory may hold
 //!   both. Its member still opens, with a warning.
 
 use std::path::{Path, PathBuf};
