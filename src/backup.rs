@@ -48,7 +48,7 @@
 //! | `location` | opens the store or backup at a path or URL |
 //! | `directory` | a directory as a store: fsync, locking |
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
-//! | `lineage`, `retention` | how backups relate through their timelines; which is the latest, and which are removed |
+//! | `ancestry`, `lineage`, `retention` | how backups relate through their timelines; which is the latest, and which are removed |
 //! | `owner` | who owns the files that root creates |
 //! | `format` | the contents of a backup |
 //! | `restorable` | reads a backup or etcd's data for a restore |
@@ -86,6 +86,7 @@ use crate::error::{Error, Result};
 use crate::metrics::Counters;
 use crate::server::Server;
 
+mod ancestry;
 #[cfg(feature = "object-store")]
 mod bucket;
 mod check;

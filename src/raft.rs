@@ -143,6 +143,9 @@ impl fmt::Display for Proposal {
 /// The result of one command: a response, or one of etcd's errors.
 pub(crate) type Outcome = Result<Reply, ApplyError>;
 
+/// A metadata change: the key and its new value, or `None` to delete it.
+type StoredChange = (Vec<u8>, Option<Bytes>);
+
 /// The response to a command, in the form in which a leader returns it to another member. Its header contains only the revision. Applying a
 /// command never yields `Refused`, `NotLeader` or `Unknown`: etcd's errors are in [`Outcome`].
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;

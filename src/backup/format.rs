@@ -3,7 +3,7 @@
 use std::io::{BufReader, Read};
 use std::path::Path;
 
-use super::lineage::Lineage;
+use super::ancestry::Lineage;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};

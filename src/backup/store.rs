@@ -16,8 +16,8 @@ use chrono::{DateTime, NaiveDateTime, SubsecRound, Utc};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
+use super::ancestry::Lineage;
 use super::format::{BackupSource, Head};
-use super::lineage::Lineage;
 use crate::error::{Error, Result};
 use crate::status::unix_ms;
 use crate::util::sync::lock;

@@ -9,7 +9,8 @@ use crate::error::ApplyError;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 
-use super::members::{StoredChange, member_name, parse_member};
+use super::StoredChange;
+use super::members::{member_name, parse_member};
 
 /// Metadata key prefixes. They are stored on disk and must not change.
 pub(crate) const META_ALARM: &[u8] = b"alarm/";

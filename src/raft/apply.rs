@@ -45,9 +45,9 @@ use crate::proto::internal::{self, command};
 use crate::proto::peer::Nothing;
 use crate::util::sync::{lock, read, write};
 
+use super::StoredChange;
 use super::machine::snapshots::SnapshotStart;
 use super::machine::{META_MEMBERSHIP, META_VERSION, Position, PreparedState, StateMachine, lease_name};
-use super::members::StoredChange;
 use super::{
     DONE, LogId, Membership, Outcome, Proposal, RaftEntry, Reply, SnapshotMeta, StoredMembership, TypeConfig, log_id_to_proto,
     stored_membership_to_proto, to_io,

@@ -20,8 +20,8 @@ use prost::Message;
 use crate::proto::internal::{Member, MemberAttributes, Timeline};
 use crate::storage::history::META_BYTES_MAX;
 
-use super::Membership;
 use super::timeline::META_TIMELINE;
+use super::{Membership, StoredChange};
 
 /// Metadata key prefixes. They are stored on disk and must not change.
 pub(crate) const META_ATTRIBUTES: &[u8] = b"member/attributes/";
@@ -46,9 +46,6 @@ pub(crate) struct Members {
     removed: BTreeSet<u64>,
     pub(super) timeline: Timeline,
 }
-
-/// A metadata change: the key and its new value, or `None` to delete it.
-pub(super) type StoredChange = (Vec<u8>, Option<Bytes>);
 
 impl Members {
     pub fn new(attributes: BTreeMap<u64, MemberAttributes>, removed: BTreeSet<u64>) -> Members {

@@ -19,7 +19,7 @@
 //! # Caveats
 //! - Copies of a data directory share their timeline, even if they go on separately.
 
-use super::members::StoredChange;
+use super::StoredChange;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::timeline_change::Change;
 use crate::proto::internal::{Command, MemberAttributes, Timeline, TimelineChange, TimelinePoint};

@@ -1,0 +1,61 @@
+//! A backup's place among the [timelines](crate::raft::timeline), and the relations between two backups. All of it is pure.
+//!
+//! # Invariants
+//! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing one to restore destroys
+//!   nothing, and needs only the absence of [doubt](Lineage::supersedes).
+//! - A clock never chooses between different states. It can only raise doubt about backups without a timeline id.
+
+use crate::proto::internal::TimelinePoint;
+
+/// A backup's place among the timelines.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lineage {
+    pub point: TimelinePoint,
+    /// For each earlier timeline, the last point that the backup's timeline contains or replaces.
+    pub predecessors: Vec<TimelinePoint>,
+    /// The incarnations of the members. They identify a cluster in backups without a timeline id; a sole member records none.
+    pub incarnations: Vec<u64>,
+}
+
+impl Lineage {
+    /// Whether `earlier` is provably an earlier or equal state of this backup's timeline. `is_cluster_unique` says that the cluster's id
+    /// was drawn at random.
+    pub fn descends_from(&self, earlier: &Lineage, is_cluster_unique: bool) -> bool {
+        let is_same_timeline = match earlier.point.timeline {
+            0 => is_cluster_unique || self.shares_member(earlier),
+            id => id == self.point.timeline,
+        };
+        let is_earlier = earlier.point.order() <= self.point.order() && earlier.point.index <= self.point.index;
+        earlier.point.cluster_id == self.point.cluster_id && is_same_timeline && is_earlier
+    }
+
+    /// Whether this backup takes the place of `earlier`: it has all of its writes, or an operator has restored another state instead.
+    pub fn supersedes(&self, earlier: &Lineage) -> bool {
+        let own = &self.point;
+        let other = &earlier.point;
+        if own.cluster_id == other.cluster_id && (own.timeline == 0 || other.timeline == 0) {
+            if !self.incarnations.is_empty() && !earlier.incarnations.is_empty() {
+                return self.shares_member(earlier) && other.order() <= own.order();
+            }
+            if own.timeline == 0 {
+                // A later backup with a lower revision suggests that the cluster started again.
+                return other.order() <= own.order() && other.created_ms <= own.created_ms;
+            }
+        }
+        self.points().any(|point| point.reaches(other))
+    }
+
+    /// Whether both backups stem from one bootstrap, as far as they show.
+    pub fn is_related(&self, other: &Lineage) -> bool {
+        let is_shared = |point: &TimelinePoint| point.timeline != 0 && other.points().any(|theirs| theirs.key() == point.key());
+        self.points().any(is_shared) || self.supersedes(other) || other.supersedes(self)
+    }
+
+    fn points(&self) -> impl Iterator<Item = &TimelinePoint> {
+        std::iter::once(&self.point).chain(&self.predecessors)
+    }
+
+    fn shares_member(&self, other: &Lineage) -> bool {
+        self.incarnations.iter().any(|incarnation| other.incarnations.contains(incarnation))
+    }
+}
