@@ -73,7 +73,9 @@ async fn members_and_leadership_are_managed() {
     let client = remote(cluster.endpoints());
     for member in client.member_list().await.unwrap() {
         client.move_leader(member.id).await.unwrap();
-        assert_eq!(client.leader().await.unwrap(), Some(member));
+        // The client may ask a member that has voted for the new leader, and has not heard from it yet.
+        let leader = harness::until_some("the member knows a leader", async || client.leader().await.unwrap()).await;
+        assert_eq!(leader, member);
     }
     let [first, second] = harness::free_addresses(2).try_into().map(|addresses: [_; 2]| addresses.map(url)).unwrap();
     let add = async || client.member_add_learner(std::slice::from_ref(&first)).await;
