@@ -118,7 +118,7 @@ pub(crate) fn finish_interrupted(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Fails if an interrupted exchange has left the data directory without a member. A new, empty member must not start in such a directory.
+/// Fails if an interrupted restore or exchange has left the data directory without a member. A new, empty member must not start in such a directory.
 ///
 /// # Errors
 /// `Format`; the message names the directory that holds the previous and the new member.
@@ -126,11 +126,21 @@ pub(crate) fn check_not_interrupted(data_dir: &Path) -> Result<()> {
     if data_dir.join(MEMBER).exists() {
         return Ok(());
     }
-    let Some((_, changing)) = files::list_with_prefix(data_dir, CHANGING).unwrap_or_default().pop() else { return Ok(()) };
-    let what = format!(
-        "a restore or a conversion was interrupted, and the member is in {0}: move {0}/{MEMBER} back, or remove {0} to start without data",
-        changing.display()
-    );
+
+    let working = data_dir.join(RESTORING);
+    let what = match files::list_with_prefix(data_dir, CHANGING).unwrap_or_default().pop() {
+        Some((_, changing)) => format!(
+            "a restore or a conversion was interrupted, and the member is in {0}: move {0}/{MEMBER} back, or remove {0} to start without data",
+            changing.display()
+        ),
+        None if working.exists() => {
+            format!(
+                "a restore is running or was interrupted: let it finish, run it again, or move {} away to start without data",
+                working.display()
+            )
+        }
+        None => return Ok(()),
+    };
     Err(Error::Format { path: data_dir.to_owned(), what })
 }
 
@@ -281,6 +291,8 @@ mod tests {
     fn directory_without_member_is_refused_after_interrupted_exchange() {
         let dir = tempfile::tempdir().unwrap();
         check_not_interrupted(&dir.path().join("missing")).unwrap();
+        fs::create_dir(dir.path().join(RESTORING)).unwrap();
+        assert!(check_not_interrupted(dir.path()).unwrap_err().to_string().contains("run it again"));
         fs::create_dir_all(dir.path().join("changing-1/member")).unwrap();
         assert!(check_not_interrupted(dir.path()).unwrap_err().to_string().contains("changing-1/member back"));
         fs::rename(dir.path().join("changing-1/member"), dir.path().join(MEMBER)).unwrap();
