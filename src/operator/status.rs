@@ -38,6 +38,27 @@ fn rank(report: &Value) -> (bool, bool, bool, usize) {
     (is_writable(report), report["role"] == "server", leads, servers.iter().filter(|server| server["error"].is_null()).count())
 }
 
+fn is_of_other_cluster(report: &Value, basis: &Value) -> bool {
+    match (report["etcdClusterId"].as_str(), basis["etcdClusterId"].as_str()) {
+        (Some(theirs), Some(ours)) => theirs != ours,
+        _ => false,
+    }
+}
+
+/// The problem that two of the addresses belong to different clusters, which no member can see by itself.
+fn other_cluster(report: &Value, basis: &Value) -> Value {
+    let [(name, cluster), (own_name, own_cluster)] =
+        [report, basis].map(|report| (report["name"].as_str().unwrap_or_default(), report["etcdClusterId"].as_str().unwrap_or_default()));
+    serde_json::json!({
+        "id": "different-clusters",
+        "severity": "critical",
+        "title": format!("{name} belongs to another cluster"),
+        "detail": format!("It is in cluster {cluster}, and {own_name} is in {own_cluster}. They do not share their writes."),
+        "action": "Check the addresses. If one cluster has replaced the other, stop the members of the old one, and keep their directories. \
+                   Do not force or restore another cluster.",
+    })
+}
+
 impl ClusterStatus {
     /// Combines the answer from each address.
     ///
@@ -57,7 +78,11 @@ impl ClusterStatus {
         let mut reports = reports.into_iter();
         let mut basis = reports.next().ok_or_else(|| Error::Unavailable(printable(&failures.join("; "))))?;
 
+        // The remedies of another cluster are left out: a former member would advise forcing yet another one.
+        let (foreign, reports): (Vec<Value>, Vec<Value>) = reports.partition(|report| is_of_other_cluster(report, &basis));
         let mut problems = items(&basis["problems"]).to_vec();
+        problems.extend(foreign.iter().map(|report| other_cluster(report, &basis)));
+
         let misses_server = problems.iter().any(|problem| problem["id"].as_str().is_some_and(|id| id.starts_with("server-")));
         for report in reports {
             // A node that is cut off sees the other side of a problem that the basis already has.
@@ -100,12 +125,12 @@ impl ClusterStatus {
                 "severity": "warning",
                 "title": format!("{endpoint} cannot be used from here"),
                 "detail": why,
-                "action": "Check the address, the firewall and the certificates of that client port.",
+                "action": "Check that its member runs, and the address, the firewall and the certificates of that client port.",
             })
         };
         self.0["problems"] = failures.iter().map(warning).collect();
         self.0["state"] = "warning".into();
-        self.0["verdict"] = "The members are healthy, but not all endpoints answer".into();
+        self.0["verdict"] = "Not all endpoints answer".into();
     }
 
     /// Whether no problem is reported.
@@ -216,6 +241,19 @@ mod tests {
     fn other_json_is_no_answer() {
         let error = ClusterStatus::from_answers(vec![("a".into(), Ok(json!([]))), ("b".into(), Err("refused".into()))]).unwrap_err();
         assert_eq!(error.to_string(), "no member can be reached: a: its answer is not a status; b: refused");
+    }
+
+    #[test]
+    fn member_of_another_cluster_is_a_problem_and_gives_no_advice() {
+        let in_cluster = |cluster: &str, (address, mut answer): (String, Result<Value, String>)| {
+            answer.as_mut().unwrap()["etcdClusterId"] = cluster.into();
+            (address, answer)
+        };
+        for other in [report("b", true, &[]), report("b", false, &[("no-quorum", "critical")])] {
+            let status = ClusterStatus::from_answers(vec![in_cluster("1", report("a", true, &[])), in_cluster("2", other)]).unwrap();
+            let ids: Vec<_> = items(&status.0["problems"]).iter().map(|problem| problem["id"].clone()).collect();
+            assert_eq!(ids, ["different-clusters"]);
+        }
     }
 
     #[test]
