@@ -245,6 +245,10 @@ impl Status {
             let action = match cause {
                 Cause::DiskFull => "Free up space on its disk; it recovers automatically.",
                 Cause::LogStalled | Cause::StateStalled => "Check its disk, and the other programs that use it.",
+                Cause::Damaged if self.servers.len() == 1 => {
+                    "Do not restart it yet: a damaged state does not open, and no other server can repair it. Try to save a backup. If that \
+                     fails, stop it, and restore an earlier backup or salvage its data (docs/recovery.md)."
+                }
                 Cause::Damaged | Cause::Rebuilding => {
                     "Do not restart it: it repairs itself if another server has intact data. Read its log and docs/recovery.md."
                 }
