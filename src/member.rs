@@ -243,7 +243,7 @@ impl Member {
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
         let fitness = self.fitness.clone();
-        ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |id, response| fitness.record_ping(id, response)));
+        ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |applied| fitness.record_commit(applied)));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
         ctx.spawn(heartbeat::run(ctx.clone()));
         ctx.spawn(self.election.clone().run());

@@ -13,7 +13,7 @@
 //! |---|---|
 //! | [`method`] | the methods, and their lanes |
 //! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
-//! | [`link`], `link/dial` | the streams to one member; the task that dials them |
+//! | [`link`], `link/dial`, `link/ping` | the streams to one member; the task that dials them; the pings of a link without streams |
 //! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
 //! | `round_trips` | a connection's latest round-trip times |
 //! | [`unary`] | one gRPC call per message, for releases without streams |
@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -290,6 +291,11 @@ impl Transport {
             before.state_bytes = condition.state_bytes;
             std::mem::replace(before, condition) != *before
         });
+    }
+
+    /// The announced condition, for the response to a ping without streams.
+    pub fn encoded_condition(&self) -> Bytes {
+        self.local.condition.borrow().clone().into_sent().encode_to_vec().into()
     }
 
     /// Makes every stream check immediately whether its peer is still admitted.

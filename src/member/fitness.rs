@@ -5,7 +5,7 @@
 //! another member would serve better. A member's [own problem](Fitness::problem) also delays its [candidacy](super::election). All findings
 //! appear in the log, the metrics, `/health` and the status page.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,9 +17,7 @@ use super::context::MemberContext;
 use super::leader_client::LeaderClient;
 use super::leadership::matched;
 use super::lost_entries::LostEntries;
-use super::peer_monitor::ping_gap_max;
 use crate::background::BackgroundWriter;
-use crate::proto::peer::MembersResponse;
 use crate::proto::stream::{Condition, Problem};
 use crate::util::sync::lock;
 
@@ -62,12 +60,8 @@ pub(crate) struct Fitness {
     disks: Mutex<Disks>,
     /// The members with a problem, as of the last poll.
     problems: Mutex<BTreeMap<u64, Problem>>,
-    /// The members without streams whose disk was full at their last ping.
-    full_peers: Mutex<BTreeSet<u64>>,
     /// As the leader, the wait for each follower to acknowledge an entry.
     replication: Mutex<BTreeMap<u64, StallDetector>>,
-    /// The last term in which this member guessed because of poor links, and the number of such terms since its links were last good.
-    link_guesses: Mutex<(u64, u32)>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -89,9 +83,7 @@ impl Fitness {
             is_stopping,
             disks: Mutex::default(),
             problems: Mutex::default(),
-            full_peers: Mutex::default(),
             replication: Mutex::default(),
-            link_guesses: Mutex::default(),
         })
     }
 
@@ -197,11 +189,10 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let problem = self.problem();
         let Disks { log, state } = *lock(&self.disks);
-        let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-        let ping_gap = ping_gap_max(stored.membership(), self.ctx.id());
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            Some(_) if self.has_poor_link(*id, ping_gap) => false,
-            Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_else(|| self.pinged_condition(*id)).problem()),
+            // Such a link is too slow for leading, or the member cannot forward its clients' requests over it.
+            Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) || link.is_interrupted() => false,
+            Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_default().problem()),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
@@ -231,30 +222,6 @@ impl Fitness {
 
     fn reported(&self, id: u64) -> Option<Condition> {
         self.ctx.network.transport.get(id)?.condition()
-    }
-
-    /// Records a member's response to a ping, or `None` if the ping has failed.
-    pub(super) fn record_ping(&self, id: u64, response: Option<&MembersResponse>) {
-        if let Some(applied) = response.and_then(|response| response.applied) {
-            self.record_commit(applied);
-        }
-        if response.is_some_and(|response| response.is_disk_full) && self.reported(id).is_none() {
-            lock(&self.full_peers).insert(id);
-        } else {
-            lock(&self.full_peers).remove(&id);
-        }
-    }
-
-    /// The part of a member's condition that is known without streams.
-    fn pinged_condition(&self, id: u64) -> Condition {
-        let problem = if lock(&self.full_peers).contains(&id) { Problem::DiskFull } else { Problem::None };
-        Condition { problem: problem.into(), ..Condition::default() }
-    }
-
-    /// Whether the link to a member is unsuitable for leading: it is too slow, or the member cannot forward its clients' requests over it.
-    fn has_poor_link(&self, id: u64, ping_gap: Duration) -> bool {
-        let timeout = self.ctx.options.election_timeout;
-        self.ctx.network.transport.get(id).is_some_and(|link| link.is_slower_than(timeout / 2) || link.is_one_way(ping_gap))
     }
 
     /// The problem of any member, as of the last poll.
@@ -310,10 +277,9 @@ impl Fitness {
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
         lock(&self.replication).retain(|id, _| membership.get_node(id).is_some());
-        lock(&self.full_peers).retain(|id| membership.get_node(id).is_some());
         let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
-            let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_else(|| self.pinged_condition(id)) };
+            let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
             let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
             lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
@@ -339,7 +305,7 @@ impl Fitness {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;
         if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
-            return link.condition().is_none() || link.has_transferred_within(timeout);
+            return link.round_trip().is_none() || link.has_transferred_within(timeout);
         }
         link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)
     }

@@ -9,12 +9,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
 use super::context::MemberContext;
-use super::leadership::peer_count;
 use crate::error::Error;
 use crate::peer::unary::members_at;
-use crate::proto::peer::{MembersRequest, MembersResponse};
+use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
-use crate::raft::Membership;
 
 /// How often a member pings a peer. The ping also checks that the sender still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,15 +68,9 @@ impl DriftWarnings {
     }
 }
 
-/// The longest time between two pings from member `id` to another, with a margin. Members ping their peers in turn, and a ping to an
-/// unresponsive peer takes three intervals: the pause, the connection attempt and the call.
-pub(super) fn ping_gap_max(membership: &Membership, id: u64) -> Duration {
-    PING_INTERVAL * 3 * (peer_count(membership, id) as u32).max(2)
-}
-
-/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. Each outcome is passed to `on_ping`,
-/// because a member without streams has no other way to learn that a peer's disk is full or, if nobody can call it, that it is behind.
-pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_ping: impl Fn(u64, Option<&MembersResponse>)) {
+/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. The index that each has applied is passed to
+/// `on_applied`, so that a member that nobody can call learns that it is behind.
+pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u64)) {
     let mut last = 0;
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
@@ -113,8 +105,9 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_ping: impl Fn(u64, 
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
-        client.link.record_probe(began.elapsed());
-        on_ping(id, answer.as_ref().ok());
+        if let Some(applied) = answer.as_ref().ok().and_then(|answer| answer.applied) {
+            on_applied(applied);
+        }
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
             drift_warnings.report(&ctx, id, drift_ms(asked, theirs, answered));

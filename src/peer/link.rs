@@ -1,7 +1,7 @@
 //! The link to one member: its streams, which the [`dial`] task keeps open.
 //!
 //! A lane has at most two streams, one dialed by each side, and calls use the newer stream. If the member accepts connections but not
-//! streams, the link falls back to [unary] calls, and periodically retries opening streams.
+//! streams, the link falls back to [unary] calls, [pings](ping) with those, and periodically retries opening streams.
 //!
 //! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, the loss is detected within two
 //! round trips.
@@ -9,7 +9,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use prost::Message;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
@@ -31,14 +31,15 @@ use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
 mod dial;
+mod ping;
 mod stream;
 
 use stream::Stream;
 
 const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
 
-/// The number of consecutive probes that must be slow before a link without streams counts as slow.
-const PROBE_SAMPLES: usize = 3;
+/// The number of consecutive pings that must be slow before a link without streams counts as slow.
+const PING_SAMPLES: usize = 3;
 
 /// The streams to one member, redialed in the background when they are missing.
 pub(crate) struct Link {
@@ -74,8 +75,11 @@ struct State {
     is_suspect: bool,
     lost: Option<Instant>,
     condition: Option<Condition>,
-    /// The round trips of the latest [probes](Link::record_probe).
-    probes: RoundTrips<PROBE_SAMPLES>,
+    /// The round trips of the latest unary pings.
+    pings: RoundTrips<PING_SAMPLES>,
+    has_missed_ping: bool,
+    /// When a large unary call to the member last succeeded.
+    large_call: Option<Instant>,
 }
 
 impl State {
@@ -89,6 +93,10 @@ impl State {
 
     fn is_connected(&self) -> bool {
         self.stream(Lane::Control).is_some() || self.unary.is_some()
+    }
+
+    fn is_unary(&self) -> bool {
+        self.stream(Lane::Control).is_none() && self.unary.is_some()
     }
 
     fn missing_lanes(&self) -> Vec<Lane> {
@@ -122,7 +130,7 @@ impl Link {
         });
         let dialer = link.clone();
         link.local.spawn(async move {
-            dialer.unused.run_until_cancelled(dialer.keep_connected()).await;
+            dialer.unused.run_until_cancelled(join(dialer.keep_connected(), dialer.keep_pinging())).await;
         });
         link
     }
@@ -187,23 +195,11 @@ impl Link {
         state.failed.filter(|_| !state.is_connected())
     }
 
-    /// Whether the member responds to unary calls, but has made none to this member within `limit`. Unlike a stream, a unary channel
-    /// carries calls in one direction only.
-    pub fn is_one_way(&self, limit: Duration) -> bool {
-        let state = lock(&self.state);
-        state.unary.is_some() && state.stream(Lane::Control).is_none() && state.called.is_some_and(|called| called.elapsed() >= limit)
-    }
-
-    /// Records a unary call from the member.
-    pub fn record_call(&self) {
-        lock(&self.state).called = Some(Instant::now());
-    }
-
     /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
         let Some(round_trip) = state.round_trip() else {
-            return state.probes.shortest() >= limit;
+            return state.pings.shortest() >= limit;
         };
         let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
@@ -214,17 +210,12 @@ impl Link {
         lock(&self.state).round_trip()
     }
 
-    /// Records the round trip of a small call. Without streams there are no pings, so these calls show whether the link is slow.
-    pub fn record_probe(&self, round_trip: Duration) {
-        lock(&self.state).probes.record(round_trip);
-    }
-
     /// When the member was lost; `None` if it has been connected since.
     pub fn lost(&self) -> Option<Instant> {
         lock(&self.state).lost
     }
 
-    /// The condition that the member last reported; `None` if there is no control stream.
+    /// The condition that the member last reported; `None` if it is not connected, or runs a release that reports none.
     pub fn condition(&self) -> Option<Condition> {
         lock(&self.state).condition.clone()
     }
@@ -504,7 +495,11 @@ impl Route {
                 let link = self.link.clone();
                 let mut channel = PeerChannel::clone(channel);
                 Box::pin(async move {
+                    let sent = request.encoded_len();
                     let response = unary::call(&mut channel, Some(&link.local.hello(link.id, method.lane())), method, request, limit).await;
+                    if response.as_ref().is_ok_and(|response| sent + response.encoded_len() >= ping::LARGE_CALL_BYTES) {
+                        lock(&link.state).large_call = Some(Instant::now());
+                    }
                     link.keep_channel(method.lane(), &channel);
                     if let Err(CallError::Unserved(status)) = &response {
                         link.report_refusal(status);

@@ -19,6 +19,12 @@ async fn start(cluster: &Arc<Cluster>, members: usize, leader: usize, config: Co
     (0..members).for_each(|member| cluster.start(member));
     sleep(SETTLE).await;
     cluster.move_leader(cluster.leader().expect("a leader"), cluster.id(leader).unwrap()).await.unwrap().unwrap();
+
+    // The handover returns before every member has the new leader's first entry, and a member without it cannot be elected.
+    for member in 0..members {
+        assert!(put(cluster, member).await, "member {member}");
+    }
+    sleep(Duration::from_secs(1)).await;
 }
 
 fn block_inbound(cluster: &Cluster, member: usize) {

@@ -1,7 +1,4 @@
 //! Builds the [`LeaderView`] from Raft's metrics and the followers' reports.
-//!
-//! A follower without streams reports only a full disk. A leader that is blocked, or has poor links, guesses that any other such follower
-//! is better off.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,22 +7,13 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::super::leadership::{is_quorum, matched};
-use super::super::peer_monitor::ping_gap_max;
-use super::{Disks, Fitness, Follower, LeaderView, POLLS, STALL_TIMEOUTS};
-use crate::proto::stream::{Condition, Problem};
-use crate::raft::{Membership, StoredMembership, TypeConfig};
+use super::{Disks, Fitness, Follower, LeaderView, POLLS};
+use crate::proto::stream::Problem;
+use crate::raft::{StoredMembership, TypeConfig};
 use crate::util::sync::lock;
 
 /// The maximum number of entries by which a voter may lag and still take over leadership. Nothing is proposed until it has caught up.
 const LAG_MAX: u64 = 1000;
-
-/// The number of election timeouts for which a member must have led before it may [guess](Fitness::assumed_condition) that a follower would
-/// be a better leader. If all guesses are wrong, leadership moves once per such period.
-const GUESS_TIMEOUTS: u32 = 5;
-
-/// The maximum number of times that the `GUESS_TIMEOUTS` period is doubled. A leader that can commit, but only over poor links, doubles the
-/// period after each term in which it has guessed, because the other members' links may be just as poor.
-const GUESS_DOUBLINGS_MAX: u32 = 12;
 
 /// The state of a leader's quorum.
 struct Quorums {
@@ -33,10 +21,6 @@ struct Quorums {
     has_quorum: bool,
     /// Whether a quorum has responded recently and also accepts entries.
     can_commit: bool,
-    /// Whether a quorum has responded recently over links that are not [poor](Fitness::has_poor_link).
-    has_good_links: bool,
-    /// Whether the voters that have responded recently are a quorum without this leader.
-    is_dispensable: bool,
 }
 
 impl Fitness {
@@ -47,17 +31,10 @@ impl Fitness {
         let now = metrics.borrow_watched();
         let id = self.ctx.id();
         let membership = now.membership_config.membership();
-        let Quorums { has_quorum, can_commit, has_good_links, is_dispensable } = self.quorums(&now, tenure);
+        let Quorums { has_quorum, can_commit } = self.quorums(&now, tenure);
         let Disks { log, state } = *lock(&self.disks);
-        let timeout = self.ctx.options.election_timeout;
-        let has_stalled = log.current().max(state.current()) >= STALL_TIMEOUTS * timeout;
-        let is_blocked = !can_commit || has_stalled || own.problem() == Problem::DiskFull;
-        let is_unimpaired = has_good_links && own.problem() != Problem::Damaged;
-        let may_guess = has_quorum
-            && tenure >= GUESS_TIMEOUTS * timeout
-            && (is_blocked || (is_dispensable && self.may_guess_while_serving(now.current_term, tenure, is_unimpaired)));
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
-            let condition = self.reported(voter).unwrap_or_else(|| self.assumed_condition(voter, membership, may_guess));
+            let condition = self.reported(voter).unwrap_or_default();
             Follower { id: voter, matched: self.known_log(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
@@ -84,18 +61,6 @@ impl Fitness {
         }
     }
 
-    /// Whether a leader that can still serve requests may hand over because of poor links or damage, guessing that a follower has neither.
-    fn may_guess_while_serving(&self, term: u64, tenure: Duration, is_unimpaired: bool) -> bool {
-        let mut guesses = lock(&self.link_guesses);
-        let (last_term, count) = *guesses;
-        if is_unimpaired {
-            *guesses = (0, 0);
-        } else if last_term != term && tenure >= (GUESS_TIMEOUTS << count.min(GUESS_DOUBLINGS_MAX)) * self.ctx.options.election_timeout {
-            *guesses = (term, count.saturating_add(1));
-        }
-        !is_unimpaired && guesses.0 == term
-    }
-
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
         let membership = now.membership_config.membership();
         let in_contact = |voter: &u64| self.ctx.leadership.contact(now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
@@ -104,21 +69,7 @@ impl Fitness {
             |keep: &dyn Fn(&u64) -> bool| is_quorum(&in_contact.iter().copied().filter(keep).collect(), membership.get_joint_config());
         let is_full = |voter: &u64| *voter != self.ctx.id() && self.problem_of(*voter) == Some(Problem::DiskFull);
         let takes_entries = |voter: &u64| !is_full(voter) && !self.has_stopped_replicating(*voter);
-        let ping_gap = ping_gap_max(membership, self.ctx.id());
-        Quorums {
-            has_quorum: is_quorum_of(&|_| true),
-            can_commit: is_quorum_of(&takes_entries),
-            has_good_links: is_quorum_of(&|voter| !self.has_poor_link(*voter, ping_gap)),
-            is_dispensable: is_quorum_of(&|voter| *voter != self.ctx.id()),
-        }
-    }
-
-    /// Estimates the condition of a follower that has no streams and reports only a full disk. The follower is normally assumed to be
-    /// no better than this leader. If `may_guess` is set, because this leader is blocked or has poor links, the follower is assumed to
-    /// reach all voters that are not known to be unfit.
-    fn assumed_condition(&self, id: u64, membership: &Membership, may_guess: bool) -> Condition {
-        let may_be_fit = |voter: &u64| self.problem_of(*voter).is_none_or(Problem::may_lie_with_leader);
-        Condition { reaches: membership.voter_ids().filter(|voter| may_guess && may_be_fit(voter)).collect(), ..self.pinged_condition(id) }
+        Quorums { has_quorum: is_quorum_of(&|_| true), can_commit: is_quorum_of(&takes_entries) }
     }
 
     /// Whether a follower was heard from recently, and has most of the log.

@@ -66,7 +66,7 @@ impl Fitness {
     /// The condition of another member, if it is connected.
     pub(in crate::member) fn condition_of(&self, id: u64) -> Option<Condition> {
         let link = self.ctx.network.transport.get(id).filter(|link| link.is_connected())?;
-        Some(link.condition().unwrap_or_else(|| self.pinged_condition(id)))
+        Some(link.condition().unwrap_or_default())
     }
 
     /// Whether the connected voters whose condition `counts` are a quorum, together with this member if `counts_self` is set.

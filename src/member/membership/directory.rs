@@ -65,6 +65,7 @@ impl ClusterMembership {
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let is_disk_full = self.fitness.is_disk_full();
+        let condition = Some(self.ctx.network.transport.encoded_condition());
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
             // A joining process refuses to be a voter, which may have run before. An added voter may count before its first start.
@@ -83,6 +84,7 @@ impl ClusterMembership {
             applied,
             unix_ms,
             is_disk_full,
+            condition,
             timeline: Some(known.timeline().clone()),
         })
     }

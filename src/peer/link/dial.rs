@@ -94,6 +94,9 @@ impl Link {
         let mut state = lock(&self.state);
         state.failures += 1;
         state.error = Some(error);
+        if state.is_unary() {
+            state.condition = None;
+        }
         state.unary = None;
         state.failed = Some(Instant::now());
         state.addresses.advance();
@@ -173,6 +176,7 @@ impl Link {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
             state.unary = Some([channel, self.channel(), self.channel()]);
             state.called = Some(Instant::now());
+            state.has_missed_ping = false;
             self.local.changes.send_replace(());
         }
         Ok(())

@@ -17,6 +17,8 @@ use quorate::proto::health::health_check_response::ServingStatus;
 use quorate::proto::health::health_client::HealthClient;
 use serde_json::Value;
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 
 use super::{column, fleet, status_of};
 
@@ -76,6 +78,33 @@ impl Trio {
             Processes::Members(cluster)
         };
         Trio { processes, systemd, notifications: Vec::new(), dir }
+    }
+
+    /// Puts a proxy that passes only gRPC in front of each member's peer port.
+    async fn forbid_streams(&mut self) {
+        let Processes::Members(cluster) = &mut self.processes else { panic!("a node advertises its own port") };
+        let mut urls = Vec::new();
+        for member in cluster.iter() {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            urls.push(format!("http://{}", listener.local_addr().unwrap()));
+            let port = member.peer_port;
+            tokio::spawn(async move {
+                while let Ok((caller, _)) = listener.accept().await {
+                    tokio::spawn(pass_only_grpc(caller, port));
+                }
+            });
+        }
+        cluster.advertise(urls);
+    }
+
+    /// Gives each server a small file system of its own.
+    fn mount_disks(&self) -> [disk::Mount; 3] {
+        ALL.map(|at| {
+            let mount = disk::small_disk(&self.dir.path().join(format!("disk{at}")), 120 << 20).unwrap();
+            fs::create_dir(mount.path.join("data")).unwrap();
+            std::os::unix::fs::symlink(mount.path.join("data"), self.data_dir(at)).unwrap();
+            mount
+        })
     }
 
     fn start(&mut self, servers: &[usize]) {
@@ -236,6 +265,21 @@ impl Trio {
     }
 }
 
+async fn pass_only_grpc(mut caller: TcpStream, port: u16) -> std::io::Result<()> {
+    let mut member = TcpStream::connect(("127.0.0.1", port)).await?;
+    caller.set_nodelay(true)?;
+    member.set_nodelay(true)?;
+
+    let first = caller.read_u8().await?;
+    if first == b'G' {
+        caller.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await?;
+        // Closing with unread data would reset the connection.
+        return tokio::io::copy(&mut caller, &mut tokio::io::sink()).await.map(drop);
+    }
+    member.write_u8(first).await?;
+    tokio::io::copy_bidirectional(&mut caller, &mut member).await.map(drop)
+}
+
 /// Overwrites the start of each copy of `text` in the value files below a directory.
 fn overwrite(dir: &Path, text: &[u8]) {
     for path in disk::files_below(dir).into_iter().filter(|path| path.to_string_lossy().contains("/values-")) {
@@ -248,11 +292,7 @@ fn overwrite(dir: &Path, text: &[u8]) {
 
 async fn walk_through_faults(is_embedded: bool) {
     let mut trio = Trio::new(is_embedded);
-    let disks = ALL.map(|at| disk::small_disk(&trio.dir.path().join(format!("disk{at}")), 120 << 20).unwrap());
-    for at in ALL {
-        fs::create_dir(disks[at].path.join("data")).unwrap();
-        std::os::unix::fs::symlink(disks[at].path.join("data"), trio.data_dir(at)).unwrap();
-    }
+    let disks = trio.mount_disks();
     let ballasts = ALL.map(|at| disks[at].path.join("ballast"));
     trio.start(&ALL);
     trio.until_all_show(HEALTHY).await;
@@ -306,6 +346,33 @@ async fn renderers_of_a_member_agree() {
 #[ignore = "needs root to mount a tmpfs"]
 async fn renderers_of_a_node_agree() {
     walk_through_faults(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root to mount a tmpfs"]
+async fn members_without_streams_know_each_others_condition() {
+    let mut trio = Trio::new(false);
+    trio.forbid_streams().await;
+    let disks = trio.mount_disks();
+    trio.start(&ALL);
+    trio.until_all_show(HEALTHY).await;
+    assert!(!trio.logged(0, "a member accepts no streams; falling back to unary calls").is_empty());
+
+    let full = trio.leader(0).await.0;
+    let other = (full + 1) % 3;
+    let ballast = disks[full].path.join("ballast");
+    disk::fill(&ballast);
+    until("the leader hands over", async || {
+        let _ = trio.client(other).put("probe", vec![0; 10_000]).await;
+        trio.leader(other).await.0 != full && status_of(&trio.url(other))["servers"][full]["unfit"] == "disk_full"
+    })
+    .await;
+    fs::remove_file(ballast).unwrap();
+    trio.until_all_show(HEALTHY).await;
+
+    trio.damage().await;
+    until("all are known to be damaged", async || column(&status_of(&trio.url(0))["servers"], "unfit") == ["damaged"; 3]).await;
+    trio.kill(&ALL);
 }
 
 async fn restart_alone(is_embedded: bool) {
