@@ -23,9 +23,9 @@ use self::controller::Controller;
 pub(crate) use self::controller::{Debt, Quota};
 use self::worker::{WRITE_BYTES, Worker};
 use crate::error::{Error, Result};
-use crate::metrics::{Counters, Histogram, MillisecondLatency};
 use crate::mvcc::Current;
 use crate::raft::machine::Clock;
+use crate::telemetry::metrics::{Counters, Histogram, MillisecondLatency};
 use crate::util::sync::lock;
 
 mod controller;

@@ -83,8 +83,8 @@ use tokio::runtime::Handle;
 use crate::client::Client;
 use crate::config::{BackupLocation, redacted_location};
 use crate::error::{Error, Result};
-use crate::metrics::Counters;
 use crate::server::Server;
+use crate::telemetry::metrics::Counters;
 
 mod ancestry;
 #[cfg(feature = "object-store")]

@@ -56,14 +56,10 @@ mod dns;
 pub mod embed;
 mod error;
 mod etcd_data;
-#[cfg(test)]
-mod golden;
 mod lease;
 #[cfg(feature = "cli")]
 pub mod log_dump;
 mod member;
-mod member_ids;
-pub mod metrics;
 mod mvcc;
 // For the binary. Not part of the API.
 #[cfg(feature = "cli")]
@@ -77,8 +73,7 @@ mod server;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod sim;
-pub mod spans;
-mod status;
+mod telemetry;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
 #[doc(hidden)]
@@ -118,7 +113,8 @@ pub use error::{ApplyError, Error, ErrorKind, Result};
 #[doc(hidden)]
 pub use mvcc::model;
 pub use server::Server;
-pub use status::Readiness;
+pub use telemetry::status::Readiness;
+pub use telemetry::{metrics, spans};
 
 #[cfg(fuzzing)]
 #[doc(hidden)]

@@ -43,7 +43,6 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::background::{BackgroundWriter, Debt, WriterEvents};
 use crate::error::{Error, Result};
-use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::peer::Transport;
 use crate::proto::etcdserverpb::ResponseHeader;
@@ -52,6 +51,7 @@ use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::storage::dir::Identity;
 use crate::storage::wal::Wal;
+use crate::telemetry::metrics::Counters;
 use crate::util::sync::lock;
 
 use catch_up_queue::CatchUpQueue;

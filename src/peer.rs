@@ -38,9 +38,9 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::channel::{ByteStream, ChannelConnector};
-use crate::metrics::Counters;
 use crate::proto::stream::{Condition, Hello, Lane};
 use crate::storage::dir::Identity;
+use crate::telemetry::metrics::Counters;
 use crate::tls::ClientCertificate;
 use crate::util::environment;
 use crate::util::sync::lock;

@@ -33,9 +33,9 @@ use crate::api::{App, Credentials, Limits, Listener, ServeOptions, Serving};
 use crate::client::{Client, Mirror};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
-use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::RangeRequest;
-use crate::status::{LocalHealth, StatusSource};
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::{LocalHealth, StatusSource};
 
 pub(crate) mod in_process;
 mod renewals;
@@ -110,7 +110,7 @@ impl Proxy {
             let (node_paths, status) = proxy.node_pages.clone().unzip();
             let http = Http::new(proxy.clone(), metrics.clone(), versions).with_paths(Arc::new(move |path| match path {
                 "/proxy/health" => Some((HeaderValue::from_static("application/json"), r#"{"health":"true","reason":""}"#.into())),
-                "/proxy/metrics" => Some((HeaderValue::from_static(crate::metrics::TEXT_TYPE), own_metrics.text())),
+                "/proxy/metrics" => Some((HeaderValue::from_static(crate::telemetry::metrics::TEXT_TYPE), own_metrics.text())),
                 _ => node_paths.as_ref()?(path),
             }));
             match status {

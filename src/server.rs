@@ -39,8 +39,8 @@ use crate::client::Client;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
-use crate::metrics::Metrics;
-use crate::status::{Check, NotesSource, Readiness, StatusSource};
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::{Check, NotesSource, Readiness, StatusSource};
 use crate::tls::Tls;
 use crate::util::sync::lock;
 

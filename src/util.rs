@@ -2,8 +2,11 @@
 
 pub(crate) mod backoff;
 pub(crate) mod environment;
+#[cfg(test)]
+pub(crate) mod golden;
 pub(crate) mod listening;
 pub(crate) mod log_limiter;
+pub(crate) mod member_ids;
 pub(crate) mod progress;
 pub(crate) mod setters;
 pub(crate) mod sync;

@@ -48,8 +48,8 @@ use super::limits::OpenStream;
 use super::methods::{OnlyReads, READ_ONLY_CALLER};
 use crate::auth::Caller;
 use crate::error::Error;
-use crate::metrics::{MethodKind, MethodMetrics, Metrics};
-use crate::spans;
+use crate::telemetry::metrics::{MethodKind, MethodMetrics, Metrics};
+use crate::telemetry::spans;
 use crate::tls::ClientCertificate;
 use crate::util::log_limiter::LogLimiter;
 

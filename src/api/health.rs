@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
-use crate::status::Check;
+use crate::telemetry::status::Check;
 
 use super::Api;
 use super::grpc::Responses;

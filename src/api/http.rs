@@ -34,11 +34,11 @@ use super::gateway::{self, Gateway};
 use super::limits::ConnectionUsage;
 use super::upgrade;
 use crate::error::Error;
-use crate::metrics::{Metrics, TEXT_TYPE};
 use crate::peer::Transport;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem;
-use crate::status::{self as model, LocalHealth, Obstacle, alarm_name};
+use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
+use crate::telemetry::status::{self as model, LocalHealth, Obstacle, alarm_name};
 
 mod access;
 mod status;

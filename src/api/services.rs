@@ -9,13 +9,13 @@ use tonic::service::Routes;
 
 use crate::auth::Caller;
 use crate::error::{Error, Result};
-use crate::metrics::Metrics;
 use crate::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
     DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
 };
 use crate::proto::health::{HealthCheckRequest, HealthListRequest};
+use crate::telemetry::metrics::Metrics;
 
 use super::cluster::check_learner;
 use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL};

@@ -19,14 +19,14 @@ use super::http::{Checks, Http, Versions};
 use super::watch::requires_leader;
 use super::{App, Limits, Listener, ServeOptions, Serving};
 use crate::error::{ApplyError, Error};
-use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use crate::proto::etcdserverpb::{
     AlarmMember, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use crate::proto::{EncodedKv, KeyValue};
-use crate::status::{Leader, LocalHealth};
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::{Leader, LocalHealth};
 
 /// The largest message that the test server accepts.
 pub const LIMIT: usize = 2 << 20;

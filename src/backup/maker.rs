@@ -14,7 +14,7 @@ use super::{format, lineage, location, newest};
 use crate::client::Client;
 use crate::config::{BackupConfig, BackupLocation};
 use crate::error::{Error, Result};
-use crate::metrics::Counters;
+use crate::telemetry::metrics::Counters;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 

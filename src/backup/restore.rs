@@ -52,10 +52,10 @@ use crate::raft::seed::{self, Meta, Seed};
 use crate::raft::timeline::META_TIMELINE;
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::snapshot::{Item, Summary};
-use crate::status::unix_ms;
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::files;
 use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
+use crate::telemetry::status::unix_ms;
 use crate::util::environment;
 
 /// The result of a restore.

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::ancestry::Lineage;
 use super::format::{BackupSource, Head};
 use crate::error::{Error, Result};
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 use crate::util::sync::lock;
 
 pub(super) const LAST_TRY: &str = "last-try";

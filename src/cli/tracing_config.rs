@@ -1,4 +1,4 @@
-//! Where the binary sends the [spans](crate::spans) of requests.
+//! Where the binary sends the [spans](crate::telemetry::spans) of requests.
 
 use crate::error::{Error, Result};
 

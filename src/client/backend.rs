@@ -38,7 +38,7 @@ macro_rules! calls {
         impl ClientBackend {
             $($(#[$doc])*
             pub async fn $call(&self, $($arg: $type),*) -> Result<$output> {
-                let span = crate::spans::of_client_call(concat!("quorate.", stringify!($call)));
+                let span = crate::telemetry::spans::of_client_call(concat!("quorate.", stringify!($call)));
                 let call_remote = |remote: &RemoteBackend, $($arg: $type),*| {
                     let owned = remote.clone();
                     Task::call(remote.timers.runtime(), Box::pin(async move { owned.$call($($arg),*).await }))

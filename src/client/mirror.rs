@@ -423,7 +423,7 @@ impl Mirror {
             "source": kind,
             "revision": self.revision().ok(),
             "servedRevision": self.shared.copy().map(|copy| copy.public_revision(&self.shared)).filter(|public| *public > 0),
-            "confirmedAt": self.shared.confirmed().map(crate::status::unix_ms),
+            "confirmedAt": self.shared.confirmed().map(crate::telemetry::status::unix_ms),
             "fetches": self.shared.fetches.load(Ordering::Relaxed),
             "bytes": bytes,
             "maxBytes": self.shared.bytes_max,

@@ -19,7 +19,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 
 /// The store counts as read-only after this long without a good probe.
 pub const PATIENCE: Duration = Duration::from_secs(5);

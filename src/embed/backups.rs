@@ -31,9 +31,9 @@ use crate::backup::{self, BackupConfig, BackupInfo, Backups, Duty, RunsSchedule,
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
-use crate::metrics::Counters;
 use crate::proto::node::Origin;
-use crate::status::{NodeWarning, unix_ms};
+use crate::telemetry::metrics::Counters;
+use crate::telemetry::status::{NodeWarning, unix_ms};
 use crate::util::sync::lock;
 use crate::util::timetable::Timetable;
 

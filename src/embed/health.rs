@@ -7,7 +7,7 @@
 //! | `/readyz?redundant` | also whether the cluster has all its servers, and no change is due |
 //! | `/health` | the same check as `/readyz`, in the format of etcd's older check. It also fails while the node has to use its own unfit server |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |
-//! | `/status`, `/status.json` | the [status page](crate::status) |
+//! | `/status`, `/status.json` | the [status page](crate::telemetry::status) |
 //! | `/metrics`, `/version` | the server's metrics, or those of a client |
 //!
 //! On a server, the health port is served by the same code as the client port. The port opens as soon as the node has its directory and
@@ -46,9 +46,9 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::succession::Succession;
 use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
-use crate::metrics::node::WriteAccess;
-use crate::metrics::{Metrics, TEXT_TYPE};
-use crate::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
+use crate::telemetry::metrics::node::WriteAccess;
+use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
+use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
 
 /// The state of a node.

@@ -19,8 +19,8 @@ use crate::client::{Client, Mirror};
 use crate::config::Config;
 use crate::embed::cluster::refusal::not_embedded;
 use crate::error::{Error, Result};
-use crate::metrics::Metrics;
 use crate::proxy;
+use crate::telemetry::metrics::Metrics;
 use crate::util::sync::lock;
 
 /// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits

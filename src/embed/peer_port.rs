@@ -23,7 +23,7 @@ use crate::embed::exchange::{Sender, observe};
 use crate::embed::membership::commands;
 use crate::proto::founding::Envelope;
 use crate::proto::node::Extension;
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 use crate::tls::{self, NodeIdentity, Subject};
 use crate::util::sync::lock;
 

@@ -1,10 +1,10 @@
-//! Takes the snapshot of a member's health, from which the [checks](crate::status::Check) and the status page are derived.
+//! Takes the snapshot of a member's health, from which the [checks](crate::telemetry::status::Check) and the status page are derived.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Member;
 use super::fitness::IDLE_POLLS;
-use crate::status::{Leader, LocalHealth};
+use crate::telemetry::status::{Leader, LocalHealth};
 
 impl Member {
     pub fn local_health(&self) -> LocalHealth {

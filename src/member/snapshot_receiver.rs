@@ -28,7 +28,6 @@ use tokio::time::Instant;
 use super::context::MemberContext;
 use super::fitness::Fitness;
 use crate::error::{Error, Result};
-use crate::metrics::peers::Transfer;
 use crate::proto::internal::Vote as VoteMessage;
 use crate::proto::peer::install_snapshot_response::Outcome;
 use crate::proto::peer::{InstallSnapshotRequest, InstallSnapshotResponse, Nothing, PutSnapshotRequest, PutSnapshotResponse};
@@ -38,6 +37,7 @@ use crate::raft::machine::PreparedState;
 use crate::raft::transfer::SnapshotFile;
 use crate::raft::transfer::build::StateBuilder;
 use crate::raft::{LogId, Vote, log_id_from_proto, vote_from_proto, vote_to_proto};
+use crate::telemetry::metrics::peers::Transfer;
 use crate::util::sync::lock;
 
 /// How long an install request waits before responding with `pending`.

@@ -225,7 +225,7 @@ mod tests {
     /// `put 7`, `put 7.1` and `delete 9` write; `at 4` reads; `compact 5` prints the dropped revisions; `show` prints the entry.
     #[test]
     fn golden_scripts() {
-        crate::golden::run_scripts("index", |script| {
+        crate::util::golden::run_scripts("index", |script| {
             let mut entry: Option<KeyIndex> = None;
             move |command: &[&str]| {
                 let mut out = String::new();

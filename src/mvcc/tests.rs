@@ -291,7 +291,7 @@ impl Script {
 }
 
 fn run_scripts(area: &str) {
-    crate::golden::run_scripts(area, |_| {
+    crate::util::golden::run_scripts(area, |_| {
         let mut script = Script::new();
         move |command: &[&str]| {
             let lines = script.run(command);

@@ -25,7 +25,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::error::{ApplyError, Result};
-use crate::metrics::Counters;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -33,6 +32,7 @@ use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
     ResponseOp, TxnRequest, TxnResponse,
 };
+use crate::telemetry::metrics::Counters;
 
 use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 use serde_json::Value;
 
 use crate::error::{Error, Result};
-use crate::member_ids::member_label;
-use crate::status::format::{bytes, past, percent};
+use crate::telemetry::status::format::{bytes, past, percent};
+use crate::util::member_ids::member_label;
 
 /// The ids of the problems that stand for a lost quorum.
 const LOST_QUORUM: [&str; 2] = ["no-quorum", "no-server"];

@@ -20,7 +20,7 @@ use crate::api::{Limits, Router, ServeOptions};
 use crate::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::client::Client;
 use crate::config::Config;
-use crate::metrics::Metrics;
+use crate::telemetry::metrics::Metrics;
 
 /// The capacity of the pipe in each direction. Beyond it, the writer waits.
 const PIPE_BYTES: usize = 256 << 10;

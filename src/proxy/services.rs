@@ -21,7 +21,6 @@ use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREA
 use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
-use crate::metrics::Metrics;
 use crate::mvcc::txn;
 use crate::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
@@ -33,6 +32,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
+use crate::telemetry::metrics::Metrics;
 
 const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";

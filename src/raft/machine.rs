@@ -21,11 +21,11 @@ use crate::auth::store::AuthStore;
 use crate::auth::tokens::SimpleTokens;
 use crate::error::{ApplyError, Error, Result};
 use crate::lease::{Lease, Lessor};
-use crate::metrics::Counters;
 use crate::mvcc::watch::WatchHub;
 use crate::mvcc::{Current, Saved, Store};
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 use crate::proto::internal;
+use crate::telemetry::metrics::Counters;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read, write};
 

@@ -24,10 +24,10 @@ use tonic::Status;
 use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
-use crate::member_ids;
 use crate::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
 use crate::storage::dir::Identity;
+use crate::util::member_ids;
 
 /// The number of election timeouts for which a joining member waits for its cluster to have a leader, and the delay between attempts. After
 /// that, startup fails and can be retried.

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::api::Limits;
 use crate::member::Member;
-use crate::metrics::{Gauges, Histogram, SYNC_BUCKETS, WriteGauges};
 use crate::proto::etcdserverpb::AlarmType;
+use crate::telemetry::metrics::{Gauges, Histogram, SYNC_BUCKETS, WriteGauges};
 use crate::util::sync::{lock, read};
 
 /// A member keeps its state's files below this multiple of the bytes in use, plus this margin.

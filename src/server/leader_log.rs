@@ -10,7 +10,7 @@
 use tokio::time::Instant;
 
 use crate::member::Member;
-use crate::status::{Leader, LocalHealth};
+use crate::telemetry::status::{Leader, LocalHealth};
 
 /// Remembers the leader of the last snapshot.
 #[derive(Default)]

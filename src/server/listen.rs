@@ -20,8 +20,8 @@ use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, ServeOptio
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::Result;
 use crate::member::Member;
-use crate::metrics::Metrics;
-use crate::status::LocalHealth;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::status::LocalHealth;
 
 /// The open listeners of a member.
 pub(super) struct Listeners {

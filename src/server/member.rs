@@ -21,7 +21,6 @@ use crate::error::{Error, Result};
 use crate::etcd_data::{EtcdDirectory, remove_stray_database};
 use crate::member::membership::outdated::OtherVotersAt;
 use crate::member::{Health, Member, MemberOptions, StorageEvents, UserOptions};
-use crate::metrics::Metrics;
 use crate::peer::Transport;
 use crate::proto::internal;
 use crate::raft::apply::Applier;
@@ -35,6 +34,7 @@ use crate::storage::files::when_unlocked;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::replace::{check_not_interrupted, finish_interrupted};
 use crate::storage::wal::{Wal, WalOptions};
+use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 use crate::util::sync::lock;
 

@@ -21,7 +21,6 @@ use crate::channel::ChannelConnector;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::lease::{Lessor, LessorOptions};
-use crate::metrics::Counters;
 use crate::mvcc::Store;
 use crate::raft::LogId;
 use crate::raft::machine::{Clock, StateMachine};
@@ -29,6 +28,7 @@ use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogState, Wal};
+use crate::telemetry::metrics::Counters;
 #[cfg(feature = "simulation")]
 use crate::util::environment;
 

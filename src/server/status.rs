@@ -1,4 +1,4 @@
-//! A member's [status](crate::status): follows its health over time, and queries the other members at their peer ports.
+//! A member's [status](crate::telemetry::status): follows its health over time, and queries the other members at their peer ports.
 
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
@@ -7,10 +7,12 @@ use futures_util::future::{BoxFuture, join_all};
 
 use super::leader_log::LeaderLog;
 use crate::api::Api;
-use crate::metrics::Metrics;
-use crate::metrics::node::WriteAccess;
-use crate::status::history::{History, INTERVAL, Timed, Totals};
-use crate::status::{Check, LocalHealth, NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource};
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::node::WriteAccess;
+use crate::telemetry::status::history::{History, INTERVAL, Timed, Totals};
+use crate::telemetry::status::{
+    Check, LocalHealth, NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource,
+};
 use crate::util::sync::lock;
 
 /// Collects a member's status and samples its history.

@@ -1,6 +1,6 @@
 use super::keys::{Key, range, tag};
 use super::*;
-use crate::golden::run_scripts;
+use crate::util::golden::run_scripts;
 use proptest::prelude::*;
 use std::cell::RefCell;
 

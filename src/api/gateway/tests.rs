@@ -15,7 +15,7 @@ use super::super::transport::pipe_server;
 use super::super::{App, Limits, Listener, ServeOptions, Serving};
 use super::*;
 use crate::api::http::Access;
-use crate::metrics::Metrics;
+use crate::telemetry::metrics::Metrics;
 
 /// Starts a server with the gateway in front of the methods of [`testing`](super::super::testing).
 async fn start(access: Access) -> TestServer {
@@ -278,7 +278,7 @@ fn html_characters_are_escaped() {
 struct CertificateAuth(Arc<State>);
 
 impl Checks for CertificateAuth {
-    fn local_health(&self) -> crate::status::LocalHealth {
+    fn local_health(&self) -> crate::telemetry::status::LocalHealth {
         self.0.local_health()
     }
 

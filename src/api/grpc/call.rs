@@ -20,7 +20,7 @@ use super::format::{PREFIX, add_status, refuse, trailers_ok, undecodable};
 use super::request_body::RequestBody;
 use super::{Admitted, CallInfo};
 use crate::error::Error;
-use crate::metrics::InFlight;
+use crate::telemetry::metrics::InFlight;
 
 /// Timeout for receiving a request message, from the request's headers to the last byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

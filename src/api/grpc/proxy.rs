@@ -33,7 +33,7 @@ use super::CallFuture;
 use super::call::{Failure, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, refuse, status_code};
 use super::request_body::RequestBody;
-use crate::metrics::InFlight;
+use crate::telemetry::metrics::InFlight;
 
 /// Serves a call with one of the tonic services.
 pub(super) fn serve(

@@ -30,8 +30,8 @@ use super::format::{PREFIX, frame, head, undecodable};
 use super::{CallFuture, CallInfo};
 use crate::api::intercept::RequestTap;
 use crate::error::Error;
-use crate::metrics::InFlight;
 use crate::proto::etcdserverpb::LeaseKeepAliveResponse;
+use crate::telemetry::metrics::InFlight;
 
 /// The responses of a server stream. Each is produced once the peer has accepted the previous one.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;

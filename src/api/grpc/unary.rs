@@ -17,7 +17,7 @@ use super::super::limits::ConnectionUsage;
 use super::call::{Failure, STREAM_STALL, ServerCall, finish, send_all, unless_reset};
 use super::format::{PREFIX, frame, head, prefix};
 use super::{CallFuture, CallInfo};
-use crate::metrics::InFlight;
+use crate::telemetry::metrics::InFlight;
 use crate::util::log_limiter::LogLimiter;
 
 /// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.

@@ -1,4 +1,4 @@
-//! Serves the [status page](crate::status) at `/status`, and its data at `/status.json`.
+//! Serves the [status page](crate::telemetry::status) at `/status`, and its data at `/status.json`.
 //!
 //! On a client port, the page has the same access rule as the Status call: once authentication is enabled, the client must log in as some
 //! user. Browsers have no token, so HTTP basic authentication is also accepted. The password is checked against this member's local state,
@@ -17,7 +17,7 @@ use super::{JSON, NOSNIFF, only_get, plain_text, respond, values};
 use crate::api::{Credentials, permissions};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
-use crate::status::{StatusCache, StatusSource};
+use crate::telemetry::status::{StatusCache, StatusSource};
 use crate::tls::ClientCertificate;
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");

@@ -11,8 +11,8 @@ use super::super::limits::{Limits, ServeOptions};
 use super::frame::PREFACE;
 use super::pipe_server;
 use crate::error::Error;
-use crate::metrics::Metrics;
 use crate::proto::etcdserverpb::TxnRequest;
+use crate::telemetry::metrics::Metrics;
 
 /// The HPACK-encoded headers of a call to `/a/b` that may be compressed.
 const CALL: &[u8] = b"\x83\x86\x04\x04/a/b\x0f\x10\x10application/grpc\x00\x0dgrpc-encoding\x04gzip";

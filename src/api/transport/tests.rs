@@ -322,7 +322,7 @@ async fn held_streamed_responses_are_bounded() {
 #[tokio::test]
 async fn several_threads_serve() {
     let state = Arc::new(State::default());
-    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
+    let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
     let addr = listener.local_addr().unwrap();
@@ -347,7 +347,7 @@ async fn several_threads_serve() {
 #[tokio::test]
 async fn held_responses_are_bounded_across_connections() {
     let state = Arc::new(State::default());
-    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
+    let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
     let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
     Arc::get_mut(&mut limits).unwrap().held_max = 2 << 20;
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
@@ -476,7 +476,7 @@ async fn pings_detect_a_dead_peer() {
 #[tokio::test]
 async fn too_many_connections() {
     let state = Arc::new(State::default());
-    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
+    let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
     let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     Arc::get_mut(&mut limits).unwrap().connections_max = 2;
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
@@ -581,7 +581,7 @@ async fn unix_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("socket");
     let state = Arc::new(State::default());
-    let metrics = crate::metrics::Metrics::new("3.7.4", "3.7");
+    let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
     let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
     // A stale socket is replaced; a socket in use or another kind of file is not.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());

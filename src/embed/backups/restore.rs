@@ -43,9 +43,9 @@ use crate::embed::cluster::member::{raft_cluster_id, token};
 use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, Record, RecordFile};
-use crate::status::unix_ms;
 use crate::storage::files::{if_existing, lock_dir, make_dir, sync_dir};
 use crate::storage::replace::free_names;
+use crate::telemetry::status::unix_ms;
 
 /// The staging directory for the new content.
 const RESTORING: &str = "restoring";

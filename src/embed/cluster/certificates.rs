@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use crate::embed::cluster::record::RecordStore;
 use crate::error::{Error, Result};
 use crate::proto::node::Authority;
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 use crate::tls::{self, NodeTls, Subject};
 use crate::util::sync::lock;
 

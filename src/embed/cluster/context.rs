@@ -27,7 +27,7 @@ use crate::embed::cluster::target::{self, ServerSetting};
 use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
 use crate::proto::node::{Report, ServerTarget};
-use crate::status::StatusSource;
+use crate::telemetry::status::StatusSource;
 use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 

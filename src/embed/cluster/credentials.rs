@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::error::{Error, Result};
 use crate::proto::node::{Credentials, Ledger};
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 
 /// How long an entry stays after its expiry, because clocks differ.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(24 * 3600);

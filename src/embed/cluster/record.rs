@@ -25,7 +25,7 @@ use crate::embed::bootstrap::saver::Saver;
 use crate::embed::bootstrap::wire::from_id;
 use crate::error::Result;
 use crate::proto::node::{Authority, Credentials, Pin, Record, RecordFile, Report, ServerTarget};
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 use crate::tls::Trust;
 use crate::util::sync::lock;
 

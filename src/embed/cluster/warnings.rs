@@ -7,7 +7,7 @@ use super::context::NodeContext;
 use crate::embed::bootstrap::paxos::Role;
 use crate::embed::bootstrap::wire::from_id;
 use crate::proto::node::Assessment;
-use crate::status::{NodeWarning, unix_ms};
+use crate::telemetry::status::{NodeWarning, unix_ms};
 use crate::util::environment::{Fault, has_fault};
 
 /// A larger offset between the clocks of two nodes is a warning.

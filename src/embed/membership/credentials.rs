@@ -13,7 +13,7 @@ use crate::embed::cluster::warnings;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Record, Revocation};
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 use crate::tls::{self, NodeIdentity, Subject};
 
 /// A server whose clock is further than this from all others' issues no credentials.

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use crate::embed::availability::SLOW;
-use crate::status::unix_ms;
+use crate::telemetry::status::unix_ms;
 
 /// The window for the percentile; older samples are dropped. No percentile is computed from fewer than [`SAMPLES_MIN`].
 const SAMPLES_MAX: usize = 100;

@@ -1,4 +1,4 @@
-//! A client node's data for the [status page](crate::status). It queries the servers through the prober's clients, using only etcd's API.
+//! A client node's data for the [status page](crate::telemetry::status). It queries the servers through the prober's clients, using only etcd's API.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::server::ServerProbe;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
-use crate::status::history::{History, Timed, Totals};
-use crate::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
+use crate::telemetry::status::history::{History, Timed, Totals};
+use crate::telemetry::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
 use crate::util::sync::lock;
 
 /// Collects the history and the server statuses for a client node's status page.

@@ -29,9 +29,9 @@ use crate::embed::bootstrap::client::is_tls;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::pace::Slowdown;
 use crate::member::Member;
-use crate::metrics::Counters;
-use crate::metrics::node::EndpointFigures;
-use crate::status::{Check, LocalHealth, Obstacle};
+use crate::telemetry::metrics::Counters;
+use crate::telemetry::metrics::node::EndpointFigures;
+use crate::telemetry::status::{Check, LocalHealth, Obstacle};
 use crate::util::sync::lock;
 
 /// How often the latency of each server is measured.

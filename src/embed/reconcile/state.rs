@@ -8,8 +8,8 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
 use crate::embed::placement::Placement;
 use crate::member::Contact;
-use crate::member_ids::member_label;
 use crate::proto::node::Assessment;
+use crate::util::member_ids::member_label;
 
 /// The desired state. Zones, eligibility and priorities are a part of it too, but each node reports its own.
 #[derive(Clone, Copy, Debug)]

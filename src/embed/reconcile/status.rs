@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::state::ObservedServer;
 use crate::embed::bootstrap::paxos::NodeId;
-use crate::metrics::node::ReplacementFigures;
+use crate::telemetry::metrics::node::ReplacementFigures;
 use crate::util::sync::lock;
 
 /// Outlives a change of role.

@@ -17,8 +17,8 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 use crate::proto::stream::Lane;
-use crate::status::ServerAnswer;
 use crate::storage::dir;
+use crate::telemetry::status::ServerAnswer;
 use crate::util::sync::lock;
 
 /// How long a request for the latest member list waits for a leader before falling back to the local list.

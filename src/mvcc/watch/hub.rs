@@ -17,9 +17,9 @@ use super::events::{BATCH_OVERHEAD, Batch};
 use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
 use crate::error::{Error, Result};
-use crate::metrics::Counters;
 use crate::mvcc::intervals::Intervals;
 use crate::mvcc::{Committed, KeyRange, Store};
+use crate::telemetry::metrics::Counters;
 use crate::util::sync::lock;
 
 /// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this

@@ -18,9 +18,9 @@ use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
-use crate::metrics::{Gauges, Metrics, WriteGauges};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
-use crate::status::LocalHealth;
+use crate::telemetry::metrics::{Gauges, Metrics, WriteGauges};
+use crate::telemetry::status::LocalHealth;
 use crate::tls::Tls;
 use crate::util::sync::lock;
 

@@ -10,12 +10,12 @@ use crate::auth::TokenProvider;
 use crate::channel::SocketFilter;
 use crate::config::{Config, ETCD_VERSION, MINOR_VERSION};
 use crate::error::Result;
-use crate::metrics::Metrics;
 use crate::server::bootstrap::{IdScheme, bootstrap_identity};
 use crate::server::state::{OpenError, check_log_matches, load_state_machine};
 use crate::storage::dir::Identity;
 use crate::storage::mem::Mem;
 use crate::storage::wal::MemoryDisk;
+use crate::telemetry::metrics::Metrics;
 use crate::tls::Tls;
 use crate::util::listening::Listening;
 

@@ -76,7 +76,7 @@ fn difference(before: &Content, after: &Content, out: &mut String) {
 
 #[test]
 fn golden_scripts() {
-    crate::golden::run_scripts("history", |_| {
+    crate::util::golden::run_scripts("history", |_| {
         let backend = memory(Content::new());
         let (mut history, ..) = open(&backend, 1 << 20).unwrap();
         move |words: &[&str]| command(&mut history, &backend, words)

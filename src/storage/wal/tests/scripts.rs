@@ -216,7 +216,7 @@ impl Runner {
 
 #[test]
 fn scripts() {
-    crate::golden::run_scripts("log", |_| {
+    crate::util::golden::run_scripts("log", |_| {
         let mut runner = Runner { disk: SimDisk::new(1), wal: None };
         move |words: &[&str]| runner.run(words).unwrap_or_else(|error| format!("error: {error}\n"))
     });

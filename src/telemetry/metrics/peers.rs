@@ -256,7 +256,7 @@ fn number(out: &mut MetricEncoder<'_>, labels: &Vec<(String, String)>, value: im
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::{Gauges, Metrics};
+    use crate::telemetry::metrics::{Gauges, Metrics};
 
     #[test]
     fn series_follow_membership() {

@@ -131,7 +131,7 @@ impl InFlight {
         if let Some(handled) = self.metrics.handled.get(code as usize) {
             handled.inc();
         }
-        crate::spans::record_status(code);
+        crate::telemetry::spans::record_status(code);
         self.metrics.took.observe(self.began.elapsed());
     }
 }

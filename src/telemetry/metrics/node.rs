@@ -204,7 +204,7 @@ fn family<V: EncodeGaugeValue>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::Metrics;
+    use crate::telemetry::metrics::Metrics;
 
     #[test]
     fn node_reports_latency_per_server() {

@@ -25,11 +25,11 @@ use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::member_ids::member_label;
-use crate::metrics::backups::BackupState;
-use crate::metrics::node::WriteAccess;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::proto::stream::Problem;
+use crate::telemetry::metrics::backups::BackupState;
+use crate::telemetry::metrics::node::WriteAccess;
+use crate::util::member_ids::member_label;
 
 pub(crate) mod format;
 pub(crate) mod history;

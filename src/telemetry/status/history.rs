@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::metrics::Histogram;
+use crate::telemetry::metrics::Histogram;
 use crate::util::sync::lock;
 
 /// The minimum time between two samples.

@@ -1,0 +1,11 @@
+//! A member's reports about itself, for operators and monitoring systems.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`status`] | the health model: one snapshot, the problems that follow from it, and the status page |
+//! | [`metrics`] | Prometheus metrics, with etcd's names |
+//! | [`spans`] | the tracing spans of requests |
+
+pub mod metrics;
+pub mod spans;
+pub(crate) mod status;
