@@ -23,8 +23,8 @@ use self::controller::Controller;
 pub(crate) use self::controller::{Debt, Quota};
 use self::worker::{WRITE_BYTES, Worker};
 use crate::error::{Error, Result};
-use crate::mvcc::Current;
 use crate::raft::machine::Clock;
+use crate::state::mvcc::Current;
 use crate::telemetry::metrics::{Counters, Histogram, MillisecondLatency};
 use crate::util::sync::lock;
 

@@ -444,7 +444,7 @@ impl Client {
     /// from etcd. After any other error, no operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
-        let is_read_only = crate::mvcc::txn::is_read_only(&request);
+        let is_read_only = crate::state::mvcc::txn::is_read_only(&request);
         if !is_read_only {
             self.check_writable().await?;
         }
@@ -454,7 +454,7 @@ impl Client {
             None => request,
         };
         let response = match &self.gate {
-            Some(gate) if is_read_only && !crate::mvcc::txn::is_serializable(&request) => {
+            Some(gate) if is_read_only && !crate::state::mvcc::txn::is_serializable(&request) => {
                 Box::pin(gate.read(self.backend.txn(request))).await?
             }
             _ => self.backend.txn(request).await?,

@@ -4,16 +4,16 @@ use bytes::Bytes;
 
 pub use crate::api::gateway::fuzz::json_gateway;
 pub use crate::api::transport::fuzz::grpc_frames;
-pub use crate::auth::fuzz::token_parse;
-pub use crate::storage::history::fuzz::block_decode;
 #[cfg(feature = "tls")]
-pub use crate::tls::fuzz::certificate_chain;
+pub use crate::net::tls::fuzz::certificate_chain;
+pub use crate::state::auth::fuzz::token_parse;
+pub use crate::storage::history::fuzz::block_decode;
 
 use crate::embed::bootstrap::state_file;
 use crate::embed::config::EmbedConfig;
-use crate::lease::Lease;
 use crate::proto::{EncodedKv, leading_key};
 use crate::raft::{decode_payload, encode_payload};
+use crate::state::lease::Lease;
 use crate::storage::dir;
 use crate::storage::keys::Key;
 use crate::storage::sled::log_check;

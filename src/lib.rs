@@ -42,30 +42,24 @@
 #![warn(missing_docs)]
 
 mod api;
-mod auth;
 mod background;
 pub mod backup;
 mod bolt;
-mod channel;
 #[cfg(feature = "cli")]
 pub mod cli;
 pub mod client;
 pub mod config;
-#[cfg(feature = "dns")]
-mod dns;
 pub mod embed;
 mod error;
 mod etcd_data;
-mod lease;
 #[cfg(feature = "cli")]
 pub mod log_dump;
 mod member;
-mod mvcc;
+mod net;
 // For the binary. Not part of the API.
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod operator;
-mod peer;
 pub mod proto;
 pub mod proxy;
 mod raft;
@@ -73,11 +67,10 @@ mod server;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub mod sim;
+mod state;
 mod telemetry;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
-#[doc(hidden)]
-pub mod snapshot;
 #[doc(hidden)]
 pub mod storage;
 // For the micro-benchmarks, which are also a separate crate. Not part of the API.
@@ -86,11 +79,6 @@ pub mod storage;
 pub mod internals;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(feature = "tls")]
-mod tls;
-#[cfg(not(feature = "tls"))]
-#[path = "tls/off.rs"]
-mod tls;
 
 /// The old name of [`log_dump`].
 #[cfg(feature = "cli")]
@@ -109,10 +97,13 @@ pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
 pub use error::{ApplyError, Error, ErrorKind, Result};
+pub use server::Server;
 #[cfg(fuzzing)]
 #[doc(hidden)]
-pub use mvcc::model;
-pub use server::Server;
+pub use state::mvcc::model;
+// For the fuzz targets. Not part of the API.
+#[doc(hidden)]
+pub use state::snapshot;
 pub use telemetry::status::Readiness;
 pub use telemetry::{metrics, spans};
 

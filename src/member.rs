@@ -43,12 +43,12 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::background::{BackgroundWriter, Debt, WriterEvents};
 use crate::error::{Error, Result};
-use crate::mvcc::Store;
-use crate::peer::Transport;
+use crate::net::peer::Transport;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Raft;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
+use crate::state::mvcc::Store;
 use crate::storage::dir::Identity;
 use crate::storage::wal::Wal;
 use crate::telemetry::metrics::Counters;
@@ -392,7 +392,7 @@ impl Member {
         self.queue.len()
     }
 
-    /// Records a hint about another member's URL; see [`Link::hint`](crate::peer::Link::hint). Returns whether the hint is new.
+    /// Records a hint about another member's URL; see [`Link::hint`](crate::net::peer::Link::hint). Returns whether the hint is new.
     pub fn hint(&self, id: u64, url: &str) -> bool {
         self.transport().get(id).is_some_and(|link| link.hint(url))
     }

@@ -34,14 +34,14 @@ use tokio_util::sync::CancellationToken;
 use crate::api::Api;
 use crate::api::intercept::TestHooks;
 use crate::api::peer::BootstrapHandler;
-use crate::auth::password;
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
+use crate::net::tls::Tls;
+use crate::state::auth::password;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::{Check, NotesSource, Readiness, StatusSource};
-use crate::tls::Tls;
 use crate::util::sync::lock;
 
 pub(crate) use bootstrap::{BOOTSTRAPPED, IdScheme, Promotion, bootstrap_identity, initial_members};

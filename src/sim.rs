@@ -50,16 +50,17 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::http::health_failure;
 use crate::api::{Api, Info};
-use crate::auth::TokenProvider;
-use crate::channel::ChannelConnector;
-use crate::channel::transport::set_simulated_network;
 use crate::client::Client;
 use crate::config::{ClusterState, Config, ETCD_VERSION};
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
+use crate::net::channel::ChannelConnector;
+use crate::net::channel::transport::set_simulated_network;
+use crate::net::tls::Tls;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::machine::Clock;
 use crate::server::{IdScheme, MemberParts, OpenError, OpenMember, Origin, check_log_matches, load_state_machine};
+use crate::state::auth::TokenProvider;
 use crate::storage::dir::Identity;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::mem::Mem;
@@ -67,7 +68,6 @@ use crate::storage::wal::sim::SimDisk;
 use crate::storage::wal::stepper::{self, Stepper};
 use crate::storage::wal::{SEGMENT_BYTES, Wal, WalOptions};
 use crate::telemetry::metrics::Metrics;
-use crate::tls::Tls;
 use crate::util::environment::{self, Process};
 use crate::util::sync::lock;
 

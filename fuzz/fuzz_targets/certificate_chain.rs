@@ -1,4 +1,4 @@
-//! See `src/tls/fuzz.rs`.
+//! See `src/net/tls/fuzz.rs`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate::fuzz::certificate_chain(bytes));

@@ -1,8 +1,7 @@
-//! The Auth service: queries and changes users and roles. See [`auth`](crate::auth) for how they are enforced.
+//! The Auth service: queries and changes users and roles. See [`auth`](crate::state::auth) for how they are enforced.
 
 use std::sync::Arc;
 
-use crate::auth::Caller;
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::{
     AuthDisableResponse, AuthEnableResponse, AuthRoleAddResponse, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
@@ -12,6 +11,7 @@ use crate::proto::etcdserverpb::{
     AuthenticateRequest, AuthenticateResponse,
 };
 use crate::proto::internal::auth_change::Change;
+use crate::state::auth::Caller;
 
 use super::Api;
 use super::grpc::Router;

@@ -2,7 +2,6 @@
 
 use tonic::Status;
 
-use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
 use crate::member::is_learner;
 use crate::member::membership::checked_urls;
@@ -10,6 +9,7 @@ use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
+use crate::state::auth::Caller;
 use crate::util::sync::lock;
 
 use super::{Api, status};

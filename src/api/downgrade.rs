@@ -13,11 +13,11 @@
 use tonic::Code;
 
 use super::Api;
-use crate::auth::Caller;
 use crate::config::ETCD_VERSION;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::downgrade_request::DowngradeAction;
 use crate::proto::etcdserverpb::{DowngradeInfo, DowngradeRequest, DowngradeResponse};
+use crate::state::auth::Caller;
 
 /// Major and minor version. The other components are not compared.
 type Version = (i64, i64);

@@ -46,11 +46,11 @@ use tracing::Instrument;
 use super::intercept::Interceptor;
 use super::limits::OpenStream;
 use super::methods::{OnlyReads, READ_ONLY_CALLER};
-use crate::auth::Caller;
 use crate::error::Error;
+use crate::net::tls::ClientCertificate;
+use crate::state::auth::Caller;
 use crate::telemetry::metrics::{MethodKind, MethodMetrics, Metrics};
 use crate::telemetry::spans;
-use crate::tls::ClientCertificate;
 use crate::util::log_limiter::LogLimiter;
 
 mod call;

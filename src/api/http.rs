@@ -34,7 +34,7 @@ use super::gateway::{self, Gateway};
 use super::limits::ConnectionUsage;
 use super::upgrade;
 use crate::error::Error;
-use crate::peer::Transport;
+use crate::net::peer::Transport;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};

@@ -16,10 +16,10 @@ use tonic::Code;
 
 use crate::error::{ApplyError, Error, Result};
 use crate::member::{Member, RangeAnswer};
-use crate::mvcc::range::{self, RangeResult};
-use crate::mvcc::txn;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
+use crate::state::mvcc::range::{self, RangeResult};
+use crate::state::mvcc::txn;
 
 use super::grpc::{CallInfo, MaybeStreamed, Responses, Streamed};
 use super::{permissions, status};

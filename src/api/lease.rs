@@ -1,11 +1,11 @@
 //! The Lease service.
 
-use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeRequest,
     LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
+use crate::state::auth::Caller;
 use crate::util::sync::lock;
 
 use super::Api;

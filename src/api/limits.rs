@@ -18,7 +18,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::tls::ClientCertificate;
+use crate::net::tls::ClientCertificate;
 
 /// Maximum concurrent connections per [`Limits`], unless the open file limit allows fewer. Further connections are closed immediately, so
 /// that their clients try another member.

@@ -1,7 +1,7 @@
 //! The Maintenance service, and compaction.
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
-//! [backup format](crate::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed the
+//! [backup format](crate::state::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed the
 //! output of the previous step. A blocking thread is occupied only during a step, never while waiting for the client, so that backups do
 //! not delay reads.
 
@@ -13,17 +13,17 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http::HeaderMap;
 
-use crate::auth::Caller;
 use crate::config::{ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
-use crate::peer::unary::CLUSTER;
+use crate::net::peer::unary::CLUSTER;
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, HashKvRequest, HashKvResponse, HashResponse,
     MoveLeaderRequest, SnapshotResponse, StatusResponse,
 };
 use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
 use crate::raft::transfer::write::SnapshotWriter;
+use crate::state::auth::Caller;
 use crate::util::throttle::IdleDetector;
 
 use super::Api;

@@ -6,10 +6,10 @@ use prost::Message;
 
 use super::intercept::{Interceptor, Interference};
 use crate::error::ApplyError;
-use crate::mvcc::txn;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, CompactionRequest, RangeRequest, TxnRequest};
 use crate::proto::internal::auth_change::Change;
+use crate::state::mvcc::txn;
 
 /// How to make a call and when to repeat it.
 #[derive(Clone, Copy)]

@@ -1,4 +1,4 @@
-//! The peer port: the methods that members call on each other, on [streams](crate::peer) or as unary calls. See `proto/quorate/peer.proto`.
+//! The peer port: the methods that members call on each other, on [streams](crate::net::peer) or as unary calls. See `proto/quorate/peer.proto`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,15 +10,15 @@ use prost::Message;
 use tonic::Status;
 
 use super::grpc::{Admission, CallInfo, Router, undecodable};
-use crate::auth::Caller;
 use crate::error::Error;
 use crate::member::{Member, REMOVED};
-use crate::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
+use crate::net::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
+use crate::net::tls::{ClientCertificate, NodeIdentity};
 use crate::proto::founding::Envelope;
 use crate::proto::stream::Hello;
+use crate::state::auth::Caller;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::peers::PeerMetrics;
-use crate::tls::{ClientCertificate, NodeIdentity};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
@@ -200,8 +200,8 @@ fn dispatch(member: Arc<Member>, method: Method, request: Bytes) -> BoxFuture<'s
 
 /// Handles a unary call as the router would. Used by the simulation, which transports the bytes itself.
 #[cfg(feature = "simulation")]
-pub(crate) async fn serve(member: &Arc<Member>, call: crate::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
-    let crate::channel::transport::SimulatedCall { path, headers, message } = call;
+pub(crate) async fn serve(member: &Arc<Member>, call: crate::net::channel::transport::SimulatedCall) -> Result<Bytes, Status> {
+    let crate::net::channel::transport::SimulatedCall { path, headers, message } = call;
     admission::check_headers(&member.identity, &path, &headers, &lock(&member.machine.members))?;
     record_call(member, &headers);
     dispatch(member.clone(), Method::from_path(&path).ok_or_else(|| Status::unimplemented(path))?, message).await

@@ -14,14 +14,14 @@ use std::sync::Arc;
 use http::HeaderMap;
 use tonic::Status;
 
-use crate::auth::Caller;
 use crate::error::{ApplyError, Result};
 use crate::member::{Member, Unidentified};
+use crate::state::auth::Caller;
 
 use super::grpc::{Admission, Credentials};
 use super::methods::AUTHENTICATE;
 use super::{Api, status};
-use crate::tls::ClientCertificate;
+use crate::net::tls::ClientCertificate;
 
 /// Identifies the caller. An invalid token is rejected only by methods that require a token.
 pub(super) fn admit(

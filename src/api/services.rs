@@ -7,14 +7,14 @@ use http::HeaderMap;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::auth::Caller;
 use crate::error::{Error, Result};
-use crate::peer::unary::CLUSTER;
+use crate::net::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
     DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
 };
 use crate::proto::health::{HealthCheckRequest, HealthListRequest};
+use crate::state::auth::Caller;
 use crate::telemetry::metrics::Metrics;
 
 use super::cluster::check_learner;

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! On an `https` URL, a connection starts with a TLS handshake, and the protocol is detected from the decrypted stream; see
-//! [`tls`](crate::tls). If an `http` URL shares the address, TLS is detected from the first byte. The gateway calls this server over
+//! [`tls`](crate::net::tls). If an `http` URL shares the address, TLS is detected from the first byte. The gateway calls this server over
 //! in-memory connections ([`pipe_server`]), which are counted like any other.
 //!
 //! # Invariants
@@ -71,7 +71,7 @@ use super::http::Http;
 use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
 use super::upgrade::Session;
 use crate::error::{Error, Result};
-use crate::tls::Acceptor;
+use crate::net::tls::Acceptor;
 use crate::util::backoff::Backoff;
 use crate::util::listening::Listening;
 use crate::util::sync::lock;

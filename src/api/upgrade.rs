@@ -9,8 +9,8 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 
 use super::body::ResponseBody;
-use crate::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
-use crate::tls::ClientCertificate;
+use crate::net::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
+use crate::net::tls::ClientCertificate;
 use crate::util::sync::lock;
 
 /// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.

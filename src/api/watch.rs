@@ -24,10 +24,10 @@ use tonic_prost::{ProstCodec, ProstDecoder};
 
 use crate::error::{ApplyError, Error};
 use crate::member::Member;
-use crate::mvcc::watch::{Session, WatchAnswer, encode_answer};
+use crate::net::tls::ClientCertificate;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
-use crate::tls::ClientCertificate;
+use crate::state::mvcc::watch::{Session, WatchAnswer, encode_answer};
 
 use super::grpc::{Admission, Credentials};
 use super::{Api, permissions, status};

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::worker::{POLL_INTERVAL, REWRITE_BYTES_MIN, REWRITE_PAUSE, SYNC_BYTES};
 use super::*;
-use crate::mvcc::Store;
+use crate::state::mvcc::Store;
 use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;

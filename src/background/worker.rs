@@ -1,7 +1,7 @@
 //! The background writer's loop. Each turn runs one short round of each task, so that the thread can switch tasks or stop within
 //! milliseconds: it compacts, writes, and frees space.
 //!
-//! The loop works on the member's [current](crate::mvcc::Current) store. After a snapshot has replaced that store, the next turn switches
+//! The loop works on the member's [current](crate::state::mvcc::Current) store. After a snapshot has replaced that store, the next turn switches
 //! to the new one and drops all unwritten changes of the old one.
 //!
 //! # Compaction
@@ -37,7 +37,7 @@ use tokio::sync::oneshot;
 use super::controller::{Debt, Observation, step_bytes};
 use super::{Control, Requests, WriterEvents};
 use crate::error::{Error, Result};
-use crate::mvcc::Store;
+use crate::state::mvcc::Store;
 use crate::storage::history::{RECORD_OVERHEAD, deletion_cost};
 use crate::storage::{Backend, Space};
 use crate::telemetry::metrics::Counters;

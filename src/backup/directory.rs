@@ -34,7 +34,7 @@ use super::store::{
     read_last_try,
 };
 use crate::error::{Error, Result};
-use crate::snapshot::Summary;
+use crate::state::snapshot::Summary;
 use crate::storage::files;
 use crate::util::environment;
 
@@ -256,7 +256,7 @@ impl Drop for FileWriter {
 mod tests {
     use super::super::store::name;
     use super::*;
-    use crate::snapshot::{self, Header, Item};
+    use crate::state::snapshot::{self, Header, Item};
 
     fn bytes(revision: i64) -> Vec<u8> {
         let header = Header { cluster_id: 7, revision, ..Header::default() };

@@ -1,4 +1,4 @@
-//! The backup format: a [snapshot](crate::snapshot), as returned by `Client::backup` and the Snapshot RPC.
+//! The backup format: a [snapshot](crate::state::snapshot), as returned by `Client::backup` and the Snapshot RPC.
 
 use std::io::{BufReader, Read};
 use std::path::Path;
@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
 use crate::proto::internal::TimelinePoint;
 use crate::raft::members::{META_ATTRIBUTES, Members};
-use crate::snapshot::{Decoder, Header, Item, Summary};
+use crate::state::snapshot::{Decoder, Header, Item, Summary};
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;

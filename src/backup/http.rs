@@ -213,7 +213,7 @@ async fn start_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
 
 /// The TLS configuration with the system's CAs.
 fn roots() -> Result<Arc<ClientConfig>, String> {
-    let verifier = crate::tls::system_verifier().ok_or("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle")?;
+    let verifier = crate::net::tls::system_verifier().ok_or("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle")?;
     #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(|err| err.to_string())?;

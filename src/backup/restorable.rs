@@ -9,7 +9,7 @@ use crate::bolt;
 use crate::config::RestoreOptions;
 use crate::error::Result;
 use crate::etcd_data::EtcdSnapshot;
-use crate::snapshot::{Decoder, Item, Summary};
+use crate::state::snapshot::{Decoder, Item, Summary};
 
 /// A source to restore from. It yields metadata first, then the history. Items are unverified until all have been read.
 pub(super) enum Restorable {

@@ -35,12 +35,9 @@ use super::restorable::Restorable;
 use super::revision::{self, REVISION_MAX, first_revision, known_in};
 use super::store::BackupInfo;
 use super::{format, lineage, location};
-use crate::auth::Caller;
-use crate::auth::store::META_ENABLED;
 use crate::config::{BUMP_REVISION, Config, RestoreOptions, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
-use crate::mvcc::META_COMPACTED;
 use crate::proto::etcdserverpb::AuthDisableRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users;
@@ -51,7 +48,10 @@ use crate::raft::restored::{self, is_kept, renewed};
 use crate::raft::seed::{self, Meta, Seed};
 use crate::raft::timeline::META_TIMELINE;
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
-use crate::snapshot::{Item, Summary};
+use crate::state::auth::Caller;
+use crate::state::auth::store::META_ENABLED;
+use crate::state::mvcc::META_COMPACTED;
+use crate::state::snapshot::{Item, Summary};
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::files;
 use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
@@ -409,10 +409,10 @@ mod tests {
 
     use super::*;
     use crate::bolt::{BoltWriter, BucketSize};
-    use crate::lease::Lease;
     use crate::proto::KeyValue;
     use crate::raft::transfer::etcd::StoredLease;
-    use crate::snapshot;
+    use crate::state::lease::Lease;
+    use crate::state::snapshot;
     use crate::storage::replace::RESTORING;
     use crate::util::progress::Progress;
 

@@ -24,13 +24,13 @@ use prost::Message;
 
 use super::offline::{OfflineState, Replay};
 use crate::error::{Error, Result};
-use crate::mvcc::META_COMPACTED;
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::internal::{self, command::Op};
 use crate::proto::{KeyValueRef, leading_key};
 use crate::raft::RaftEntry;
 use crate::raft::seed::{BATCH_BYTES, UNCACHED};
+use crate::state::mvcc::META_COMPACTED;
 use crate::storage::history::History;
 use crate::storage::history::salvage::{DamagedHistory, Salvaged};
 use crate::storage::sled::{DamagedStore, Sled};

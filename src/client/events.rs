@@ -3,11 +3,11 @@
 use std::task::{Context, Poll, Waker};
 
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::Store;
-use crate::mvcc::watch::{Batch, Session, WatchAnswer};
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::{EncodedKv, KeyValue};
+use crate::state::mvcc::Store;
+use crate::state::mvcc::watch::{Batch, Session, WatchAnswer};
 
 /// The kind of a [`WatchEvent`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,16 +17,16 @@ use super::{LeaseTime, Result};
 use crate::api::kv::collect;
 use crate::api::maintenance::Backup;
 use crate::api::{Api, Credentials};
-use crate::auth::Caller;
 use crate::error::{ApplyError, Error};
 use crate::member::{Health, Member};
-use crate::mvcc::watch::{Session, WatchAnswer};
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest,
     RangeResponse, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use crate::proto::internal::auth_change::Change;
+use crate::state::auth::Caller;
+use crate::state::mvcc::watch::{Session, WatchAnswer};
 
 #[derive(Clone)]
 pub(super) struct InProcess {

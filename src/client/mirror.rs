@@ -29,11 +29,11 @@ use super::runtime::Task;
 use super::{Client, prefix_end};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::member::{Health, Member};
-use crate::mvcc::range::{self, RangeScan};
-use crate::mvcc::replica::Replica;
-use crate::mvcc::{Pin, Store};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::state::mvcc::range::{self, RangeScan};
+use crate::state::mvcc::replica::Replica;
+use crate::state::mvcc::{Pin, Store};
 use crate::util::backoff::Backoff;
 use crate::util::sync::{lock, read};
 

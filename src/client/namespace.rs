@@ -89,7 +89,7 @@ impl Namespace {
     /// # Errors
     /// A key is empty, or the transaction is nested deeper than servers accept.
     pub fn txn(&self, request: TxnRequest) -> Result<TxnRequest> {
-        self.nested_txn(request, crate::mvcc::txn::NESTING_MAX)
+        self.nested_txn(request, crate::state::mvcc::txn::NESTING_MAX)
     }
 
     fn nested_txn(&self, mut request: TxnRequest, depth: usize) -> Result<TxnRequest> {

@@ -31,10 +31,10 @@ use crate::config::{INTERNET, source_ip};
 use crate::embed::cluster::refusal::{AMBIGUOUS, NOT_A_NODE, UNREACHABLE, not_embedded};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
+use crate::net::tls::NodeKey;
 use crate::proto::founding::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode, Outcome};
-use crate::tls::NodeKey;
 
 #[cfg(feature = "cli")]
 mod access;

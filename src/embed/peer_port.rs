@@ -21,10 +21,10 @@ use crate::embed::cluster::refusal::refusal;
 use crate::embed::exchange::copies::{identify, meet_twin};
 use crate::embed::exchange::{Sender, observe};
 use crate::embed::membership::commands;
+use crate::net::tls::{self, NodeIdentity, Subject};
 use crate::proto::founding::Envelope;
 use crate::proto::node::Extension;
 use crate::telemetry::status::unix_ms;
-use crate::tls::{self, NodeIdentity, Subject};
 use crate::util::sync::lock;
 
 /// The handler for the requests at a node's peer port.

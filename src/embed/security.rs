@@ -26,12 +26,12 @@ use super::bootstrap::client::{CONNECT_TIMEOUT, Dialer, is_tls};
 use super::bootstrap::paxos::{ClusterView, NodeId, NodeState, Role};
 use super::config::tls::{ETCD, NODES, PEERS, older_tokens};
 use super::config::{Backend, EmbedConfig, TlsMode};
-use crate::channel::ChannelConnector;
 use crate::client::RemoteOptions;
 use crate::config::Url;
 use crate::config::tls::FileNames;
 use crate::error::{Error, Result};
-use crate::tls::{self, Acceptor, NodeKey, NodeTls};
+use crate::net::channel::ChannelConnector;
+use crate::net::tls::{self, Acceptor, NodeKey, NodeTls};
 
 /// The advice given when the other nodes use TLS and this one does not.
 const HINT: &str = "this node needs KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too, or the cluster's KV_TOKEN without KV_PLAINTEXT";

@@ -22,17 +22,17 @@ use bytes::Bytes;
 use super::commands::{Alarms, Payload, puts};
 use super::database::EtcdSnapshot;
 use super::log::EtcdLog;
-use crate::auth::Caller;
-use crate::auth::store::AuthStore;
 use crate::error::{ApplyError, Error, Result};
-use crate::lease::{Lessor, LessorOptions};
 use crate::proto::KeyValueRef;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{PutRequest, TxnRequest};
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
-use crate::snapshot::Item;
+use crate::state::auth::Caller;
+use crate::state::auth::store::AuthStore;
+use crate::state::lease::{Lessor, LessorOptions};
+use crate::state::snapshot::Item;
 
 /// The remedy for a WAL that cannot be replayed: after a clean stop, the database has every entry.
 pub(super) const STOP_CLEANLY: &str = "start etcd, and stop it with SIGTERM once it serves";

@@ -11,7 +11,6 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use super::members::ConfChange;
 use super::records::V2Request;
-use crate::auth::Caller;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
@@ -24,6 +23,7 @@ use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command, LeaseCheckpoints};
 use crate::raft::apply::FROM_ETCD;
+use crate::state::auth::Caller;
 
 /// Maximum number of comparisons and operations in one Txn, including nested ones. Each can take two bytes in the file and over a hundred
 /// in memory. etcd's default limit is 128 for each list.

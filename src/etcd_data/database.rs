@@ -25,18 +25,18 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use sha2::{Digest, Sha256};
 
 use super::members::{EtcdMembers, parse_id, parse_json};
-use crate::auth::store::AuthStore;
 use crate::bolt::{BoltFile, Cursor};
 use crate::error::{Error, Result};
-use crate::lease::Lease;
-use crate::mvcc::META_COMPACTED;
 use crate::proto::KeyValueRef;
 use crate::proto::authpb::{Role, User};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::raft::alarms::alarm_name;
 use crate::raft::machine::lease_name;
 use crate::raft::transfer::etcd::StoredLease;
-use crate::snapshot::{Header, ITEM_MAX, Item, Summary};
+use crate::state::auth::store::AuthStore;
+use crate::state::lease::Lease;
+use crate::state::mvcc::META_COMPACTED;
+use crate::state::snapshot::{Header, ITEM_MAX, Item, Summary};
 
 /// The path of the database in an etcd data directory.
 pub(crate) const DATABASE: &str = "member/snap/db";

@@ -36,7 +36,7 @@ use crate::error::{Error, Result};
 use crate::proto::internal::Command;
 use crate::raft::seed::{Seed, write_log, write_state};
 use crate::raft::{Proposal, RaftEntry, log_id};
-use crate::snapshot::Item;
+use crate::state::snapshot::Item;
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::kind::DirKind;
 use crate::storage::replace::{MEMBER, free_names, replace_member, separate_log};

@@ -32,7 +32,7 @@ use super::records::{
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::AlarmMember;
 use crate::raft::{LogId, log_id};
-use crate::snapshot::ITEM_MAX;
+use crate::state::snapshot::ITEM_MAX;
 use crate::storage::files;
 use crate::storage::wal::GUARD_NAME;
 

@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-use crate::mvcc::watch::PendingStep;
+use crate::state::mvcc::watch::PendingStep;
 use crate::util::environment;
 
 /// How long a step may delay the next step when it is slow, for example because of a huge revision or a slow disk.
@@ -106,9 +106,9 @@ mod tests {
     use futures_util::poll;
 
     use super::*;
-    use crate::mvcc::model::both;
-    use crate::mvcc::watch::tests::{from, furnished, put, watch};
-    use crate::mvcc::watch::{LIMITS, Session};
+    use crate::state::mvcc::model::both;
+    use crate::state::mvcc::watch::tests::{from, furnished, put, watch};
+    use crate::state::mvcc::watch::{LIMITS, Session};
 
     #[test]
     fn streams_take_turns_unless_overdue() {

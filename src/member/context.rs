@@ -23,13 +23,13 @@ use tokio_util::task::TaskTracker;
 
 use super::leadership::LeaderTracker;
 use super::node_controls::NodeControls;
-use crate::auth::TokenProvider;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::Store;
 use crate::raft::machine::StateMachine;
 use crate::raft::network::Network;
 use crate::raft::{LogId, Raft, Vote, log};
+use crate::state::auth::TokenProvider;
+use crate::state::mvcc::Store;
 use crate::storage::dir::Identity;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;

@@ -45,11 +45,11 @@ use tokio::time::Instant;
 use super::context::MemberContext;
 use super::{hex_list, proposer::Proposer};
 use crate::error::{Error, Result};
-use crate::mvcc::hash::KvHash;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use crate::proto::internal::command::Op;
 use crate::proto::peer::{HashRequest, HashResponse};
+use crate::state::mvcc::hash::KvHash;
 
 /// Timeout of the startup check. Members that have not responded by then are skipped, so a large history does not prevent serving.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use tokio_util::context::TokioContext;
 
 use super::context::MemberContext;
 use crate::error::ApplyError;
-use crate::peer::{CallError, Link, Method, Request};
+use crate::net::peer::{CallError, Link, Method, Request};
 use crate::proto::stream::Lane;
 use crate::util::sync::lock;
 

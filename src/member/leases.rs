@@ -1,6 +1,6 @@
 //! Lease renewal, TTL queries and expiry, all of which happen at the leader.
 //!
-//! Every member stores all leases, but only the leader's [`Lessor`](crate::lease::Lessor) tracks time. Renewals are not written to the log.
+//! Every member stores all leases, but only the leader's [`Lessor`](crate::state::lease::Lessor) tracks time. Renewals are not written to the log.
 //! Followers batch their clients' renewals and forward them to the leader, as they do with commands.
 //!
 //! ```text
@@ -28,12 +28,12 @@ use super::context::{LEADER_BACKOFF, MemberContext};
 use super::leadership::has_applied_own_term;
 use super::{LeaderClient, ProposalQueue, Proposer};
 use crate::error::{ApplyError, Error, Result};
-use crate::lease::Renewal;
 use crate::proto::etcdserverpb::LeaseCheckpoint;
 use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
 use crate::raft::TypeConfig;
+use crate::state::lease::Renewal;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;

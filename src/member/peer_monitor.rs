@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::context::MemberContext;
 use crate::error::Error;
-use crate::peer::unary::members_at;
+use crate::net::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 

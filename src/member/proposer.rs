@@ -25,10 +25,8 @@ use super::context::{LEADER_BACKOFF, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
 use super::proposal_queue::{COMMANDS, ProposalQueue};
 use super::request_size::request_bytes;
-use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::txn;
-use crate::peer::{MESSAGE_BYTES_MAX, Request as _};
+use crate::net::peer::{MESSAGE_BYTES_MAX, Request as _};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal::command::{Op, Users};
@@ -36,6 +34,8 @@ use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, Proposed};
 use crate::proto::stream::ProposeResponse;
 use crate::raft::{Outcome, Reply, log_id};
+use crate::state::auth::Caller;
+use crate::state::mvcc::txn;
 
 /// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.
 const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;

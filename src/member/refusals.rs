@@ -21,7 +21,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::context::MemberContext;
 use super::leadership::is_quorum;
 use crate::error::Error;
-use crate::peer::DUPLICATE;
+use crate::net::peer::DUPLICATE;
 use crate::util::sync::lock;
 
 /// How long a member keeps running after applying its own removal, so that the other members learn of the removal and the client gets a

@@ -21,15 +21,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::Member;
 use super::maintenance::{put_cost, txn_cost};
 use super::proposer::{Pending, costlier_branch};
-use crate::auth::Caller;
-use crate::auth::store::AuthStore;
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::budget::ANSWER_BYTES_MAX;
-use crate::mvcc::hash::KvHash;
-use crate::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
-use crate::mvcc::read_txn::{self, Evaluated, Started};
-use crate::mvcc::watch::Session;
-use crate::mvcc::{Pin, txn};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -43,6 +35,14 @@ use crate::proto::internal::{ClusterVersion, Command};
 use crate::raft::Reply;
 use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::machine::snapshots::SnapshotStart;
+use crate::state::auth::Caller;
+use crate::state::auth::store::AuthStore;
+use crate::state::mvcc::budget::ANSWER_BYTES_MAX;
+use crate::state::mvcc::hash::KvHash;
+use crate::state::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
+use crate::state::mvcc::read_txn::{self, Evaluated, Started};
+use crate::state::mvcc::watch::Session;
+use crate::state::mvcc::{Pin, txn};
 use crate::util::environment;
 use crate::util::sync::{lock, read};
 
@@ -116,7 +116,7 @@ impl Member {
     }
 
     /// Proposes a Txn or a DeleteRange. If the response may be too large for the leader to send back, this member
-    /// [claims](crate::mvcc::claims) the response that it computes when it applies the command itself.
+    /// [claims](crate::state::mvcc::claims) the response that it computes when it applies the command itself.
     async fn propose_reading(&self, caller: Caller, op: Op) -> Result<Reply> {
         if self.ctx.leadership.is_sole_voter() || !may_have_large_response(&op, self.options.max_request_bytes) {
             return self.proposer.propose_as(caller, op).await;

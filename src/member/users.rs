@@ -1,4 +1,4 @@
-//! Logins, changes to users and roles, and identification of callers. The data model is in [`auth`](crate::auth).
+//! Logins, changes to users and roles, and identification of callers. The data model is in [`auth`](crate::state::auth).
 //!
 //! ```text
 //! Authenticate {alice, …}   the password is verified here; the login goes through the log, so every member learns the token
@@ -24,17 +24,17 @@ use super::Proposer;
 use super::context::MemberContext;
 use super::login_pacer::LoginPacer;
 use super::read_index::ReadIndex;
-use crate::auth::Caller;
-use crate::auth::TokenProvider;
-use crate::auth::password::PasswordPool;
-use crate::auth::store::{AuthStore, has_no_password};
-use crate::auth::tokens::{self, ParsedToken};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
 use crate::proto::internal::{AuthChange, Login, Member};
 use crate::proto::peer::MembersRequest;
+use crate::state::auth::Caller;
+use crate::state::auth::TokenProvider;
+use crate::state::auth::password::PasswordPool;
+use crate::state::auth::store::{AuthStore, has_no_password};
+use crate::state::auth::tokens::{self, ParsedToken};
 use crate::storage::dir;
 use crate::util::environment;
 use crate::util::sync::{lock, read};

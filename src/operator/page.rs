@@ -11,12 +11,12 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::channel::{ChannelConnector, error_chain};
 use crate::client::RemoteOptions;
 use crate::config::Url;
 use crate::config::tls::FileNames;
 use crate::error::Result;
-use crate::tls;
+use crate::net::channel::{ChannelConnector, error_chain};
+use crate::net::tls;
 
 /// Maximum size of a response. A larger one counts as no answer.
 const BODY_BYTES_MAX: usize = 16 << 20;

@@ -17,9 +17,9 @@ use tonic::transport::{Channel, Endpoint};
 use super::{Proxy, services};
 use crate::api::transport::pipe_server;
 use crate::api::{Limits, Router, ServeOptions};
-use crate::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::client::Client;
 use crate::config::Config;
+use crate::net::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::telemetry::metrics::Metrics;
 
 /// The capacity of the pipe in each direction. Beyond it, the writer waits.

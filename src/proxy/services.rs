@@ -21,8 +21,7 @@ use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREA
 use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::txn;
-use crate::peer::unary::CLUSTER as CLUSTER_HEADER;
+use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::watch_server::WatchServer;
@@ -32,6 +31,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
+use crate::state::mvcc::txn;
 use crate::telemetry::metrics::Metrics;
 
 const KV: &str = "etcdserverpb.KV";

@@ -10,9 +10,9 @@ use crate::api::Listener;
 use crate::client::{Client, Mirror, MirrorSaver, Registration, RemoteOptions};
 use crate::config::{ProxyConfig, Url};
 use crate::error::{Error, Result};
+use crate::net::tls::{self, Tls};
 use crate::proto::etcdserverpb::{Member, MemberListResponse};
 use crate::server::bind_all;
-use crate::tls::{self, Tls};
 
 /// How long calls may take to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(1);
@@ -106,7 +106,7 @@ async fn endpoints(config: &ProxyConfig) -> Result<Vec<Url>> {
 
 #[cfg(feature = "dns")]
 async fn discover(config: &ProxyConfig) -> Result<Vec<Url>> {
-    use crate::dns::{Resolver, normalized};
+    use crate::net::dns::{Resolver, normalized};
     let domain = &config.discovery_srv;
     let name = &config.discovery_srv_name;
     let urls = crate::server::service_urls(&Resolver::system(), "etcd-client", name, domain).await?;

@@ -23,13 +23,13 @@ use crate::api::watch::REPORT_REWINDS;
 use crate::api::{Credentials, status};
 use crate::client::{Client, EventKind, WatchEvent, WatchMessage, Watcher};
 use crate::error::{ApplyError, Error, Result};
-use crate::mvcc::watch::{LIMITS, NO_WATCH};
 use crate::proto::EncodedKv;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::proto::mvccpb::event::EventType;
+use crate::state::mvcc::watch::{LIMITS, NO_WATCH};
 use crate::util::sync::lock;
 
 mod progress;

@@ -27,13 +27,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use prost::Message;
 
-use crate::auth::Caller;
-use crate::auth::store::has_no_password;
-use crate::auth::tokens::TokenHash;
 use crate::error::{ApplyError, Error, Result};
-use crate::lease::Lease;
-use crate::mvcc::txn::{self, Tally};
-use crate::mvcc::{Committed, Writer};
 use crate::proto::EncodedKv;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
@@ -43,6 +37,12 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::{self, command};
 use crate::proto::peer::Nothing;
+use crate::state::auth::Caller;
+use crate::state::auth::store::has_no_password;
+use crate::state::auth::tokens::TokenHash;
+use crate::state::lease::Lease;
+use crate::state::mvcc::txn::{self, Tally};
+use crate::state::mvcc::{Committed, Writer};
 use crate::util::sync::{lock, read, write};
 
 use super::StoredChange;
@@ -394,7 +394,7 @@ fn reads(command: &internal::Command) -> bool {
     }
 }
 
-/// Returns a copy of the reply if it is of a kind that a request may [claim](crate::mvcc::claims).
+/// Returns a copy of the reply if it is of a kind that a request may [claim](crate::state::mvcc::claims).
 fn claimable(reply: &Reply) -> Option<Response> {
     match reply {
         Reply::Txn(response) => Some(Response::ResponseTxn(response.clone())),
@@ -522,11 +522,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::lease::{Lessor, LessorOptions};
-    use crate::mvcc::Store;
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
     use crate::raft::log_id;
+    use crate::state::lease::{Lessor, LessorOptions};
+    use crate::state::mvcc::Store;
     use crate::storage::history::HistoryOptions;
     use crate::storage::mem::Mem;
 

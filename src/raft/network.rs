@@ -1,4 +1,4 @@
-//! Clients of the other members, for Raft and for the requests that members forward to each other. The [transport](crate::peer) carries
+//! Clients of the other members, for Raft and for the requests that members forward to each other. The [transport](crate::net::peer) carries
 //! their calls.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::machine::StateMachine;
 use super::{LogId, Membership};
-use crate::peer::{Link, Request, Transport};
+use crate::net::peer::{Link, Request, Transport};
 use crate::proto::internal;
 use crate::util::sync::lock;
 

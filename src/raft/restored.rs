@@ -17,10 +17,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::auth::store::{META_AUTH, META_FENCE};
 use crate::error::{Error, Result};
-use crate::lease::Lease;
 use crate::proto::internal;
+use crate::state::auth::store::{META_AUTH, META_FENCE};
+use crate::state::lease::Lease;
 
 use super::machine::{META_LEASE, META_VERSION};
 use super::seed::Seed;

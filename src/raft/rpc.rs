@@ -17,7 +17,7 @@ use openraft::{AnyError, OptionalSend};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::peer::{Method, Route};
+use crate::net::peer::{Method, Route};
 use crate::proto::internal;
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{self, AppendRequest, AppendResponse, LogEntry};

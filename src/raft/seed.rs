@@ -14,7 +14,7 @@ use super::machine::META_MEMBERSHIP;
 use super::{LogId, Membership, RaftEntry, StoredMembership, Vote, encode_payload, log_id_to_proto, stored_membership_to_proto};
 use crate::error::{Error, Result};
 use crate::proto::internal;
-use crate::snapshot::Item;
+use crate::state::snapshot::Item;
 use crate::storage::history::{History, HistoryOptions, META_BYTES_MAX, META_NAME_BYTES_MAX};
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogEntry, Wal, WalOptions, WriteCallback};

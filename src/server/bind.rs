@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use crate::api::Listener;
 use crate::config::Url;
 use crate::error::{Error, Result};
-use crate::tls::Acceptor;
+use crate::net::tls::Acceptor;
 
 /// Binds all URLs. `https` URLs use TLS, and an address with both an `http` and an `https` URL accepts both. With `shared`, other processes
 /// may listen on the same ports. With `offers_tls`, every `http` URL accepts TLS too.

@@ -21,10 +21,10 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
-use crate::peer::unary;
+use crate::net::channel::ChannelConnector;
+use crate::net::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
 use crate::storage::dir::Identity;
 use crate::util::member_ids;

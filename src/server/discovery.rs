@@ -34,7 +34,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     let Discovery { token, endpoints, srv, .. } = &config.discovery;
     if !srv.is_empty() {
         #[cfg(feature = "dns")]
-        return super::srv::discover(config, &crate::dns::Resolver::system()).await.map(Some);
+        return super::srv::discover(config, &crate::net::dns::Resolver::system()).await.map(Some);
         #[cfg(not(feature = "dns"))]
         return Err(Error::Config("discovery-srv needs the cargo feature `dns`".into()));
     }

@@ -18,8 +18,8 @@
 use futures_util::StreamExt;
 
 use super::bootstrap::members_at_each;
-use crate::channel::ChannelConnector;
 use crate::error::{Error, Result};
+use crate::net::channel::ChannelConnector;
 use crate::proto::internal::timeline_change::Change;
 use crate::raft::log::append_forced;
 use crate::raft::{Membership, timeline};

@@ -20,13 +20,13 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::waiting::{Reason, Waiting};
-use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
-use crate::peer::unary::known_members_at;
+use crate::net::channel::ChannelConnector;
+use crate::net::peer::unary::known_members_at;
+use crate::net::tls::Tls;
 use crate::proto::peer::MembersResponse;
-use crate::tls::Tls;
 
 mod waiting;
 

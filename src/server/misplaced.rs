@@ -24,10 +24,10 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::bootstrap::{IdScheme, initial_members, initial_peer_urls};
-use crate::channel::ChannelConnector;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
-use crate::peer::unary::known_members_at;
+use crate::net::channel::ChannelConnector;
+use crate::net::peer::unary::known_members_at;
 use crate::raft::Membership;
 use crate::storage::dir::Identity;
 

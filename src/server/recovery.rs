@@ -42,7 +42,7 @@ use super::state::{OpenError, StateOpener};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::REMOVED;
-use crate::peer::Transport;
+use crate::net::peer::Transport;
 use crate::proto::internal::Member;
 use crate::raft::LogId;
 use crate::raft::machine::StateMachine;

@@ -17,8 +17,8 @@ use std::io;
 use futures_util::future::join_all;
 
 use crate::config::{Config, Url, parse_url};
-use crate::dns::{REFUSED, Resolver, normalized};
 use crate::error::{Error, Result};
+use crate::net::dns::{REFUSED, Resolver, normalized};
 
 /// The URLs in the records of a service, with and without TLS, sorted. They come from the first name in the search list that has any.
 ///
@@ -101,7 +101,7 @@ mod tests {
     use hickory_resolver::proto::op::ResponseCode;
 
     use super::*;
-    use crate::dns::tests::{Behavior, NameServer, resolver};
+    use crate::net::dns::tests::{Behavior, NameServer, resolver};
 
     #[tokio::test]
     async fn only_a_refusal_counts_as_a_missing_service() {

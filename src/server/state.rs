@@ -17,13 +17,13 @@ use std::sync::Arc;
 #[cfg(feature = "simulation")]
 use std::time::Duration;
 
-use crate::channel::ChannelConnector;
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::lease::{Lessor, LessorOptions};
-use crate::mvcc::Store;
+use crate::net::channel::ChannelConnector;
 use crate::raft::LogId;
 use crate::raft::machine::{Clock, StateMachine};
+use crate::state::lease::{Lessor, LessorOptions};
+use crate::state::mvcc::Store;
 use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;

@@ -19,10 +19,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::{Cluster, PEER_PORT, STARTS_MAX};
-use crate::channel::ByteStream;
-use crate::channel::transport::{PeerTransport, SimulatedNetwork};
 use crate::config::Url;
-use crate::peer::Method;
+use crate::net::channel::ByteStream;
+use crate::net::channel::transport::{PeerTransport, SimulatedNetwork};
+use crate::net::peer::Method;
 use crate::proto::peer::AppendRequest;
 use crate::util::sync::lock;
 

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use super::{Cluster, End, PEER_PORT, ReadyMember, no_such_member, open, run_in};
-use crate::channel::ChannelConnector;
 use crate::config::{ClusterState, Config};
 use crate::embed::EmbedConfig;
 use crate::embed::simulated::{self, Machine, SimulatedNode};
 use crate::error::{Error, Result};
+use crate::net::channel::ChannelConnector;
 use crate::server::{OpenMember, Origin, Server};
 use crate::storage::dir::{DataDir, Identity};
 use crate::storage::mem::{Content, Mem};

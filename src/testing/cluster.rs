@@ -17,7 +17,6 @@ use super::certificates::{Certificates, TestTls};
 use super::controls::{Controls, block_on};
 use super::partition::Partition;
 use super::port::Port;
-use crate::auth::Caller;
 use crate::client::{Client, RemoteOptions, RuntimeShutdown, Secret};
 use crate::config::{BCRYPT_COSTS, Config, TlsFiles, TransportSecurity, Url};
 use crate::error::{Error, Result};
@@ -25,6 +24,7 @@ use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use crate::proto::internal::auth_change::Change;
 use crate::server::{ClientPort, MemoryData, MemoryMember, Origin, Server};
+use crate::state::auth::Caller;
 use crate::util::listening::Listening;
 
 const MEMBERS_MAX: usize = 9;

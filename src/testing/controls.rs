@@ -12,12 +12,12 @@ use super::faults::{Fault, Faults, is_probe};
 use super::streams::Streams;
 use crate::api::intercept::{Interceptor, Interference, RequestTap, TestHooks};
 use crate::api::methods;
-use crate::auth::Caller;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, LeaseRevokeRequest};
 use crate::server::ClientPort;
+use crate::state::auth::Caller;
 use crate::util::sync::lock;
 
 /// How long a control waits for its effect. The timeout is generous because test machines are often heavily loaded. It is measured

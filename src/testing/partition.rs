@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::channel::{ByteStream, SocketFilter};
 use crate::config::Url;
+use crate::net::channel::{ByteStream, SocketFilter};
 use crate::util::sync::lock;
 
 /// The members are identified by their peer ports.

@@ -302,7 +302,7 @@ async fn client_certificate_login_is_rejected() {
         let usage = ConnectionUsage::new(limits.clone());
         certificate
             .into_iter()
-            .for_each(|name| usage.set_certificate(Arc::new(crate::tls::ClientCertificate { name: name.into(), node: None })));
+            .for_each(|name| usage.set_certificate(Arc::new(crate::net::tls::ClientCertificate { name: name.into(), node: None })));
         let body = Full::new(Bytes::from_static(b"{\"key\":\"aw==\"}")).map_err(Into::into).boxed_unsync();
         let response = http.serve(Request::post(path).body(body).unwrap(), true, &usage).await;
         assert_eq!(response.status(), code, "{certificate:?} {path}");

@@ -17,8 +17,8 @@ use super::{JSON, NOSNIFF, only_get, plain_text, respond, values};
 use crate::api::{Credentials, permissions};
 use crate::error::{ApplyError, Error, Result};
 use crate::member::Member;
+use crate::net::tls::ClientCertificate;
 use crate::telemetry::status::{StatusCache, StatusSource};
-use crate::tls::ClientCertificate;
 
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 

@@ -19,11 +19,11 @@ use http::HeaderMap;
 use tonic::Status;
 
 use crate::member::{OTHER_DATA, REMOVED};
-use crate::peer::unary;
+use crate::net::peer::unary;
+use crate::net::tls::ClientCertificate;
 use crate::proto::stream::Hello;
 use crate::raft::members::Members;
 use crate::storage::dir::Identity;
-use crate::tls::ClientCertificate;
 
 const SAY: &str = "/quorate.founding.Founding/Say";
 const MEMBERS: &str = "/quorate.peer.Peer/Members";

@@ -28,7 +28,7 @@ use super::super::limits::{ConnectionUsage, HeaderBytes};
 use super::authority::AuthorityFilter;
 use super::frame::PREFACE;
 use super::headers::HeaderMeter;
-use crate::tls::{self, ServerStream};
+use crate::net::tls::{self, ServerStream};
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The

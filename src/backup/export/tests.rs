@@ -8,7 +8,7 @@ use crate::proto::internal::{self, LeaseExpiry};
 use crate::raft::members::Members;
 use crate::raft::seed::{Seed, write_log, write_state};
 use crate::raft::{Membership, Proposal, log_id};
-use crate::snapshot::Item;
+use crate::state::snapshot::Item;
 use crate::storage::dir::DataDir;
 
 const TERM: u64 = 3;

@@ -21,11 +21,11 @@ use prost::Message;
 
 use crate::client::list::successor;
 use crate::error::{Error, Result};
-use crate::mvcc::Pin;
-use crate::mvcc::range::RangeScan;
-use crate::mvcc::replica::{Replica, ReplicaLoader};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::state::mvcc::Pin;
+use crate::state::mvcc::range::RangeScan;
+use crate::state::mvcc::replica::{Replica, ReplicaLoader};
 use crate::storage::files::{if_existing, write_whole_with};
 
 const NAME: &str = "keys";

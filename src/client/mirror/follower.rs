@@ -31,9 +31,9 @@ use crate::client::resume::SeenHistory;
 use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
 use crate::error::{Error, ErrorKind, Result};
 use crate::member::Member;
-use crate::mvcc::replica::{Replica, ReplicaLoader, size_of_pair};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use crate::state::mvcc::replica::{Replica, ReplicaLoader, size_of_pair};
 use crate::util::sync::{read, write};
 use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 

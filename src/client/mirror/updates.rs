@@ -20,9 +20,9 @@ use crate::client::events::{WatchMessage, confirm_creation, message_of};
 use crate::client::list::{ListUpdate, Listing};
 use crate::client::requests::copied;
 use crate::error::Result;
-use crate::mvcc::watch::Session;
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::state::mvcc::watch::Session;
 use crate::util::sync::read;
 
 /// The pause before a member that has fallen behind is read again.

@@ -14,8 +14,8 @@ use crate::client::resume::{Cursor, SeenHistory};
 use crate::client::watch::CachedWatch;
 use crate::client::{Client, WatchMessage, Watcher, first_key};
 use crate::error::Result;
-use crate::mvcc::watch::{Session, WatchAnswer};
 use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::state::mvcc::watch::{Session, WatchAnswer};
 
 struct CopyWatch {
     mirror: Mirror,

@@ -125,7 +125,7 @@ pub struct RemoteOptions {
     /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
     /// A TLS connector to use instead of the files in `tls`.
-    pub(crate) connector: Option<crate::tls::Connector>,
+    pub(crate) connector: Option<crate::net::tls::Connector>,
     /// Whether the client certificate is known to have no common name.
     pub(crate) is_certificate_anonymous: bool,
     /// The interval between member list requests if `follow_members` is set.

@@ -15,10 +15,10 @@ use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse};
 use crate::embed::cluster::refusal::not_embedded;
 use crate::embed::probe::nodes::ADDRESSES_MAX;
 use crate::error::{Error, Result};
+use crate::net::tls::Trust;
 use crate::proto::founding::Hello;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
-use crate::tls::Trust;
 
 /// How long the names in `JOIN` may take to resolve when there is a deadline. After that they are dialed as they are.
 const QUICK_LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);

@@ -211,7 +211,7 @@ fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Resul
 mod tests {
     use super::*;
     use crate::embed::bootstrap::node_dir::{DirOptions, NodeDir};
-    use crate::snapshot;
+    use crate::state::snapshot;
     use crate::storage::dir::identity_in;
 
     fn backup(dir: &Path) -> PathBuf {

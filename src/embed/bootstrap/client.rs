@@ -9,13 +9,13 @@ use tonic::{Code, Status};
 use super::paxos::{NodeId, NodeRequest, NodeResponse};
 use super::token::{Kind, Token};
 use super::wire;
-use crate::channel::ChannelConnector;
-use crate::channel::peer::PeerChannel;
 use crate::member::{drift_ms, wall_clock_ms};
+use crate::net::channel::ChannelConnector;
+use crate::net::channel::peer::PeerChannel;
+use crate::net::tls::{NodeIdentity, NodeTls};
 use crate::proto::founding::Envelope;
 use crate::proto::founding::founding_client::FoundingClient;
 use crate::proto::node::Extension;
-use crate::tls::{NodeIdentity, NodeTls};
 use crate::util::sync::lock;
 
 /// Timeout for connecting, including TLS and the peer's first byte. After that the attempt is abandoned and retried.

@@ -23,11 +23,11 @@ use super::record_file;
 use super::state_file::{self, FILE};
 use super::wire::from_id;
 use crate::error::{Error, Result};
+use crate::net::tls::{self, NodeKey};
 use crate::proto::node::RecordFile;
 use crate::storage::dir::identity_in;
 use crate::storage::files::{read_existing, write_whole};
 use crate::storage::kind;
-use crate::tls::{self, NodeKey};
 use crate::util::environment;
 
 /// The directory of a server's data, below the node's directory.

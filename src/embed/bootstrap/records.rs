@@ -131,7 +131,7 @@ pub(super) fn is_of_this_machine(address: &str) -> bool {
 async fn look_up(entry: &str) -> Result<Vec<SocketAddr>, String> {
     #[cfg(feature = "simulation")]
     if let Some((name, Ok(port))) = entry.split_once(':').map(|(name, port)| (name, port.parse()))
-        && let Some(lookup) = crate::channel::transport::simulated_lookup(name)
+        && let Some(lookup) = crate::net::channel::transport::simulated_lookup(name)
     {
         return Ok(lookup.await.map_err(|err| err.to_string())?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect());
     }

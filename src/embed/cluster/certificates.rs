@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 
 use crate::embed::cluster::record::RecordStore;
 use crate::error::{Error, Result};
+use crate::net::tls::{self, NodeTls, Subject};
 use crate::proto::node::Authority;
 use crate::telemetry::status::unix_ms;
-use crate::tls::{self, NodeTls, Subject};
 use crate::util::sync::lock;
 
 pub(in crate::embed) struct Certificates {

@@ -26,9 +26,9 @@ use crate::embed::cluster::roster::{Contact, Roster};
 use crate::embed::cluster::target::{self, ServerSetting};
 use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
+use crate::net::tls::{Subject, Trust};
 use crate::proto::node::{Report, ServerTarget};
 use crate::telemetry::status::StatusSource;
-use crate::tls::{Subject, Trust};
 use crate::util::log_limiter::LogLimiter;
 
 /// The number of a pool's records that a client polls. Each client takes others, so that the load is spread.

@@ -24,9 +24,9 @@ use crate::embed::bootstrap::paxos::{NodeId, Role};
 use crate::embed::bootstrap::saver::Saver;
 use crate::embed::bootstrap::wire::from_id;
 use crate::error::Result;
+use crate::net::tls::Trust;
 use crate::proto::node::{Authority, Credentials, Pin, Record, RecordFile, Report, ServerTarget};
 use crate::telemetry::status::unix_ms;
-use crate::tls::Trust;
 use crate::util::sync::lock;
 
 #[cfg(test)]

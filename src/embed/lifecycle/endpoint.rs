@@ -15,8 +15,8 @@ use crate::config::{Config, TransportSecurity};
 use crate::embed::bootstrap::client::node_url;
 use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
+use crate::net::tls::{self, NodeTls, Tls};
 use crate::proxy::{Proxy, ProxyPorts};
-use crate::tls::{self, NodeTls, Tls};
 
 /// Whether the node's server listens at the very address of the endpoint.
 pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {

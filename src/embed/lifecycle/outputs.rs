@@ -26,10 +26,10 @@ use crate::embed::probe::foreign::ForeignCluster;
 use crate::embed::probe::store::{AvailabilityPublisher, ProbeHistory, ProbeTargets, StoreProber};
 use crate::embed::security::{KeyUse, Security};
 use crate::error::{Error, Result};
+use crate::net::tls::NodeTls;
 use crate::proxy::{Proxy, ProxyPorts};
 use crate::server::Server;
 use crate::telemetry::metrics::Metrics;
-use crate::tls::NodeTls;
 use crate::util::sync::lock;
 
 /// The host's end of the [`Outputs`].

@@ -41,11 +41,11 @@ use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
 use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_move};
 use crate::error::{Error, Result};
+use crate::net::tls::{self, Acceptor};
 use crate::proto::node::Origin as ClusterOrigin;
 use crate::server::{NodeHooks, Origin, Server};
 use crate::storage::files::when_unlocked;
 use crate::telemetry::metrics::Metrics;
-use crate::tls::{self, Acceptor};
 
 /// How often a starting node checks whether it has its certificate.
 const CERTIFICATE_POLL: Duration = Duration::from_millis(20);

@@ -18,10 +18,10 @@ use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
+use crate::net::tls::NodeIdentity;
 use crate::proto::founding::OrderFailure;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, ListedNode, Outcome, Record};
-use crate::tls::NodeIdentity;
 
 /// The number of clients that a drain tries before it fails.
 const DRAIN_ATTEMPTS: usize = 4;

@@ -12,9 +12,9 @@ use crate::embed::cluster::refusal::{NOT_A_CLIENT, NOT_A_NODE, no_own_ca};
 use crate::embed::cluster::warnings;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
+use crate::net::tls::{self, NodeIdentity, Subject};
 use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Record, Revocation};
 use crate::telemetry::status::unix_ms;
-use crate::tls::{self, NodeIdentity, Subject};
 
 /// A server whose clock is further than this from all others' issues no credentials.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);

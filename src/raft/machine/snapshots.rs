@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Clock, Position};
-use crate::mvcc::Pin;
+use crate::state::mvcc::Pin;
 use crate::util::sync::lock;
 
 /// How long the log is retained after a transfer, as in etcd: the receiver still needs the entries written meanwhile.

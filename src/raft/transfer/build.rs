@@ -1,4 +1,4 @@
-//! Builds a new store, next to the current one, from a received file in [the snapshot format](crate::snapshot).
+//! Builds a new store, next to the current one, from a received file in [the snapshot format](crate::state::snapshot).
 //!
 //! ```text
 //! incoming-<id>  --StateBuilder::step, a bounded amount at a time-->  a new store in the state directory, synced
@@ -25,9 +25,9 @@ use bytes::Bytes;
 use prost::Message;
 
 use crate::error::{Error, Result};
-use crate::mvcc::Store;
 use crate::proto::internal;
-use crate::snapshot::{Decoder, Header, Item};
+use crate::state::mvcc::Store;
+use crate::state::snapshot::{Decoder, Header, Item};
 use crate::storage::Backend;
 use crate::storage::history::{History, HistoryOptions, META_BYTES_MAX, META_NAME_BYTES_MAX};
 
@@ -141,13 +141,13 @@ pub(in crate::raft) mod tests {
     use openraft::storage::RaftStateMachine;
 
     use super::*;
-    use crate::lease::{Lessor, LessorOptions};
     use crate::proto::etcdserverpb::{AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseCheckpoint, LeaseGrantRequest, PutRequest};
     use crate::proto::internal::{Command, command::Op};
     use crate::raft::apply::Applier;
     use crate::raft::machine::snapshots::SnapshotStart;
     use crate::raft::transfer::write::SnapshotWriter;
     use crate::raft::{Membership, Payload, Proposal, RaftEntry};
+    use crate::state::lease::{Lessor, LessorOptions};
     use crate::storage::sled::Sled;
     use crate::util::sync::lock;
 

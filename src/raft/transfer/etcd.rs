@@ -23,16 +23,16 @@ use prost::Message;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::auth::store::{AuthStore, META_AUTH};
 use crate::bolt::{BoltWriter, BucketSize};
 use crate::error::{Error, Result};
-use crate::lease::Lease;
-use crate::mvcc::Pin;
 use crate::proto::etcdserverpb::Member;
 use crate::raft::alarms::META_ALARM;
 use crate::raft::machine::META_LEASE;
 use crate::raft::machine::snapshots::SnapshotStart;
-use crate::snapshot::CHUNK;
+use crate::state::auth::store::{AuthStore, META_AUTH};
+use crate::state::lease::Lease;
+use crate::state::mvcc::Pin;
+use crate::state::snapshot::CHUNK;
 use crate::storage::Revision;
 use crate::storage::history::RECORD_OVERHEAD;
 

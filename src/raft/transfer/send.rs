@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use super::{CHUNK_BYTES, CHUNK_LATENCY, CHUNK_TIMEOUT, OutgoingSnapshot, WINDOW_BYTES};
 use crate::error::Error;
-use crate::peer::Method;
+use crate::net::peer::Method;
 use crate::proto::peer::install_snapshot_response::Outcome;
 use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest, PutSnapshotResponse};
 use crate::raft::machine::snapshots::SnapshotStart;

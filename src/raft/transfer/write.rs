@@ -1,4 +1,4 @@
-//! Encodes the state at one log position as chunks of [the snapshot format](crate::snapshot), in bounded steps.
+//! Encodes the state at one log position as chunks of [the snapshot format](crate::state::snapshot), in bounded steps.
 //!
 //! [`SnapshotStart`] is taken between two entries: it pins the revision and copies the metadata, both as of the same entry.
 //! [`SnapshotWriter`] then reads the history up to that revision while the member keeps running.
@@ -20,8 +20,8 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::error::Result;
-use crate::mvcc::Pin;
-use crate::snapshot::{Encoder, Header, Item, LogPosition};
+use crate::state::mvcc::Pin;
+use crate::state::snapshot::{Encoder, Header, Item, LogPosition};
 use crate::storage::Revision;
 
 use crate::raft::machine::snapshots::SnapshotStart;

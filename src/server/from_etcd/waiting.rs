@@ -18,10 +18,10 @@ use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
+use crate::net::tls::Tls;
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 use crate::telemetry::metrics::{Gauges, Metrics, WriteGauges};
 use crate::telemetry::status::LocalHealth;
-use crate::tls::Tls;
 use crate::util::sync::lock;
 
 /// Maximum size of a request to a waiting member.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use crate::api::transport::ConnectionThread;
 use crate::api::{App, Limits, Listener, ServeOptions, Serving};
 use crate::error::Result;
-use crate::tls::Acceptor;
+use crate::net::tls::Acceptor;
 use crate::util::listening::Listening;
 use crate::util::sync::lock;
 

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use super::client_port::ClientPort;
 use super::{MemberParts, OpenMember, history_options, start_clock};
 use crate::api::intercept::TestHooks;
-use crate::auth::TokenProvider;
-use crate::channel::SocketFilter;
 use crate::config::{Config, ETCD_VERSION, MINOR_VERSION};
 use crate::error::Result;
+use crate::net::channel::SocketFilter;
+use crate::net::tls::Tls;
 use crate::server::bootstrap::{IdScheme, bootstrap_identity};
 use crate::server::state::{OpenError, check_log_matches, load_state_machine};
+use crate::state::auth::TokenProvider;
 use crate::storage::dir::Identity;
 use crate::storage::mem::Mem;
 use crate::storage::wal::MemoryDisk;
 use crate::telemetry::metrics::Metrics;
-use crate::tls::Tls;
 use crate::util::listening::Listening;
 
 /// The in-memory equivalent of a data directory. It outlives the server, and is used by one server at a time.

@@ -12,9 +12,9 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::{Cluster, Path, observe_call};
-use crate::channel::ByteStream;
-use crate::peer::Method;
-use crate::peer::frame::{Decoder, kind};
+use crate::net::channel::ByteStream;
+use crate::net::peer::Method;
+use crate::net::peer::frame::{Decoder, kind};
 
 /// The size of a socket's buffer.
 const SOCKET_BYTES: usize = 64 << 10;

@@ -15,8 +15,8 @@ use tonic::Status;
 
 use super::{Cluster, Path, observe_call};
 use crate::api::peer;
-use crate::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
-use crate::peer::{MESSAGE_BYTES_MAX, Method};
+use crate::net::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
+use crate::net::peer::{MESSAGE_BYTES_MAX, Method};
 
 const NODE_PATH: &str = "/quorate.founding.Founding/Say";
 

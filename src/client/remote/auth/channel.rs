@@ -1,4 +1,4 @@
-//! [Channels](crate::channel) to members. They send the user's token and the expected cluster ID with each call.
+//! [Channels](crate::net::channel) to members. They send the user's token and the expected cluster ID with each call.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,14 +14,14 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 
 use super::{Credentials, TokenVersion};
-use crate::channel::ChannelConnector;
 use crate::client::remote::activity::Activity;
 use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
 use crate::client::remote::single_flight::SingleFlight;
 use crate::config::Url;
 use crate::error::Result;
-use crate::peer::unary::CLUSTER;
-use crate::tls;
+use crate::net::channel::ChannelConnector;
+use crate::net::peer::unary::CLUSTER;
+use crate::net::tls;
 
 /// The header with a user's token.
 const TOKEN: HeaderName = HeaderName::from_static("token");

@@ -6,8 +6,8 @@ use super::{Creation, Engine, OpenWatch, Reaction, State, WatchId};
 use crate::client::events::{WatchMessage, cancelled, decode_event};
 use crate::client::revision_of;
 use crate::error::{ErrorKind, Result};
-use crate::mvcc::watch::NO_WATCH;
 use crate::proto::etcdserverpb::WatchResponse;
+use crate::state::mvcc::watch::NO_WATCH;
 
 /// Maximum size of the unread events of one watch, and of all watches. A watch that receives more is paused until its caller has read them.
 /// The total pauses only watches with more than an equal share, so that one stalled caller does not slow the others.

@@ -3,10 +3,10 @@ use std::time::Duration;
 use super::responses::INBOX_BYTES_MAX;
 use super::*;
 use crate::client::resume::SeenHistory;
-use crate::mvcc::watch::NO_WATCH;
 use crate::proto::etcdserverpb::{ResponseHeader, WatchResponse};
 use crate::proto::mvccpb::Event;
 use crate::proto::{EncodedKv, KeyValue};
+use crate::state::mvcc::watch::NO_WATCH;
 
 /// An engine, and the server's side of its stream.
 struct Stream {

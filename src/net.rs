@@ -1,0 +1,18 @@
+//! Connections to other processes. This layer carries messages, and is unaware of Raft and of the store.
+//!
+//! | module | job |
+//! |---|---|
+//! | `dns` | queries to name servers |
+//! | [`tls`] | certificates and their files |
+//! | [`channel`] | a connection to another member or node: TLS, reconnecting, limits |
+//! | [`peer`] | the transport between members: standing streams in three lanes, and unary calls where streams do not pass |
+
+pub(crate) mod channel;
+#[cfg(feature = "dns")]
+pub(crate) mod dns;
+pub(crate) mod peer;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+#[cfg(not(feature = "tls"))]
+#[path = "net/tls/off.rs"]
+pub(crate) mod tls;

@@ -1,0 +1,333 @@
+//! The transport between members: long-lived streams that carry calls in both directions.
+//!
+//! Each pair of members keeps one stream for each [`Lane`], so votes and heartbeats never queue behind entries or snapshots. Either side
+//! dials a missing stream and both sides use it, so a member that can only dial out still works.
+//!
+//! ```text
+//! a ── control ── b    votes, heartbeats, read confirmations, renewals, pings
+//! a ── log ────── b    pipelined appends
+//! a ── bulk ───── b    forwarded writes, snapshots
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | [`method`] | the methods, and their lanes |
+//! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
+//! | [`link`], `link/dial`, `link/ping` | the streams to one member; the task that dials them; the pings of a link without streams |
+//! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
+//! | `round_trips` | a connection's latest round-trip times |
+//! | [`unary`] | one gRPC call per message, for releases without streams |
+//!
+//! # Invariants
+//! - A call fails when the other side is silent or its handler is late, never because the message is large or the link is slow.
+//! - [`CallError::Unserved`] means that the call had no effect. A graceful close leaves no call with an unknown outcome.
+//! - All streams of a link lead to one process. A second process with the member's id is refused for as long as the first one responds.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use prost::Message;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+use crate::net::channel::{ByteStream, ChannelConnector};
+use crate::net::tls::ClientCertificate;
+use crate::proto::stream::{Condition, Hello, Lane};
+use crate::storage::dir::Identity;
+use crate::telemetry::metrics::Counters;
+use crate::util::environment;
+use crate::util::sync::lock;
+
+pub(crate) use handshake::{UPGRADE_PATH, UPGRADE_PROTOCOL};
+pub(crate) use link::{Link, Route};
+pub(crate) use method::{Method, Request};
+
+mod address;
+pub(crate) mod frame;
+mod handshake;
+mod link;
+mod method;
+mod resolver;
+mod round_trips;
+#[cfg(test)]
+mod tests;
+pub(crate) mod unary;
+
+/// Size limit of a message between members. It covers entries as encoded in the log's frames, plus their envelope.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+
+/// Lower bound of the ping interval. The interval is half an election timeout or this value, whichever is longer.
+const PING_INTERVAL_MIN: Duration = Duration::from_millis(500);
+
+/// Maximum number of links to callers that are not in this member's membership. A new member is briefly such a caller. Further callers are
+/// refused.
+const UNLISTED_LINKS_MAX: usize = 64;
+
+/// Part of the message with which a second process of a member is refused.
+pub(crate) const DUPLICATE: &str = "is already running in another process";
+
+/// The failure of a call.
+#[derive(Debug)]
+pub(crate) enum CallError {
+    /// The call was not sent, or was refused before it had any effect.
+    Unserved(Status),
+    /// The call may have had an effect.
+    Failed(Status),
+}
+
+impl From<CallError> for Status {
+    fn from(err: CallError) -> Status {
+        let (CallError::Unserved(status) | CallError::Failed(status)) = err;
+        status
+    }
+}
+
+/// The local member's interface to the transport, which admits and serves incoming calls.
+pub(crate) trait Handler: Send + Sync + 'static {
+    /// Checks that the sender may call this member. Called for each call, since membership can change while a stream is open.
+    fn admit(&self, hello: &Hello) -> Result<(), Status>;
+
+    /// Checks that the certificate of a new stream is valid for its sender.
+    fn check_certificate(&self, hello: &Hello, certificate: &ClientCertificate) -> Result<(), Status> {
+        certificate.check_member(hello.from).map_err(Status::permission_denied)
+    }
+
+    /// The incarnation that another member has published.
+    fn incarnation(&self, id: u64) -> Option<u64>;
+
+    /// Serves a call. The futures for one stream are first polled in the order in which the calls arrived.
+    fn serve(&self, method: Method, request: Bytes) -> BoxFuture<'static, Result<Bytes, Status>>;
+
+    /// Reports that member `by` has refused a call from this member.
+    fn refused(&self, by: u64, reason: &str);
+}
+
+/// The local state that all of this member's links share.
+struct Local {
+    identity: Identity,
+    session: u64,
+    counters: Arc<Counters>,
+    connector: ChannelConnector,
+    /// Pings are due at multiples of the interval since the epoch, so that they share a wake-up.
+    ping_interval: Duration,
+    epoch: Instant,
+    /// Whether to dial streams; otherwise all calls are unary.
+    has_streams: bool,
+    handler: OnceLock<Box<dyn Handler>>,
+    started: CancellationToken,
+    /// The condition that this member reports in its pings. Each change also makes every stream recheck that its peer is admitted.
+    condition: watch::Sender<Condition>,
+    /// Notified when a member becomes connected or is lost.
+    changes: watch::Sender<()>,
+    /// Cancelling `draining` closes the streams gracefully. Cancelling `stop` drops them.
+    draining: CancellationToken,
+    stop: CancellationToken,
+    runtime: Handle,
+    tasks: TaskTracker,
+}
+
+impl Local {
+    fn hello(&self, to: u64, lane: Lane) -> Hello {
+        let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
+        let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
+        Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into(), pings_when_idle: true }
+    }
+
+    fn handler(&self) -> Result<&dyn Handler, Status> {
+        self.handler.get().map(AsRef::as_ref).ok_or_else(|| Status::unavailable("the member is starting"))
+    }
+
+    /// Runs a task until the transport stops.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.stop.clone().run_until_cancelled_owned(task);
+        self.tasks.spawn_on(environment::owned(task), &self.runtime);
+    }
+}
+
+/// Holds this member's links to all other members.
+pub(crate) struct Transport {
+    local: Arc<Local>,
+    links: Mutex<BTreeMap<u64, Arc<Link>>>,
+}
+
+impl Transport {
+    /// Creates a transport, which dials only after it is [started](Self::start). Call this on the member's runtime.
+    pub fn new(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector, election_timeout: Duration) -> Arc<Transport> {
+        Transport::build(identity, counters, connector, PING_INTERVAL_MIN.max(election_timeout / 2), true)
+    }
+
+    /// A transport for a process that calls members but cannot serve them yet.
+    pub fn without_streams(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector) -> Arc<Transport> {
+        Transport::build(identity, counters, connector, PING_INTERVAL_MIN, false)
+    }
+
+    fn build(
+        identity: Identity,
+        counters: Arc<Counters>,
+        mut connector: ChannelConnector,
+        ping_interval: Duration,
+        has_streams: bool,
+    ) -> Arc<Transport> {
+        // A long election timeout suggests that the members are far apart, so allow more time for connecting too.
+        connector.tcp_timeout = connector.tcp_timeout.max(2 * ping_interval);
+        connector.connect_timeout = connector.connect_timeout.max(4 * ping_interval);
+        let local = Local {
+            identity,
+            session: environment::random(),
+            counters,
+            connector,
+            ping_interval,
+            epoch: Instant::now(),
+            has_streams,
+            handler: OnceLock::new(),
+            started: CancellationToken::new(),
+            condition: watch::Sender::default(),
+            changes: watch::Sender::default(),
+            draining: CancellationToken::new(),
+            stop: CancellationToken::new(),
+            runtime: Handle::current(),
+            tasks: TaskTracker::new(),
+        };
+        Arc::new(Transport { local: Arc::new(local), links: Mutex::default() })
+    }
+
+    /// Starts dialing other members and serving their calls.
+    pub fn start(&self, handler: impl Handler) {
+        if self.local.handler.set(Box::new(handler)).is_ok() {
+            self.local.started.cancel();
+        }
+    }
+
+    pub fn identity(&self) -> &Identity {
+        &self.local.identity
+    }
+
+    pub fn counters(&self) -> &Arc<Counters> {
+        &self.local.counters
+    }
+
+    pub fn connector(&self) -> &ChannelConnector {
+        &self.local.connector
+    }
+
+    /// The instant from which pings are timed. Other timers that start from this instant share their wake-ups with the pings.
+    pub fn epoch(&self) -> Instant {
+        self.local.epoch
+    }
+
+    /// The link to a member, if there is one.
+    pub fn get(&self, id: u64) -> Option<Arc<Link>> {
+        lock(&self.links).get(&id).cloned()
+    }
+
+    /// The members to which there is a link, including callers that this member's membership does not list.
+    pub fn linked_ids(&self) -> Vec<u64> {
+        lock(&self.links).keys().copied().collect()
+    }
+
+    /// Returns the link to a member, creating it if needed. `urls` are used only while the [membership](Self::follow) does not list the
+    /// member.
+    pub fn link(&self, id: u64, urls: &[String]) -> Arc<Link> {
+        let link = lock(&self.links).entry(id).or_insert_with(|| Link::start(id, self.local.clone())).clone();
+        link.suggest_urls(urls);
+        link
+    }
+
+    /// Updates the links to match these members and their URLs. Working streams stay open.
+    pub fn follow(&self, members: &BTreeMap<u64, Vec<String>>) {
+        let others = || members.iter().filter(|(id, _)| **id != self.local.identity.member_id);
+        self.local.counters.peers.follow(others().map(|(id, _)| *id));
+        for (id, _) in others() {
+            self.link(*id, &[]);
+        }
+        let mut links = lock(&self.links);
+        links.iter().for_each(|(id, link)| link.set_listed(members.get(id)));
+        links.retain(|_, link| !link.close_if_unused());
+    }
+
+    /// Serves a connection that another member has dialed and upgraded, until the connection closes.
+    pub async fn accept(&self, socket: Box<dyn ByteStream>, certificate: Option<&ClientCertificate>) {
+        let serve = async {
+            let admit = |hello: Hello| async move {
+                if self.local.draining.is_cancelled() {
+                    return Err(stopping());
+                }
+                let handler = self.local.handler()?;
+                certificate.map_or(Ok(()), |certificate| handler.check_certificate(&hello, certificate))?;
+                handler.admit(&hello)?;
+                let link = self.caller_link(hello.from)?;
+                link.check_session(&hello).await.map(|()| link)
+            };
+            match handshake::accept(socket, &self.local, admit).await {
+                Ok((link, opened)) => link.attach(opened, false).await,
+                Err(status) => tracing::debug!(error = status.message(), "failed to accept a peer stream"),
+            }
+        };
+        self.local.tasks.track_future(self.local.stop.run_until_cancelled(serve)).await;
+    }
+
+    fn caller_link(&self, id: u64) -> Result<Arc<Link>, Status> {
+        let mut links = lock(&self.links);
+        links.retain(|_, link| !link.close_if_unused());
+        if !links.contains_key(&id) && links.values().filter(|link| !link.is_listed()).count() >= UNLISTED_LINKS_MAX {
+            return Err(Status::resource_exhausted("too many connections from callers that are not members"));
+        }
+        drop(links);
+        Ok(self.link(id, &[]))
+    }
+
+    /// Sets the condition that this member reports to the other members.
+    pub fn announce(&self, condition: Condition) {
+        self.local.condition.send_if_modified(|before| {
+            // A new commit or size alone waits for the next regular ping.
+            before.committed = condition.committed;
+            before.state_bytes = condition.state_bytes;
+            std::mem::replace(before, condition) != *before
+        });
+    }
+
+    /// The announced condition, for the response to a ping without streams.
+    pub fn encoded_condition(&self) -> Bytes {
+        self.local.condition.borrow().clone().into_sent().encode_to_vec().into()
+    }
+
+    /// Makes every stream check immediately whether its peer is still admitted.
+    pub fn check_admissions(&self) {
+        self.local.condition.send_modify(|_| ());
+    }
+
+    /// Returns a receiver that is notified whenever a member becomes connected or is lost.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.local.changes.subscribe()
+    }
+
+    /// Closes the streams gracefully: no new call is accepted, and calls in flight in either direction finish first.
+    pub async fn drain(&self) {
+        self.local.draining.cancel();
+        self.local.tasks.close();
+        self.local.tasks.wait().await;
+    }
+
+    /// Drops all streams, and waits for their tasks.
+    pub async fn stop(&self) {
+        self.local.stop.cancel();
+        self.drain().await;
+    }
+}
+
+impl Drop for Transport {
+    fn drop(&mut self) {
+        self.local.stop.cancel();
+    }
+}
+
+fn stopping() -> Status {
+    Status::unavailable("the member is stopping")
+}

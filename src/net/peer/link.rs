@@ -1,0 +1,513 @@
+//! The link to one member: its streams, which the [`dial`] task keeps open.
+//!
+//! A lane has at most two streams, one dialed by each side, and calls use the newer stream. If the member accepts connections but not
+//! streams, the link falls back to [unary] calls, [pings](ping) with those, and periodically retries opening streams.
+//!
+//! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, the loss is detected within two
+//! round trips.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join};
+use prost::Message;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::address::Addresses;
+use super::handshake::Opened;
+use super::resolver::Resolver;
+use super::round_trips::RoundTrips;
+use super::{CallError, DUPLICATE, Local, Method, Request, stopping, unary};
+use crate::config::Url;
+use crate::net::channel::peer::PeerChannel;
+use crate::proto::peer::MembersRequest;
+use crate::proto::stream::{Condition, Hello, Lane};
+use crate::telemetry::metrics::peers::PeerMetrics;
+use crate::util::environment::{Fault, has_fault};
+use crate::util::log_limiter::LogLimiter;
+use crate::util::sync::lock;
+
+mod dial;
+mod ping;
+mod stream;
+
+use stream::Stream;
+
+const LANES: [Lane; 3] = [Lane::Control, Lane::Log, Lane::Bulk];
+
+/// The number of consecutive pings that must be slow before a link without streams counts as slow.
+const PING_SAMPLES: usize = 3;
+
+/// The streams to one member, redialed in the background when they are missing.
+pub(crate) struct Link {
+    id: u64,
+    pub(super) local: Arc<Local>,
+    resolver: Resolver,
+    state: Mutex<State>,
+    /// Notified when the routes change, and after each dial.
+    changed: watch::Sender<()>,
+    /// Wakes the dialing task, so that it dials without waiting for the next scheduled attempt.
+    demand: Notify,
+    /// Cancelled to stop the dialing task.
+    unused: CancellationToken,
+    duplicates: LogLimiter,
+}
+
+#[derive(Default)]
+struct State {
+    addresses: Addresses,
+    /// The streams that accept new calls, oldest first.
+    streams: Vec<Arc<Stream>>,
+    /// One channel per lane. Set only while the member is reached through unary calls.
+    unary: Option<[PeerChannel; 3]>,
+    /// The number of dials that have failed, and the last error.
+    failures: u64,
+    error: Option<Status>,
+    failed: Option<Instant>,
+    /// When the remote member last dialed this member.
+    accepted: Option<Instant>,
+    /// When the member last made a unary call to this member, or when the link fell back to unary calls, whichever is later.
+    called: Option<Instant>,
+    /// Whether the control lane has closed since the last dial.
+    is_suspect: bool,
+    lost: Option<Instant>,
+    condition: Option<Condition>,
+    /// The round trips of the latest unary pings.
+    pings: RoundTrips<PING_SAMPLES>,
+    has_missed_ping: bool,
+    /// When a large unary call to the member last succeeded.
+    large_call: Option<Instant>,
+}
+
+impl State {
+    fn stream(&self, lane: Lane) -> Option<&Arc<Stream>> {
+        self.streams.iter().rev().find(|stream| stream.lane() == lane)
+    }
+
+    fn round_trip(&self) -> Option<Duration> {
+        self.stream(Lane::Control).map(|stream| stream.round_trip())
+    }
+
+    fn is_connected(&self) -> bool {
+        self.stream(Lane::Control).is_some() || self.unary.is_some()
+    }
+
+    fn is_unary(&self) -> bool {
+        self.stream(Lane::Control).is_none() && self.unary.is_some()
+    }
+
+    fn missing_lanes(&self) -> Vec<Lane> {
+        LANES.into_iter().filter(|lane| self.stream(*lane).is_none()).collect()
+    }
+}
+
+/// An established stream or unary channel to a member, for the methods of one lane.
+pub(crate) struct Route {
+    link: Arc<Link>,
+    carrier: Carrier,
+}
+
+enum Carrier {
+    Stream(Arc<Stream>),
+    Unary(Box<PeerChannel>),
+}
+
+impl Link {
+    pub(super) fn start(id: u64, local: Arc<Local>) -> Arc<Link> {
+        let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.to_member(id))));
+        let link = Arc::new(Link {
+            id,
+            resolver: Resolver::new(local.clone()),
+            state: Mutex::new(State { unary, ..State::default() }),
+            changed: watch::Sender::default(),
+            demand: Notify::new(),
+            unused: local.draining.child_token(),
+            duplicates: LogLimiter::default(),
+            local,
+        });
+        let dialer = link.clone();
+        link.local.spawn(async move {
+            dialer.unused.run_until_cancelled(join(dialer.keep_connected(), dialer.keep_pinging())).await;
+        });
+        link
+    }
+
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    pub(super) fn metrics(&self) -> Option<Arc<PeerMetrics>> {
+        self.local.counters.peers.get(self.id)
+    }
+
+    // ---- Addresses
+
+    pub(super) fn is_listed(&self) -> bool {
+        lock(&self.state).addresses.is_listed()
+    }
+
+    pub(super) fn set_listed(&self, urls: Option<&Vec<String>>) {
+        self.change_addresses(|addresses| addresses.set_listed(urls));
+        self.changed.send_replace(());
+    }
+
+    pub(super) fn suggest_urls(&self, urls: &[String]) {
+        lock(&self.state).addresses.suggest(urls);
+    }
+
+    /// Adds a URL at which the member may be reachable; see [`Addresses`]. Returns whether the URL is new.
+    pub fn hint(&self, url: &str) -> bool {
+        self.change_addresses(|addresses| addresses.hint(url))
+    }
+
+    /// Applies a change to the addresses, and starts resolving their host names. Names are resolved immediately, even if the remote member
+    /// has dialed in, because the name server may be down when the addresses are needed.
+    fn change_addresses<T>(&self, change: impl FnOnce(&mut Addresses) -> T) -> T {
+        let mut state = lock(&self.state);
+        let changed = change(&mut state.addresses);
+        let urls: Vec<Url> = state.addresses.all().filter_map(|url| url.parse().ok()).collect();
+        self.resolver.follow(&urls.iter().filter(|url| url.socket_path().is_none()).map(Url::server_name).collect::<Vec<_>>());
+        changed
+    }
+
+    /// Closes the link if the membership does not list the member, and only the transport and the dialing task still hold the link.
+    pub(super) fn close_if_unused(self: &Arc<Self>) -> bool {
+        let is_unused = Arc::strong_count(self) <= 2 && !self.is_listed();
+        if is_unused {
+            self.unused.cancel();
+        }
+        is_unused
+    }
+
+    // ---- The member's state
+
+    /// Whether the member has a control stream that pings have not shown to be dead, or responded to the last unary probe.
+    pub fn is_connected(&self) -> bool {
+        lock(&self.state).is_connected()
+    }
+
+    /// When the last dial failed; `None` if the member has been connected since.
+    pub fn unreachable(&self) -> Option<Instant> {
+        let state = lock(&self.state);
+        state.failed.filter(|_| !state.is_connected())
+    }
+
+    /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
+    pub fn is_slower_than(&self, limit: Duration) -> bool {
+        let state = lock(&self.state);
+        let Some(round_trip) = state.round_trip() else {
+            return state.pings.shortest() >= limit;
+        };
+        let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
+        round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
+    }
+
+    /// The shortest recent round trip of pings; `None` without a control stream.
+    pub fn round_trip(&self) -> Option<Duration> {
+        lock(&self.state).round_trip()
+    }
+
+    /// When the member was lost; `None` if it has been connected since.
+    pub fn lost(&self) -> Option<Instant> {
+        lock(&self.state).lost
+    }
+
+    /// The condition that the member last reported; `None` if it is not connected, or runs a release that reports none.
+    pub fn condition(&self) -> Option<Condition> {
+        lock(&self.state).condition.clone()
+    }
+
+    fn set_condition(&self, condition: Condition) {
+        let mut state = lock(&self.state);
+        state.condition = state.stream(Lane::Control).is_some().then_some(condition);
+    }
+
+    /// When a large append to or from the member last made progress. On a slow link, such a transfer may delay heartbeats.
+    pub fn entries_transferred(&self) -> Option<Instant> {
+        // Check all log streams, because each side may use a different stream if both sides have dialed.
+        lock(&self.state).streams.iter().filter(|stream| stream.lane() == Lane::Log).filter_map(|stream| stream.transferred()).max()
+    }
+
+    /// Whether a large frame to or from the member has made progress within `limit`, on any lane.
+    pub fn has_transferred_within(&self, limit: Duration) -> bool {
+        lock(&self.state).streams.iter().filter_map(|stream| stream.transferred()).any(|at| at.elapsed() < limit)
+    }
+
+    /// Records progress of a snapshot, whose calls may be too small or too fast to count as a transfer.
+    pub fn record_transfer(&self) {
+        lock(&self.state).stream(Lane::Bulk).inspect(|stream| stream.record_transfer());
+    }
+
+    fn report_refusal(&self, status: &Status) {
+        if let (Code::FailedPrecondition, Ok(handler)) = (status.code(), self.local.handler()) {
+            handler.refused(self.id, status.message());
+        }
+    }
+
+    // ---- Calls
+
+    /// Returns a route for a lane. If the lane has no route, dials the member immediately.
+    ///
+    /// # Errors
+    /// The dial's error, if dialing fails.
+    pub async fn connect(self: &Arc<Self>, lane: Lane) -> Result<Route, Status> {
+        let mut waiting: Option<(watch::Receiver<()>, u64)> = None;
+        loop {
+            let channel = {
+                let state = lock(&self.state);
+                if let Some(stream) = state.stream(lane) {
+                    return Ok(Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) });
+                }
+                let (_, failures) = waiting.get_or_insert_with(|| (self.changed.subscribe(), state.failures));
+                if let Some(error) = state.error.as_ref().filter(|_| state.failures != *failures) {
+                    return Err(error.clone());
+                }
+                state.unary.as_ref().map(|channels| channels[lane as usize].clone())
+            };
+            if let Some(channel) = channel {
+                return Box::pin(self.connect_unary(lane, channel)).await;
+            }
+            self.demand.notify_one();
+            if let Some((changed, _)) = &mut waiting {
+                self.unused.run_until_cancelled(changed.changed()).await.ok_or_else(stopping)?.map_err(|_| stopping())?;
+            }
+        }
+    }
+
+    async fn connect_unary(self: &Arc<Self>, lane: Lane, mut channel: PeerChannel) -> Result<Route, Status> {
+        let connected = channel.connect(|| self.url()).await;
+        self.keep_channel(lane, &channel);
+        connected.map(|()| Route { link: self.clone(), carrier: Carrier::Unary(Box::new(channel)) })
+    }
+
+    /// Stores a unary channel for the next call. If the channel has failed, triggers a new dial at the next URL.
+    fn keep_channel(&self, lane: Lane, channel: &PeerChannel) {
+        let mut state = lock(&self.state);
+        if let Some(channels) = &mut state.unary {
+            channels[lane as usize] = channel.clone();
+            if !channel.is_open() {
+                state.addresses.advance();
+                self.demand.notify_one();
+            }
+        }
+    }
+
+    /// Waits until the member is connected on a lane, for at most a ping interval. Does not trigger a dial.
+    pub async fn wait_until_connected(&self, lane: Lane) {
+        let mut changed = self.changed.subscribe();
+        let is_connected = || {
+            let state = lock(&self.state);
+            state.stream(lane).is_some() || state.unary.is_some()
+        };
+        let connected = async { while !is_connected() && changed.changed().await.is_ok() {} };
+        let _ = timeout(self.local.ping_interval, connected).await;
+    }
+
+    /// Waits until the lane's current stream is replaced or closed. If the lane has no stream, waits for that to happen to its next stream.
+    pub async fn until_rerouted(&self, lane: Lane) {
+        let mut changed = self.route_changes();
+        let mut first = None;
+        loop {
+            let current = lock(&self.state).stream(lane).cloned();
+            match (&first, current) {
+                (None, current) => first = current,
+                (Some(first), Some(current)) if Arc::ptr_eq(first, &current) => {}
+                _ => return,
+            }
+            // The sender is in `self`, so this does not fail.
+            let _ = changed.changed().await;
+        }
+    }
+
+    fn route_changes(&self) -> watch::Receiver<()> {
+        self.changed.subscribe()
+    }
+
+    /// Connects to the member and calls it. `limit` applies separately to connecting and to the call.
+    pub async fn call<R: Request>(self: &Arc<Self>, method: Method, request: R, limit: Duration) -> Result<R::Response, CallError> {
+        let connected = timeout(limit, self.connect(method.lane())).await;
+        match connected.unwrap_or_else(|_| Err(Status::unavailable(format!("no connection within {limit:?}")))) {
+            Ok(route) => route.call(method, request, limit).await,
+            Err(status) => {
+                self.metrics().inspect(|metrics| metrics.sent_failures.inc());
+                Err(CallError::Unserved(status))
+            }
+        }
+    }
+
+    // ---- Streams
+
+    /// Checks that the sender of a hello is the member's only process. If the link leads to another process, that one is called now: only a
+    /// response proves that the sender is a copy, and only a closed stream proves that the member has restarted.
+    ///
+    /// # Errors
+    /// `FailedPrecondition` for a copy; `Unavailable` while neither is proven.
+    pub(super) async fn check_session(self: &Arc<Self>, hello: &Hello) -> Result<(), Status> {
+        let other = || lock(&self.state).stream(Lane::Control).filter(|stream| stream.hello.session != hello.session).cloned();
+        while let Some(stream) = other().filter(|_| !has_fault(Fault::CopiesAccepted)) {
+            let limit = self.local.ping_interval;
+            let route = Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) };
+            if let Ok(Ok(_)) = timeout(limit, route.call(Method::Members, MembersRequest::default(), limit)).await {
+                if let Some(unreported) = self.duplicates.admit() {
+                    let peer = format_args!("{:x}", self.id);
+                    tracing::warn!(%peer, unreported, "refused a second process of a member: its data directory was copied");
+                }
+                return Err(Status::failed_precondition(format!(
+                    "member {:x} {DUPLICATE}, so this data directory is a copy, or the original of one: keep only one of the two running. \
+                     To move the member, stop the other process first. A further member needs `etcdctl member add` and an empty directory",
+                    self.id
+                )));
+            }
+            if other().is_some_and(|current| Arc::ptr_eq(&current, &stream)) {
+                return Err(Status::unavailable(format!("the previous process of member {:x} may still be running", self.id)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a new stream available for calls. The returned future runs the stream.
+    pub(super) fn attach(self: &Arc<Self>, opened: Opened, is_outbound: bool) -> impl Future<Output = ()> + use<> {
+        let stream = Stream::new(opened.hello, is_outbound);
+        let mut state = lock(&self.state);
+        if state.streams.is_empty() {
+            // Use etcd's wording, because startup scripts wait for this line.
+            tracing::info!("remote-peer-id" = %format_args!("{:x}", self.id), "established TCP streaming connection with remote peer");
+        }
+        state.streams.retain(|old| {
+            let has_restarted = old.hello.session != stream.hello.session;
+            let is_replaced = (old.lane(), old.is_outbound) == (stream.lane(), is_outbound);
+            if has_restarted || is_replaced {
+                old.close();
+            }
+            !has_restarted && !is_replaced
+        });
+        state.streams.push(stream.clone());
+        (state.unary, state.is_suspect, state.lost, state.failed) = (None, false, None, None);
+        if !is_outbound {
+            state.accepted = Some(Instant::now());
+        }
+        drop(state);
+        self.changed.send_replace(());
+        self.local.changes.send_replace(());
+        let attached = Attached { link: self.clone(), stream };
+        async move {
+            let Attached { link, stream } = &attached;
+            if let Err(err) = stream::run(link, stream, opened).await {
+                tracing::debug!(peer = %format_args!("{:x}", link.id), lane = ?stream.lane(), error = %err, "a peer stream failed");
+                if err.kind() == std::io::ErrorKind::TimedOut && stream.lane() == Lane::Control {
+                    link.replace_quiet_streams(LANES);
+                }
+            }
+        }
+    }
+
+    pub(super) fn missing_lanes(&self) -> Vec<Lane> {
+        lock(&self.state).missing_lanes()
+    }
+
+    /// Replaces the streams of these lanes that have received nothing recently. The control lane shows sooner than an idle stream
+    /// that the network path has failed, or that the member has closed that stream.
+    fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
+        let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
+        lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
+    }
+
+    /// Replaces all streams that one side has dialed if they are silent while a stream dialed by the other side works. `overdue` is the
+    /// time by which a ping is late. Nothing is replaced until it exceeds two round trips, because a retransmission may take that long.
+    fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
+        let streams = lock(&self.state).streams.clone();
+        let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);
+        let round_trip = streams.iter().map(|stream| stream.round_trip()).max().unwrap_or_default();
+        if overdue > 2 * round_trip && suspects.iter().all(|stream| stream.is_quiet()) && others.iter().any(|stream| !stream.is_quiet()) {
+            suspects.into_iter().for_each(|stream| self.replace(stream));
+        }
+    }
+
+    /// Abandons a stream that seems to have failed, so that its lane is dialed again.
+    fn replace(&self, stream: &Stream) {
+        self.retire(stream, Status::unavailable("the stream is closing"));
+        // Appends can be retried on a new stream. A bulk stream stays open, because forwarded writes are waiting for their outcome.
+        if stream.lane() != Lane::Bulk {
+            stream.close();
+        }
+    }
+
+    /// Takes a stream out of use, and begins to close it gracefully.
+    fn retire(&self, stream: &Stream, reason: Status) {
+        stream.say_goodbye(reason);
+        self.detach(stream);
+    }
+
+    fn detach(&self, stream: &Stream) {
+        let mut state = lock(&self.state);
+        let Some(at) = state.streams.iter().position(|other| std::ptr::eq(&**other, stream)) else { return };
+        state.streams.remove(at);
+        if stream.lane() == Lane::Control && state.stream(Lane::Control).is_none() {
+            (state.is_suspect, state.condition, state.accepted) = (true, None, None);
+            self.demand.notify_one();
+        }
+        self.changed.send_replace(());
+    }
+}
+
+/// Closes a stream when its task ends or is dropped.
+struct Attached {
+    link: Arc<Link>,
+    stream: Arc<Stream>,
+}
+
+impl Drop for Attached {
+    fn drop(&mut self) {
+        self.link.detach(&self.stream);
+        self.stream.close();
+    }
+}
+
+impl Route {
+    /// Whether several calls may be in flight and still arrive in order.
+    pub fn keeps_order(&self) -> bool {
+        matches!(self.carrier, Carrier::Stream(_))
+    }
+
+    /// Calls the member. On a stream the request is queued now, not when the future is first polled.
+    pub fn call<R: Request>(&self, method: Method, request: R, limit: Duration) -> BoxFuture<'static, Result<R::Response, CallError>> {
+        let metrics = self.link.metrics();
+        metrics.as_ref().inspect(|metrics| metrics.sent_bytes.add(request.encoded_len() as u64));
+        let count = move |response: &Result<R::Response, CallError>| match (&metrics, response) {
+            (Some(metrics), Ok(response)) => metrics.received_bytes.add(response.encoded_len() as u64),
+            (Some(metrics), Err(_)) => metrics.sent_failures.inc(),
+            (None, _) => {}
+        };
+        match &self.carrier {
+            Carrier::Stream(stream) => {
+                let pending = stream.call(method, &request, limit);
+                Box::pin(async move {
+                    let undecodable = |err| CallError::Failed(Status::internal(format!("failed to decode the response: {err}")));
+                    let response = async { R::Response::decode(pending?.reply().await?).map_err(undecodable) }.await;
+                    count(&response);
+                    response
+                })
+            }
+            Carrier::Unary(channel) => {
+                let link = self.link.clone();
+                let mut channel = PeerChannel::clone(channel);
+                Box::pin(async move {
+                    let sent = request.encoded_len();
+                    let response = unary::call(&mut channel, Some(&link.local.hello(link.id, method.lane())), method, request, limit).await;
+                    if response.as_ref().is_ok_and(|response| sent + response.encoded_len() >= ping::LARGE_CALL_BYTES) {
+                        lock(&link.state).large_call = Some(Instant::now());
+                    }
+                    link.keep_channel(method.lane(), &channel);
+                    if let Err(CallError::Unserved(status)) = &response {
+                        link.report_refusal(status);
+                    }
+                    count(&response);
+                    response
+                })
+            }
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! The task that dials a link's missing lanes, falls back to unary calls, and reports a member that it cannot reach.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::{Code, Status};
+
+use super::Link;
+use crate::net::channel::peer::{PeerChannel, SILENCE};
+use crate::net::peer::handshake::{self, DialError};
+use crate::net::peer::{Method, unary};
+use crate::proto::peer::MembersRequest;
+use crate::proto::stream::Lane;
+use crate::util::sync::lock;
+
+/// Minimum time between two dials, regardless of how many calls are waiting for a connection.
+const DIAL_PAUSE: Duration = Duration::from_millis(20);
+
+/// How often to retry opening streams to a member that accepts only unary calls. A member that is upgraded to a release with streams dials
+/// by itself, so it does not wait for the retry.
+const UPGRADE_RETRY: Duration = Duration::from_secs(5);
+
+/// How long dials must have failed before that is logged. It allows for members that start or restart together.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
+
+/// How often a member that stays unreachable is logged again.
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+
+impl Link {
+    pub(super) fn url(&self) -> Result<String, Status> {
+        lock(&self.state).addresses.current().cloned().ok_or_else(|| Status::unavailable("the member has no peer URL"))
+    }
+
+    pub(super) async fn keep_connected(self: &Arc<Self>) {
+        self.local.started.cancelled().await;
+        let mut changed = self.changed.subscribe();
+        let mut due = Instant::now();
+        let mut has_dialed = false;
+        let mut next_report = None;
+        loop {
+            changed.mark_unchanged();
+            let (is_complete, is_listed, accepted) = {
+                let state = lock(&self.state);
+                (state.missing_lanes().is_empty(), state.addresses.is_listed(), state.accepted)
+            };
+            if is_complete {
+                next_report = None;
+            }
+            if is_complete && is_listed && !std::mem::replace(&mut has_dialed, true) {
+                self.local.spawn(self.clone().check_outbound());
+            }
+            // A member that has just dialed one lane is about to dial the others.
+            let is_being_dialed = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
+            tokio::select! {
+                biased;
+                _ = changed.changed() => continue,
+                () = self.demand.notified(), if !is_complete && is_being_dialed.is_none() => {}
+                () = sleep_until(is_being_dialed.unwrap_or(due)), if !is_complete && (is_listed || is_being_dialed.is_some()) => {}
+            }
+            let dialed = self.dial().await;
+            has_dialed |= dialed.is_ok();
+            next_report = dialed.as_ref().err().map(|error| self.report_failure(error, next_report));
+            due = Instant::now()
+                + match dialed {
+                    Err(error) => {
+                        self.record_failure(error);
+                        self.local.ping_interval
+                    }
+                    Ok(()) if lock(&self.state).unary.is_some() => UPGRADE_RETRY,
+                    Ok(()) => Duration::ZERO,
+                };
+            self.changed.send_replace(());
+            sleep(DIAL_PAUSE).await;
+        }
+    }
+
+    /// Logs a failed dial if a report is due. Returns when the next one is due.
+    fn report_failure(&self, error: &Status, due: Option<Instant>) -> Instant {
+        let now = Instant::now();
+        let due = due.unwrap_or(now + REPORT_DELAY);
+        // The handler logs refusals.
+        if now < due || error.code() == Code::FailedPrecondition || !self.is_listed() {
+            return due;
+        }
+        let url = self.url().unwrap_or_default();
+        tracing::warn!(peer = %format_args!("{:x}", self.id), url, error = error.message(), "failed to connect to a member");
+        now + REPORT_INTERVAL
+    }
+
+    fn record_failure(&self, error: Status) {
+        self.report_refusal(&error);
+        let mut state = lock(&self.state);
+        state.failures += 1;
+        state.error = Some(error);
+        if state.is_unary() {
+            state.condition = None;
+        }
+        state.unary = None;
+        state.failed = Some(Instant::now());
+        state.addresses.advance();
+        if std::mem::take(&mut state.is_suspect) {
+            state.lost = Some(Instant::now());
+            self.local.changes.send_replace(());
+        }
+    }
+
+    /// Dials the missing lanes. One lane is dialed before the rest, so that a member that is down costs only one connection attempt.
+    async fn dial(self: &Arc<Self>) -> Result<(), Status> {
+        let Some(&first) = lock(&self.state).missing_lanes().first() else { return Ok(()) };
+        let url = self.url()?;
+        let open = async |lane| {
+            let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
+            // Report `Unavailable`, because the local member refused the remote member, not the reverse.
+            let refused = |refusal: Status| DialError::Failed(Status::unavailable(refusal.message()));
+            let hello = opened.hello;
+            self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
+            self.check_session(&hello).await.map_err(refused)?;
+            self.local.spawn(self.attach(opened, true));
+            Ok(())
+        };
+        let mut opened = open(first).await;
+        if opened.is_ok() {
+            let rest = lock(&self.state).missing_lanes();
+            opened = join_all(rest.into_iter().map(&open)).await.into_iter().collect();
+        }
+        match opened {
+            Ok(()) => Ok(()),
+            Err(DialError::Failed(status)) => Err(status),
+            Err(DialError::NoUpgrade) => self.probe_unary(url).await,
+        }
+    }
+
+    /// Checks that a member is reachable from here when that member has dialed all lanes itself. Otherwise a wrong URL, certificate or
+    /// firewall rule would go unnoticed.
+    async fn check_outbound(self: Arc<Self>) {
+        let Ok(url) = self.url() else { return };
+        if let Some(Err(status)) = self.unused.run_until_cancelled(self.probe(url)).await
+            && self.is_connected()
+        {
+            let peer = format!("{:x}", self.id);
+            tracing::warn!(%peer, error = status.message(), "failed to dial a member; using its inbound connections instead");
+        }
+    }
+
+    fn channel(&self) -> PeerChannel {
+        PeerChannel::new(self.local.connector.to_member(self.id))
+    }
+
+    /// Makes one unary call on a new connection.
+    async fn probe(&self, url: String) -> Result<PeerChannel, Status> {
+        let mut channel = self.channel();
+        channel.connect(|| Ok(url)).await?;
+        let hello = self.local.hello(self.id, Lane::Control);
+        let limit = self.local.connector.connect_timeout;
+        unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), limit).await?;
+        Ok(channel)
+    }
+
+    /// Probes the member with a unary call, and falls back to unary calls if the probe succeeds.
+    async fn probe_unary(self: &Arc<Self>, url: String) -> Result<(), Status> {
+        let channel = self.probe(url).await.map_err(|status| match status.code() {
+            Code::FailedPrecondition => status,
+            code => {
+                let hint = "the address takes neither an HTTP/1.1 upgrade nor gRPC; a proxy between members must pass one of them";
+                Status::new(code, format!("{}; {hint}", status.message()))
+            }
+        })?;
+        self.check_unary_lanes();
+        let mut state = lock(&self.state);
+        state.is_suspect = false;
+        state.lost = None;
+        state.failed = None;
+        if state.unary.is_none() {
+            tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
+            state.unary = Some([channel, self.channel(), self.channel()]);
+            state.called = Some(Instant::now());
+            state.has_missed_ping = false;
+            self.local.changes.send_replace(());
+        }
+        Ok(())
+    }
+
+    /// Makes a call on the open log and bulk channels, which have no pings. A channel that fails is connected again on its next use.
+    fn check_unary_lanes(self: &Arc<Self>) {
+        for lane in [Lane::Log, Lane::Bulk] {
+            let channel = lock(&self.state).unary.as_ref().map(|channels| channels[lane as usize].clone());
+            let Some(mut channel) = channel.filter(PeerChannel::is_open) else { continue };
+            let link = self.clone();
+            self.local.spawn(async move {
+                let hello = link.local.hello(link.id, lane);
+                if unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), SILENCE).await.is_err() {
+                    link.keep_channel(lane, &channel);
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Calls as unary gRPC requests, as in `proto/quorate/peer.proto`.
+//!
+//! Unary calls are used for members whose release has no streams, and for members behind a proxy that passes only gRPC. A process that is
+//! not a running member yet uses unary calls too. The ids of a [`Hello`] are sent as headers.
+
+use std::time::Duration;
+
+use http::HeaderMap;
+use http::uri::PathAndQuery;
+use tokio::time::timeout;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Status};
+use tonic_prost::ProstCodec;
+
+use super::{CallError, MESSAGE_BYTES_MAX, Method, Request};
+use crate::net::channel::ChannelConnector;
+use crate::net::channel::peer::PeerChannel;
+use crate::proto::peer::{MembersRequest, MembersResponse};
+use crate::proto::stream::Hello;
+
+/// The headers of every call: the cluster, the caller and the called member, each as 16 hexadecimal digits.
+pub(crate) const CLUSTER: &str = "quorate-cluster";
+pub(crate) const FROM: &str = "quorate-from";
+pub(crate) const TO: &str = "quorate-to";
+
+/// The headers with the incarnations of the caller and the called member. Each is sent only if it is known.
+pub(crate) const FROM_INCARNATION: &str = "quorate-from-incarnation";
+pub(crate) const TO_INCARNATION: &str = "quorate-to-incarnation";
+
+/// The slowest link speed to allow for. A unary call reports no progress, so its timeout is extended by the time needed to send the request
+/// at this speed.
+const SLOW_BYTES_PER_SECOND: f64 = (64 << 10) as f64;
+
+/// How long a process that is not a member yet waits for the member list.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn to_headers(hello: &Hello) -> HeaderMap {
+    let incarnations = [(FROM_INCARNATION, hello.from_incarnation), (TO_INCARNATION, hello.to_incarnation)];
+    let ids = [(CLUSTER, hello.cluster), (FROM, hello.from), (TO, hello.to)].into_iter();
+    let ids = ids.chain(incarnations.into_iter().filter(|(_, incarnation)| *incarnation != 0));
+    ids.filter_map(|(name, id)| Some((http::HeaderName::from_static(name), format!("{id:016x}").parse().ok()?))).collect()
+}
+
+/// Parses the ids in a call's headers. Returns `None` if there are no ids, as in a call from a process that is about to join.
+///
+/// # Errors
+/// `FailedPrecondition`, with the name of a header that is missing or malformed.
+pub(crate) fn from_headers(headers: &HeaderMap) -> Result<Option<Hello>, Status> {
+    if ![CLUSTER, FROM, TO].iter().any(|name| headers.contains_key(*name)) {
+        return Ok(None);
+    }
+    let required = |name| {
+        let id = headers.get(name).and_then(|value| u64::from_str_radix(value.to_str().ok()?, 16).ok());
+        id.ok_or_else(|| missing_header(name))
+    };
+    let optional = |name| if headers.contains_key(name) { required(name) } else { Ok(0) };
+    Ok(Some(Hello {
+        cluster: required(CLUSTER)?,
+        from: required(FROM)?,
+        to: required(TO)?,
+        from_incarnation: optional(FROM_INCARNATION)?,
+        to_incarnation: optional(TO_INCARNATION)?,
+        ..Hello::default()
+    }))
+}
+
+pub(crate) fn missing_header(name: &str) -> Status {
+    Status::failed_precondition(format!("this is a peer port, which needs an id in the header {name}"))
+}
+
+/// Makes a call over a channel that is connected.
+pub(super) async fn call<R: Request>(
+    channel: &mut PeerChannel,
+    hello: Option<&Hello>,
+    method: Method,
+    message: R,
+    limit: Duration,
+) -> Result<R::Response, CallError> {
+    let limit = limit + Duration::from_secs_f64(message.encoded_len() as f64 / SLOW_BYTES_PER_SECOND);
+    let mut request = tonic::Request::new(message);
+    *request.metadata_mut() = MetadataMap::from_headers(hello.map(to_headers).unwrap_or_default());
+    request.set_timeout(limit);
+    let response = channel.call(limit, |transport| async move {
+        let client = tonic::client::Grpc::new(transport);
+        let mut client = client.max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        client.ready().await.map_err(|err| Status::unavailable(err.to_string()))?;
+        client.unary(request, PathAndQuery::from_static(method.path()), ProstCodec::default()).await
+    });
+    response.await.map_err(|status| match status.code() {
+        Code::FailedPrecondition => CallError::Unserved(status),
+        _ => CallError::Failed(status),
+    })
+}
+
+/// Fetches the cluster id and the member list from the member at a peer URL. Used by a process that does not belong to the cluster yet.
+///
+/// # Errors
+/// If no member is listening at the URL, or the member does not respond. The message includes the URL.
+pub(crate) async fn members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
+    ask_for_members(url, connector, true).await
+}
+
+/// Like [`members_at`], but the member responds from its local state, without consulting the leader.
+pub(crate) async fn known_members_at(url: &str, connector: &ChannelConnector) -> Result<MembersResponse, Status> {
+    ask_for_members(url, connector, false).await
+}
+
+async fn ask_for_members(url: &str, connector: &ChannelConnector, newest: bool) -> Result<MembersResponse, Status> {
+    let mut channel = PeerChannel::new(connector.clone());
+    let members = async {
+        channel.connect(|| Ok(url.to_owned())).await?;
+        let request = MembersRequest { newest, ..MembersRequest::default() };
+        Ok(call(&mut channel, None, Method::Members, request, MEMBERS_TIMEOUT).await?)
+    };
+    timeout(MEMBERS_TIMEOUT, members).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{url}: no response"))))
+}

@@ -1,0 +1,152 @@
+//! The constraints that a CA puts on the certificates below it: on their names, and on their policies (RFC 5280, sections 4.2.1.10 and
+//! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::encoding::is_well_formed).
+//!
+//! `x509-validator` has a policy for names too, but it refuses every chain with a constraint on e-mail addresses or on directory names. Go
+//! enforces e-mail constraints, and ignores directory name constraints unless the extension is critical.
+
+use std::collections::BTreeSet;
+
+use x509_parser::oid_registry as oids;
+use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate};
+
+use super::encoding;
+use super::names::{is_domain, is_mailbox};
+
+/// The DER content of the policy `anyPolicy`, 2.5.29.32.0.
+const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
+
+/// # Errors
+/// The name that is not allowed, or the extension that cannot be enforced.
+pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
+    let mut below: Vec<&GeneralName<'_>> = Vec::new();
+    for certificate in chain {
+        if let Some(extension) = certificate.iter_extensions().find(|extension| extension.oid == oids::OID_X509_EXT_NAME_CONSTRAINTS) {
+            let lists = encoding::name_constraints(extension.value);
+            if extension.critical && lists.iter().flatten().any(Option::is_none) {
+                return Err("unhandled critical extension".into());
+            }
+            let [permitted, excluded] = lists.map(|list| list.into_iter().flatten().collect::<Vec<_>>());
+            for name in &below {
+                // A name must match one of the permitted bases of its own kind, unless there are none. It must match no excluded base.
+                let of_kind: Vec<bool> = permitted.iter().filter_map(|base| is_within(name, base, false)).collect();
+                let is_excluded = excluded.iter().any(|base| is_within(name, base, true) == Some(true));
+                if is_excluded || !is_comparable(name) || !(of_kind.is_empty() || of_kind.contains(&true)) {
+                    return Err(format!("a root or intermediate certificate is not authorized to sign for this name: {name}"));
+                }
+            }
+        }
+
+        if let Some(extension) = certificate.subject_alternative_name().map_err(|err| err.to_string())? {
+            let names = &extension.value.general_names;
+            if names.iter().any(|name| matches!(name, GeneralName::Invalid(..))) || (extension.critical && !names.iter().any(is_enforced)) {
+                return Err("unhandled subject alternative name".into());
+            }
+            below.extend(names);
+        }
+    }
+    Ok(())
+}
+
+/// Whether a name can be compared with constraints.
+fn is_comparable(name: &GeneralName<'_>) -> bool {
+    match name {
+        GeneralName::DNSName(name) => is_domain(name),
+        GeneralName::RFC822Name(address) => is_mailbox(address),
+        _ => true,
+    }
+}
+
+/// The host of a URI, unless it is an IP address.
+fn host_of(uri: &str) -> Option<String> {
+    let uri = uri.parse::<http::Uri>().ok().filter(|uri| uri.scheme().is_some())?;
+    uri.host().filter(|host| !host.starts_with('[') && host.parse::<std::net::IpAddr>().is_err()).map(str::to_owned)
+}
+
+fn is_enforced(name: &GeneralName<'_>) -> bool {
+    matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_) | GeneralName::RFC822Name(_) | GeneralName::URI(_))
+}
+
+/// Whether a name is within a subtree; `None` if they are of different kinds. In ambiguous cases, such as a wildcard or a malformed name,
+/// the name counts as within an excluded subtree but not within a permitted one.
+fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) -> Option<bool> {
+    Some(match (name, base) {
+        (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
+            let parents = name.strip_prefix("*.").zip(base.split_once('.'));
+            is_in_domain(name, base) || (is_excluded && parents.is_some_and(|(own, (_, parent))| own.eq_ignore_ascii_case(parent)))
+        }
+        (GeneralName::IPAddress(ip), GeneralName::IPAddress(base)) => {
+            let (network, mask) = base.split_at(base.len() / 2);
+            ip.len() == network.len() && ip.iter().zip(network).zip(mask).all(|((ip, network), mask)| ip & mask == network & mask)
+        }
+        (GeneralName::RFC822Name(address), GeneralName::RFC822Name(base)) => match (address.rsplit_once('@'), base.rsplit_once('@')) {
+            (Some((user, host)), Some((base_user, base_host))) => user == base_user && host.eq_ignore_ascii_case(base_host),
+            (Some((_, host)), None) => is_in_domain(host, base),
+            (None, _) => is_excluded,
+        },
+        (GeneralName::URI(uri), GeneralName::URI(base)) => host_of(uri).map_or(is_excluded, |host| is_in_domain(&host, base)),
+        _ => return None,
+    })
+}
+
+/// Whether a name is `domain`, or below it. A domain with a leading dot matches only the names below it, and an empty domain matches all
+/// names.
+fn is_in_domain(name: &str, domain: &str) -> bool {
+    let name = crate::net::dns::normalized(name);
+    let domain = domain.to_ascii_lowercase();
+    name.strip_suffix(&domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.') || domain.is_empty() || domain.starts_with('.'))
+}
+
+/// Checks that the chain has a common policy, if one of its certificates requires an explicit policy. Any policy is acceptable, so the
+/// RFC's policy tree reduces to the set of policies that the next certificate may have.
+///
+/// # Errors
+/// If a policy is required but the chain has no valid policy.
+pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
+    let mut expected: BTreeSet<&[u8]> = [ANY_POLICY].into();
+    // Three countdowns, in certificates: until a policy is required, until `anyPolicy` no longer counts, and until mappings are forbidden.
+    let mut until_required = u32::MAX;
+    let mut until_no_any = u32::MAX;
+    let mut until_no_mapping = u32::MAX;
+    // Skip the trusted certificate, which is exempt from policy processing.
+    for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
+        let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
+
+        let own: BTreeSet<&[u8]> = match extension(certificate, oids::OID_X509_EXT_CERTIFICATE_POLICIES) {
+            Some(ParsedExtension::CertificatePolicies(policies)) => policies.iter().map(|policy| policy.policy_id.as_bytes()).collect(),
+            _ => BTreeSet::new(),
+        };
+        let named = own.iter().filter(|policy| **policy != ANY_POLICY && (expected.contains(*policy) || expected.contains(ANY_POLICY)));
+        let mut valid: BTreeSet<&[u8]> = named.copied().collect();
+        if own.contains(ANY_POLICY) && (until_no_any > 0 || is_self_issued) {
+            valid.append(&mut expected);
+        }
+        expected = valid;
+
+        if let (1.., Some(ParsedExtension::PolicyMappings(mappings))) = (at, extension(certificate, oids::OID_X509_EXT_POLICY_MAPPINGS)) {
+            let pairs =
+                || mappings.mappings.iter().map(|pair| (pair.issuer_domain_policy.as_bytes(), pair.subject_domain_policy.as_bytes()));
+            if pairs().any(|(from, to)| from == ANY_POLICY || to == ANY_POLICY) {
+                return Err("a policy mapping names anyPolicy".into());
+            }
+            let mapped = pairs().filter(|(from, _)| until_no_mapping > 0 && (expected.contains(from) || expected.contains(ANY_POLICY)));
+            let kept = expected.iter().copied().filter(|policy| pairs().all(|(from, _)| from != *policy));
+            expected = kept.chain(mapped.map(|(_, to)| to)).collect();
+        }
+
+        if !is_self_issued {
+            [&mut until_required, &mut until_no_any, &mut until_no_mapping].into_iter().for_each(|left| *left = left.saturating_sub(1));
+        }
+        if let Some(ParsedExtension::PolicyConstraints(limits)) = extension(certificate, oids::OID_X509_EXT_POLICY_CONSTRAINTS) {
+            until_required = until_required.min(limits.require_explicit_policy.unwrap_or(u32::MAX));
+            until_no_mapping = until_no_mapping.min(limits.inhibit_policy_mapping.unwrap_or(u32::MAX));
+        }
+        if let Some(ParsedExtension::InhibitAnyPolicy(limit)) = extension(certificate, oids::OID_X509_EXT_INHIBIT_ANY_POLICY) {
+            until_no_any = until_no_any.min(limit.skip_certs);
+        }
+    }
+    if until_required == 0 && expected.is_empty() { Err("the chain has no valid policy".into()) } else { Ok(()) }
+}
+
+fn extension<'a>(certificate: &'a X509Certificate<'a>, oid: oids::Oid<'_>) -> Option<&'a ParsedExtension<'a>> {
+    certificate.extensions().iter().find(|extension| extension.oid == oid).map(|extension| extension.parsed_extension())
+}

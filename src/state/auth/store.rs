@@ -1,0 +1,661 @@
+//! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and the `check_` functions authorize callers.
+//!
+//! ```text
+//! user  alice: roles [ops]         role  ops: read [volumes/, volumes0), write {volumes/a}
+//! alice reads volumes/b    ok      alice writes volumes/b    permission denied
+//! ```
+//!
+//! # Invariants
+//! - Users, roles and their revision are determined by the log alone, and are identical on all members at the same applied index.
+//! - While authentication is enabled, the user `root` has the role `root`, which has all permissions.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::Caller;
+use super::keys::{KeySet, KeySpan};
+use crate::error::ApplyError;
+use crate::proto::authpb::permission::Type as PermissionType;
+use crate::proto::authpb::{Permission, Role, User};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
+    AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
+};
+use crate::proto::internal::auth_change::Change;
+use crate::state::lease::Lessor;
+
+/// The name of the user, and of the role, with all permissions.
+pub(crate) const ROOT: &str = "root";
+
+/// Names of the metadata entries stored alongside the history. `META_AUTH` is the prefix of the other names. These names must never change.
+pub(crate) const META_AUTH: &[u8] = b"auth/";
+pub(crate) const META_ENABLED: &[u8] = b"auth/enabled";
+const META_REVISION: &[u8] = b"auth/revision";
+const META_USER: &[u8] = b"auth/user/";
+const META_ROLE: &[u8] = b"auth/role/";
+/// Prefix of the continuation parts of an oversized value. The prefix is followed by the four-byte part number and the name of the first
+/// part. Continuation parts sort before the first part.
+const META_PART: &[u8] = b"auth/part/";
+
+/// Size of one part of an oversized value. A part and its name must fit within the storage's limit for one value.
+const PART_BYTES: usize = 4096;
+
+/// Maximum length of a user or role name, which becomes part of a storage name.
+const NAME_BYTES_MAX: usize = 960;
+
+/// A marker entry that prevents the first release of quorate from loading this state. The marker is stored with the first auth change. The
+/// first release ignores the auth entries above, so it would serve all data to any client and apply commands that other members reject.
+/// However, that release parses the marker's name as a removed member with an invalid id, and therefore rejects any snapshot that contains
+/// the marker. A data directory with users is rejected even before the state is read: see [`dir`](crate::storage::dir). This name must
+/// never change.
+pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
+
+/// The revision before the first change, as in etcd.
+const FIRST_REVISION: u64 = 1;
+
+/// A metadata entry to store, or to delete if the value is `None`.
+pub(crate) type StoredChange = (Vec<u8>, Option<Bytes>);
+
+/// The keys that a user may read and write, across all roles.
+#[derive(Debug, Default)]
+struct UserKeys {
+    reads: KeySet,
+    writes: KeySet,
+}
+
+#[derive(Clone, Copy)]
+enum Access {
+    Read,
+    Write,
+}
+
+/// The users, roles and permissions of a cluster.
+#[derive(Debug)]
+pub(crate) struct AuthStore {
+    is_enabled: bool,
+    revision: u64,
+    users: BTreeMap<String, User>,
+    roles: BTreeMap<String, Role>,
+    /// Each user's keys, derived from `users` and `roles`.
+    keys: BTreeMap<String, UserKeys>,
+    /// During loading: the continuation parts of users and roles whose first part has not been read yet.
+    parts: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Default for AuthStore {
+    fn default() -> Self {
+        let users = BTreeMap::new();
+        let roles = BTreeMap::new();
+        let keys = BTreeMap::new();
+        let parts = BTreeMap::new();
+        AuthStore { is_enabled: false, revision: FIRST_REVISION, users, roles, keys, parts }
+    }
+}
+
+// ---- Persistence
+
+impl AuthStore {
+    /// Loads a stored entry, and returns whether it belongs to this store. Load entries in name order, then call [`loaded`](Self::loaded).
+    ///
+    /// # Errors
+    /// A description of why the entry is malformed.
+    pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
+        let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
+        if name == META_FENCE {
+            // There is nothing to load: the marker exists exactly when the revision is above its initial value.
+        } else if name == META_ENABLED {
+            self.is_enabled = true;
+        } else if name == META_REVISION {
+            let bytes = <[u8; 8]>::try_from(value.as_ref()).map_err(|_| "the auth revision is not 8 bytes long".to_owned())?;
+            self.revision = u64::from_be_bytes(bytes);
+        } else if let Some(part) = name.strip_prefix(META_PART) {
+            let whole = part.get(4..).ok_or("a continuation part of a user or role has no name")?;
+            self.parts.entry(whole.to_vec()).or_default().extend_from_slice(value);
+        } else if let Some(user) = name.strip_prefix(META_USER) {
+            let value = self.join_parts(name, value);
+            self.users.insert(text(user)?, User::decode(value).map_err(|err| err.to_string())?);
+        } else if let Some(role) = name.strip_prefix(META_ROLE) {
+            let value = self.join_parts(name, value);
+            self.roles.insert(text(role)?, Role::decode(value).map_err(|err| err.to_string())?);
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Joins a value with its continuation parts.
+    fn join_parts(&mut self, name: &[u8], first: &Bytes) -> Bytes {
+        match self.parts.remove(name) {
+            Some(rest) => [&first[..], &rest[..]].concat().into(),
+            None => first.clone(),
+        }
+    }
+
+    /// Converts the users and roles of another store to their stored form, keeping its revision.
+    ///
+    /// # Errors
+    /// A description of the data that cannot be stored here.
+    pub fn stored(is_enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Result<Vec<StoredPair>, String> {
+        if revision > u64::MAX / 2 {
+            return Err(format!("the auth revision {revision} is too large"));
+        }
+        if let Some(user) = users.iter().find(|user| !user.roles.is_sorted_by(|a, b| a < b)) {
+            return Err(format!("the roles of user \"{}\" are not sorted", user.name.escape_ascii()));
+        }
+        let name = |name: &Bytes| {
+            let text = String::from_utf8(name.to_vec()).map_err(|err| err.to_string())?;
+            check_name(&text).map_err(|refused| format!("{text:?}: {refused}"))?;
+            Ok::<_, String>(text)
+        };
+        let users = users.into_iter().map(|user| Ok((name(&user.name)?, user))).collect::<Result<_, String>>()?;
+        let roles = roles.into_iter().map(|role| Ok((name(&role.name)?, role))).collect::<Result<_, String>>()?;
+        let store = AuthStore { is_enabled, revision: revision.max(FIRST_REVISION), users, roles, ..AuthStore::default() };
+        Ok(store.metas().collect())
+    }
+
+    /// Completes loading, after the last stored entry.
+    pub fn loaded(&mut self) {
+        self.derive_keys();
+    }
+
+    /// The whole store, in its stored form.
+    pub fn metas(&self) -> impl Iterator<Item = StoredPair> {
+        let enabled = self.is_enabled.then(|| (META_ENABLED.to_vec(), Bytes::new()));
+        let revision = (!self.is_unused()).then(|| [self.stored_revision(), (META_FENCE.to_vec(), Bytes::new())]);
+        let users = self.users.iter().flat_map(|(name, user)| in_parts(&stored_name(META_USER, name), user, 0));
+        let roles = self.roles.iter().flat_map(|(name, role)| in_parts(&stored_name(META_ROLE, name), role, 0));
+        let parts = users.chain(roles).filter_map(|(name, value)| Some((name, value?)));
+        enabled.into_iter().chain(revision.into_iter().flatten()).chain(parts)
+    }
+
+    fn stored_revision(&self) -> StoredPair {
+        (META_REVISION.to_vec(), Bytes::copy_from_slice(&self.revision.to_be_bytes()))
+    }
+}
+
+type StoredPair = (Vec<u8>, Bytes);
+
+fn stored_name(prefix: &[u8], name: &str) -> Vec<u8> {
+    [prefix, name.as_bytes()].concat()
+}
+
+/// Returns the metadata changes that store a user or role. `old_len` is the size in bytes of the previous encoding, and determines which
+/// leftover parts are deleted.
+fn in_parts(name: &[u8], value: &impl Message, old_len: usize) -> Vec<StoredChange> {
+    let value = Bytes::from(value.encode_to_vec());
+    let part = |(name, number): (Vec<u8>, usize)| {
+        let from = number * PART_BYTES;
+        let bytes = (from < value.len()).then(|| value.slice(from..value.len().min(from + PART_BYTES)));
+        (name, bytes)
+    };
+    part_names(name, value.len().max(old_len)).map(part).collect()
+}
+
+/// Returns the metadata changes that remove a user or role whose encoding is `len` bytes long.
+fn removed(name: &[u8], len: usize) -> Vec<StoredChange> {
+    part_names(name, len).map(|(name, _)| (name, None)).collect()
+}
+
+/// The names of the parts of a value, with their numbers.
+fn part_names(name: &[u8], len: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
+    (0..len.div_ceil(PART_BYTES)).map(move |number| match number {
+        0 => (name.to_vec(), 0),
+        _ => ([META_PART, &(number as u32).to_be_bytes(), name].concat(), number),
+    })
+}
+
+// ---- Queries
+
+impl AuthStore {
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
+    }
+
+    /// The auth revision, which increases with each change.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Whether no auth change has ever been applied. If so, a member that runs a release without auth support misses no state.
+    pub fn is_unused(&self) -> bool {
+        self.revision == FIRST_REVISION
+    }
+
+    pub fn user(&self, name: &str) -> Option<&User> {
+        self.users.get(name)
+    }
+
+    pub fn role(&self, name: &str) -> Option<&Role> {
+        self.roles.get(name)
+    }
+
+    /// # Errors
+    /// `UserNotFound`.
+    pub fn roles_of(&self, name: &str) -> Result<Vec<String>, ApplyError> {
+        self.users.get(name).map(|user| user.roles.clone()).ok_or(ApplyError::UserNotFound)
+    }
+
+    /// The permissions of a role. The role `root` has all permissions, so they are not stored.
+    ///
+    /// # Errors
+    /// `RoleNotFound`.
+    pub fn role_permissions(&self, name: &str) -> Result<Vec<Permission>, ApplyError> {
+        let role = self.roles.get(name).ok_or(ApplyError::RoleNotFound)?;
+        if name == ROOT {
+            let everything =
+                Permission { perm_type: PermissionType::Readwrite as i32, key: Bytes::new(), range_end: Bytes::from_static(&[0]) };
+            return Ok(vec![everything]);
+        }
+        Ok(role.key_permission.clone())
+    }
+
+    pub fn user_names(&self) -> Vec<String> {
+        self.users.keys().cloned().collect()
+    }
+
+    pub fn role_names(&self) -> Vec<String> {
+        self.roles.keys().cloned().collect()
+    }
+
+    fn has_role(&self, user: &str, role: &str) -> bool {
+        self.users.get(user).is_some_and(|user| user.roles.iter().any(|granted| granted == role))
+    }
+
+    fn derive_keys(&mut self) {
+        self.keys = self.users.iter().map(|(name, user)| (name.clone(), self.keys_of(user))).collect();
+    }
+
+    /// Recomputes the keys of one user. With thousands of users, recomputing every user's keys would block the serving thread for too long.
+    fn derive_keys_of(&mut self, name: &str) {
+        match self.users.get(name).map(|user| self.keys_of(user)) {
+            Some(keys) => drop(self.keys.insert(name.to_owned(), keys)),
+            None => drop(self.keys.remove(name)),
+        }
+    }
+
+    fn keys_of(&self, user: &User) -> UserKeys {
+        let roles = &self.roles;
+        let of = |access: Access| -> KeySet {
+            let granted = user.roles.iter().filter_map(|role| roles.get(role)).flat_map(|role| &role.key_permission);
+            let granted = granted.filter(|permission| match PermissionType::try_from(permission.perm_type) {
+                Ok(PermissionType::Readwrite) => true,
+                Ok(PermissionType::Read) => matches!(access, Access::Read),
+                Ok(PermissionType::Write) => matches!(access, Access::Write),
+                Err(_) => false,
+            });
+            granted.map(|permission| KeySpan::new(&permission.key, &permission.range_end)).collect()
+        };
+        UserKeys { reads: of(Access::Read), writes: of(Access::Write) }
+    }
+}
+
+// ---- Changes
+
+impl AuthStore {
+    /// Applies a change. Returns the entries to store.
+    ///
+    /// # Errors
+    /// The same errors as etcd. On error, the store is unchanged.
+    pub fn change(&mut self, change: &Change) -> Result<Vec<StoredChange>, ApplyError> {
+        let before = self.revision;
+        let mut stored = match change {
+            Change::Enable(_) => return self.enable(),
+            Change::Disable(_) if !self.is_enabled => return Ok(Vec::new()),
+            Change::Disable(_) => {
+                self.is_enabled = false;
+                self.revision += 1;
+                vec![(META_ENABLED.to_vec(), None)]
+            }
+            Change::UserAdd(request) => self.add_user(request)?,
+            Change::UserDelete(request) => {
+                if self.is_enabled && request.name == ROOT {
+                    return Err(ApplyError::InvalidAuthMgmt);
+                }
+                let user = self.users.remove(&request.name).ok_or(ApplyError::UserNotFound)?;
+                self.revision += 1;
+                removed(&stored_name(META_USER, &request.name), user.encoded_len())
+            }
+            Change::UserChangePassword(request) => self.change_password(request)?,
+            Change::UserGrantRole(request) => self.grant_role(request)?,
+            Change::UserRevokeRole(request) => self.revoke_role(request)?,
+            Change::RoleAdd(request) => {
+                if request.name.is_empty() {
+                    return Err(ApplyError::RoleEmpty);
+                }
+                if self.roles.contains_key(&request.name) {
+                    return Err(ApplyError::RoleAlreadyExist);
+                }
+                check_name(&request.name)?;
+                let role = Role { name: request.name.clone().into(), key_permission: Vec::new() };
+                self.put_role(&request.name, role)
+            }
+            Change::RoleDelete(request) => self.delete_role(&request.role)?,
+            Change::RoleGrantPermission(request) => self.grant_permission(request)?,
+            Change::RoleRevokePermission(request) => self.revoke_permission(request)?,
+        };
+
+        if self.revision != before {
+            let (name, revision) = self.stored_revision();
+            stored.push((name, Some(revision)));
+            if before == FIRST_REVISION {
+                stored.push((META_FENCE.to_vec(), Some(Bytes::new())));
+            }
+
+            // Update the permitted keys of the users that the change affects.
+            match change {
+                Change::UserAdd(request) => self.derive_keys_of(&request.name),
+                Change::UserDelete(request) => self.derive_keys_of(&request.name),
+                Change::UserGrantRole(request) => self.derive_keys_of(&request.user),
+                Change::UserRevokeRole(request) => self.derive_keys_of(&request.name),
+                // A new role has no permissions yet.
+                Change::Enable(_) | Change::Disable(_) | Change::UserChangePassword(_) | Change::RoleAdd(_) => {}
+                Change::RoleDelete(_) | Change::RoleGrantPermission(_) | Change::RoleRevokePermission(_) => self.derive_keys(),
+            }
+        }
+        Ok(stored)
+    }
+
+    fn enable(&mut self) -> Result<Vec<StoredChange>, ApplyError> {
+        if self.is_enabled {
+            return Ok(Vec::new());
+        }
+        if !self.users.contains_key(ROOT) {
+            return Err(ApplyError::RootUserNotExist);
+        }
+        if !self.has_role(ROOT, ROOT) {
+            return Err(ApplyError::RootRoleNotExist);
+        }
+        self.is_enabled = true;
+        Ok(vec![(META_ENABLED.to_vec(), Some(Bytes::new()))])
+    }
+
+    fn put_user(&mut self, name: &str, user: User) -> Vec<StoredChange> {
+        self.revision += 1;
+        let stored = in_parts(&stored_name(META_USER, name), &user, self.users.get(name).map_or(0, User::encoded_len));
+        self.users.insert(name.to_owned(), user);
+        stored
+    }
+
+    fn put_role(&mut self, name: &str, role: Role) -> Vec<StoredChange> {
+        self.revision += 1;
+        let stored = in_parts(&stored_name(META_ROLE, name), &role, self.roles.get(name).map_or(0, Role::encoded_len));
+        self.roles.insert(name.to_owned(), role);
+        stored
+    }
+
+    fn add_user(&mut self, request: &AuthUserAddRequest) -> Result<Vec<StoredChange>, ApplyError> {
+        if request.name.is_empty() {
+            return Err(ApplyError::UserEmpty);
+        }
+        if self.users.contains_key(&request.name) {
+            return Err(ApplyError::UserAlreadyExist);
+        }
+        check_name(&request.name)?;
+        let user = User {
+            name: request.name.clone().into(),
+            password: request.hashed_password.clone().into(),
+            roles: Vec::new(),
+            options: Some(request.options.unwrap_or_default()),
+        };
+        Ok(self.put_user(&request.name, user))
+    }
+
+    fn change_password(&mut self, request: &AuthUserChangePasswordRequest) -> Result<Vec<StoredChange>, ApplyError> {
+        let mut user = self.users.get(&request.name).ok_or(ApplyError::UserNotFound)?.clone();
+        user.password = if has_no_password(&user) { Bytes::new() } else { request.hashed_password.clone().into() };
+        Ok(self.put_user(&request.name, user))
+    }
+
+    fn grant_role(&mut self, request: &AuthUserGrantRoleRequest) -> Result<Vec<StoredChange>, ApplyError> {
+        let mut user = self.users.get(&request.user).ok_or(ApplyError::UserNotFound)?.clone();
+        if request.role != ROOT && !self.roles.contains_key(&request.role) {
+            return Err(ApplyError::RoleNotFound);
+        }
+        match user.roles.binary_search(&request.role) {
+            Ok(_) => Ok(Vec::new()),
+            Err(at) => {
+                user.roles.insert(at, request.role.clone());
+                Ok(self.put_user(&request.user, user))
+            }
+        }
+    }
+
+    fn revoke_role(&mut self, request: &AuthUserRevokeRoleRequest) -> Result<Vec<StoredChange>, ApplyError> {
+        if self.is_enabled && request.name == ROOT && request.role == ROOT {
+            return Err(ApplyError::InvalidAuthMgmt);
+        }
+        let mut user = self.users.get(&request.name).ok_or(ApplyError::UserNotFound)?.clone();
+        let at = user.roles.iter().position(|role| *role == request.role).ok_or(ApplyError::RoleNotGranted)?;
+        user.roles.remove(at);
+        Ok(self.put_user(&request.name, user))
+    }
+
+    fn delete_role(&mut self, name: &str) -> Result<Vec<StoredChange>, ApplyError> {
+        if self.is_enabled && name == ROOT {
+            return Err(ApplyError::InvalidAuthMgmt);
+        }
+        let role = self.roles.remove(name).ok_or(ApplyError::RoleNotFound)?;
+        let mut stored = removed(&stored_name(META_ROLE, name), role.encoded_len());
+        for (user_name, user) in &mut self.users {
+            if let Some(at) = user.roles.iter().position(|role| role == name) {
+                let old_len = user.encoded_len();
+                user.roles.remove(at);
+                stored.extend(in_parts(&stored_name(META_USER, user_name), user, old_len));
+            }
+        }
+        self.revision += 1;
+        Ok(stored)
+    }
+
+    fn grant_permission(&mut self, request: &AuthRoleGrantPermissionRequest) -> Result<Vec<StoredChange>, ApplyError> {
+        let granted = request.perm.as_ref().ok_or(ApplyError::PermissionNotGiven)?;
+        if KeySpan::new(&granted.key, &granted.range_end).is_empty() {
+            return Err(ApplyError::InvalidAuthMgmt);
+        }
+        let mut role = self.roles.get(&request.name).ok_or(ApplyError::RoleNotFound)?.clone();
+        // Like etcd, check only the first permission with this key. As a result, a role can end up with two permissions for the same range.
+        let at = role.key_permission.partition_point(|known| known.key < granted.key);
+        match role.key_permission.get_mut(at) {
+            Some(known) if known.key == granted.key && known.range_end == granted.range_end => known.perm_type = granted.perm_type,
+            _ => {
+                role.key_permission.push(granted.clone());
+                role.key_permission.sort_by(|a, b| a.key.cmp(&b.key));
+            }
+        }
+        Ok(self.put_role(&request.name, role))
+    }
+
+    fn revoke_permission(&mut self, request: &AuthRoleRevokePermissionRequest) -> Result<Vec<StoredChange>, ApplyError> {
+        let mut role = self.roles.get(&request.role).ok_or(ApplyError::RoleNotFound)?.clone();
+        let before = role.key_permission.len();
+        role.key_permission.retain(|known| known.key != request.key || known.range_end != request.range_end);
+        if role.key_permission.len() == before {
+            return Err(ApplyError::PermissionNotGranted);
+        }
+        Ok(self.put_role(&request.role, role))
+    }
+}
+
+/// Checks a user or role name. etcd has no length limit, but here an overlong name could not be stored, and would stop every member that
+/// applied the change.
+fn check_name(name: &str) -> Result<(), ApplyError> {
+    if name.len() > NAME_BYTES_MAX { Err(ApplyError::RequestTooLarge) } else { Ok(()) }
+}
+
+pub(crate) fn has_no_password(user: &User) -> bool {
+    user.options.is_some_and(|options| options.no_password)
+}
+
+// ---- Checks
+
+impl AuthStore {
+    /// Whether checks are skipped: authentication is disabled, or the caller is the host.
+    fn is_open_to(&self, caller: &Caller) -> bool {
+        !self.is_enabled || caller.is_host
+    }
+
+    /// Checks that the caller is authenticated, as any user.
+    ///
+    /// # Errors
+    /// `UserEmpty`.
+    pub fn check_known(&self, caller: &Caller) -> Result<(), ApplyError> {
+        if self.is_open_to(caller) {
+            return Ok(());
+        }
+        caller.check_token()?;
+        if *caller == Caller::default() { Err(ApplyError::UserEmpty) } else { Ok(()) }
+    }
+
+    /// Checks that the caller may manage the cluster, which requires the role `root`.
+    ///
+    /// # Errors
+    /// `UserEmpty`, `UserNotFound`, `PermissionDenied`.
+    pub fn check_admin(&self, caller: &Caller) -> Result<(), ApplyError> {
+        if self.is_open_to(caller) {
+            return Ok(());
+        }
+        caller.check_token()?;
+        if caller.user.is_empty() {
+            return Err(ApplyError::UserEmpty);
+        }
+        if !self.users.contains_key(&caller.user) {
+            return Err(ApplyError::UserNotFound);
+        }
+        if self.has_role(&caller.user, ROOT) { Ok(()) } else { Err(ApplyError::PermissionDenied) }
+    }
+
+    /// Checks that the caller may see a user's roles: it must be an administrator or that user.
+    ///
+    /// # Errors
+    /// As [`check_admin`](Self::check_admin).
+    pub fn check_user_get(&self, caller: &Caller, name: &str) -> Result<(), ApplyError> {
+        self.check_admin(caller).or_else(|refused| if caller.user == name && !name.is_empty() { Ok(()) } else { Err(refused) })
+    }
+
+    /// Checks that the caller may see a role's permissions: it must be an administrator or have the role.
+    ///
+    /// # Errors
+    /// As [`check_admin`](Self::check_admin).
+    pub fn check_role_get(&self, caller: &Caller, role: &str) -> Result<(), ApplyError> {
+        self.check_admin(caller).or_else(|refused| if self.has_role(&caller.user, role) { Ok(()) } else { Err(refused) })
+    }
+
+    /// Checks that the caller's credentials are still current. Used after a read whose permission was checked beforehand.
+    ///
+    /// # Errors
+    /// `InvalidAuthToken` (for a Txn without operations, no other check detects an invalid token); `AuthOldRevision`.
+    pub fn check_current(&self, caller: &Caller) -> Result<(), ApplyError> {
+        caller.check_token()?;
+        if caller.revision != 0 && caller.revision != self.revision { Err(ApplyError::AuthOldRevision) } else { Ok(()) }
+    }
+
+    /// Checks that the caller may read these keys.
+    ///
+    /// # Errors
+    /// `UserEmpty`, `AuthOldRevision`, `PermissionDenied`.
+    pub fn check_range(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {
+        self.check_keys(caller, Access::Read, |keys| keys.covers(key, range_end))
+    }
+
+    fn check_write(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {
+        self.check_keys(caller, Access::Write, |keys| keys.covers(key, range_end))
+    }
+
+    fn check_keys(&self, caller: &Caller, access: Access, covers: impl FnOnce(&KeySet) -> bool) -> Result<(), ApplyError> {
+        if self.is_open_to(caller) {
+            return Ok(());
+        }
+        caller.check_token()?;
+        // This also covers a token that another program signed with revision 0, since auth revisions start at 1.
+        if caller.revision == 0 {
+            return Err(ApplyError::UserEmpty);
+        }
+        if caller.revision < self.revision {
+            return Err(ApplyError::AuthOldRevision);
+        }
+        if self.has_role(&caller.user, ROOT) {
+            return Ok(());
+        }
+        let keys = self.keys.get(&caller.user).ok_or(ApplyError::PermissionDenied)?;
+        let is_covered = match access {
+            Access::Read => covers(&keys.reads),
+            Access::Write => covers(&keys.writes),
+        };
+        if is_covered { Ok(()) } else { Err(ApplyError::PermissionDenied) }
+    }
+
+    /// Checks that the caller may write all keys of a lease. Revoking the lease requires this permission.
+    ///
+    /// # Errors
+    /// As [`check_range`](Self::check_range).
+    pub fn check_lease_write(&self, caller: &Caller, lease: i64, leases: &Lessor) -> Result<(), ApplyError> {
+        self.check_lease(caller, lease, leases, Access::Write)
+    }
+
+    /// Checks that the caller may read all keys of a lease. Listing the lease's keys requires this permission.
+    ///
+    /// # Errors
+    /// As [`check_range`](Self::check_range).
+    pub fn check_lease_read(&self, caller: &Caller, lease: i64, leases: &Lessor) -> Result<(), ApplyError> {
+        self.check_lease(caller, lease, leases, Access::Read)
+    }
+
+    fn check_lease(&self, caller: &Caller, lease: i64, leases: &Lessor, access: Access) -> Result<(), ApplyError> {
+        if self.check_admin(caller).is_ok() {
+            return Ok(());
+        }
+        match leases.keys(lease) {
+            Some(keys) if !keys.is_empty() => self.check_keys(caller, access, |granted| granted.covers_all(keys)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the caller may put a key. If the put names a lease, the caller must also be allowed to write the lease's keys, because a
+    /// user who may not revoke a lease may not attach keys to it.
+    ///
+    /// # Errors
+    /// As [`check_range`](Self::check_range).
+    pub fn check_put(&self, caller: &Caller, request: &PutRequest, leases: &Lessor) -> Result<(), ApplyError> {
+        self.check_write(caller, &request.key, &[])?;
+        self.check_lease_write(caller, request.lease, leases)?;
+        if request.prev_kv { self.check_range(caller, &request.key, &[]) } else { Ok(()) }
+    }
+
+    /// Checks that the caller may delete keys.
+    ///
+    /// # Errors
+    /// As [`check_range`](Self::check_range).
+    pub fn check_delete(&self, caller: &Caller, request: &DeleteRangeRequest) -> Result<(), ApplyError> {
+        self.check_write(caller, &request.key, &request.range_end)?;
+        if request.prev_kv { self.check_range(caller, &request.key, &request.range_end) } else { Ok(()) }
+    }
+
+    /// Checks that the caller may run the operations of both branches of a Txn, and read the keys that it compares.
+    ///
+    /// # Errors
+    /// As [`check_range`](Self::check_range).
+    pub fn check_txn(&self, caller: &Caller, request: &TxnRequest, leases: &Lessor) -> Result<(), ApplyError> {
+        if self.is_open_to(caller) {
+            return Ok(());
+        }
+        request.compare.iter().try_for_each(|compare| self.check_range(caller, &compare.key, &compare.range_end))?;
+        let mut ops = request.success.iter().chain(&request.failure);
+        ops.try_for_each(|op| self.check_op(caller, op, leases))
+    }
+
+    fn check_op(&self, caller: &Caller, op: &RequestOp, leases: &Lessor) -> Result<(), ApplyError> {
+        match &op.request {
+            Some(Request::RequestRange(request)) => self.check_range(caller, &request.key, &request.range_end),
+            Some(Request::RequestPut(request)) => self.check_put(caller, request, leases),
+            Some(Request::RequestDeleteRange(request)) => self.check_delete(caller, request),
+            Some(Request::RequestTxn(request)) => self.check_txn(caller, request, leases),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,252 @@
+//! A [`CatchUpStep`] reads a bounded part of the history for those watches of a stream that are behind, and returns the events for each
+//! group of watches. It can run on any thread. The [watch](super) module docs describe the cost.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::events::Batch;
+use super::queue::EventQueue;
+use super::{EventFilter, WatchLimits};
+use crate::error::{Error, Result};
+use crate::proto::{EncodedKv, leading_key};
+use crate::state::mvcc::intervals::Intervals;
+use crate::state::mvcc::{Event, KeyRange, Store, deleted};
+use crate::storage::Revision;
+use crate::util::sync::lock;
+
+/// The watches that a catch-up step serves, indexed by key range.
+pub(super) struct BehindWatches {
+    /// The ids and serial numbers of the watches, ascending by id.
+    pub(super) watches: Vec<(i64, u64)>,
+    /// The group of each watch. Watches with the same range and filters share their events.
+    pub(super) groups: Vec<usize>,
+    /// For each group its filter, and whether any of its watches wants previous key-values.
+    pub(super) options: Vec<(EventFilter, bool)>,
+    /// The groups, indexed by single key (`keys`) or by key range (`spans`).
+    pub(super) keys: BTreeMap<Bytes, Vec<usize>>,
+    pub(super) spans: Intervals<Vec<usize>>,
+}
+
+impl BehindWatches {
+    pub(super) fn new(watches: Vec<(i64, u64)>, ranges: Vec<(KeyRange, EventFilter, bool)>) -> Self {
+        let keys = BTreeMap::new();
+        let spans = Intervals::new();
+        let mut watches_behind = BehindWatches { watches, groups: Vec::new(), options: Vec::new(), keys, spans };
+        for (range, filters, prev_kv) in ranges {
+            let here = match range {
+                KeyRange::Key(key) => watches_behind.keys.entry(key).or_default(),
+                KeyRange::Span(start, end) => watches_behind.spans.entry(start, Some(end)),
+                KeyRange::From(start) => watches_behind.spans.entry(start, None),
+            };
+            let same = here.iter().copied().find(|&group| watches_behind.options.get(group).is_some_and(|options| options.0 == filters));
+            let group = same.unwrap_or(watches_behind.options.len());
+            if let Some((_, prev)) = watches_behind.options.get_mut(group) {
+                *prev |= prev_kv;
+            } else {
+                here.push(group);
+                watches_behind.options.push((filters, prev_kv));
+            }
+            watches_behind.groups.push(group);
+        }
+        watches_behind
+    }
+
+    /// Replaces the contents of `into` with the groups whose ranges contain the key.
+    pub(super) fn matching(&self, key: &[u8], into: &mut Vec<usize>) {
+        into.clear();
+        into.extend(self.keys.get(key).into_iter().flatten());
+        self.spans.stab(key, &mut |_, groups| into.extend(groups));
+    }
+}
+
+/// One catch-up step. It can run on any thread, since it touches neither the session nor the hub.
+pub(super) struct CatchUpStep {
+    pub(super) store: Arc<Store>,
+    pub(super) limits: WatchLimits,
+    pub(super) watches: Vec<(i64, u64)>,
+    /// The ranges of the watches; empty if `watches_behind` already has them.
+    pub(super) ranges: Vec<(KeyRange, EventFilter, bool)>,
+    pub(super) watches_behind: Option<Arc<BehindWatches>>,
+    /// The revision that each watch reads next, and the lowest of these revisions.
+    pub(super) nexts: Vec<i64>,
+    pub(super) from: i64,
+    pub(super) upto: i64,
+}
+
+/// The events that a step has read.
+pub(super) struct CatchUpResult {
+    pub(super) watches_behind: Arc<BehindWatches>,
+    pub(super) nexts: Vec<i64>,
+    /// The events of each group.
+    pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
+    /// The revision up to which the history was read, and whether that was the newest revision.
+    pub(super) position: i64,
+    pub(super) whole: bool,
+}
+
+/// The events that a step has read for one group of watches, by revision.
+pub(super) struct GroupHistory<T> {
+    /// The lowest revision that any of the group's watches reads next.
+    pub(super) from: i64,
+    pub(super) batches: Vec<T>,
+    /// The first revision that is deferred to the next step.
+    pub(super) cut: Option<i64>,
+}
+
+impl CatchUpStep {
+    pub(super) fn read(self) -> Result<CatchUpResult> {
+        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto } = self;
+        let watches_behind = watches_behind.unwrap_or_else(|| Arc::new(BehindWatches::new(watches, ranges)));
+
+        // Each group is read from the position of its watch that is furthest behind.
+        let mut histories: Vec<GroupHistory<(i64, Vec<Event>)>> =
+            watches_behind.options.iter().map(|_| GroupHistory { from: i64::MAX, batches: Vec::new(), cut: None }).collect();
+        for (&group, &next) in watches_behind.groups.iter().zip(&nexts) {
+            if let Some(group_history) = histories.get_mut(group) {
+                group_history.from = group_history.from.min(next);
+            }
+        }
+
+        let history = store.history();
+        let mut matching = Vec::new();
+        let mut records = 0;
+        let mut read = 0;
+        let mut matched = 0;
+        let mut events = 0;
+        let mut last = from - 1;
+        let mut whole = true;
+        // The one group that always gets the complete revision, however large, so that each step makes progress.
+        let mut first = None;
+        history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut |revision, lazy| {
+            let main = revision.main;
+            if main != last {
+                // Stop only between two revisions, and never before the first revision.
+                let enough = records >= limits.catch_up_records
+                    || read >= limits.catch_up_bytes
+                    || matched >= limits.response_bytes
+                    || events >= limits.catch_up_events;
+                if enough && records > 0 {
+                    whole = false;
+                    return Ok(false);
+                }
+                last = main;
+                first = None;
+            }
+
+            let Some(head) = lazy.head()? else { return Ok(true) };
+            records += 1;
+            read += head.len();
+            let key = match leading_key(&head) {
+                Some(key) => key,
+                // The key has 16 KiB or more, so it is longer than the part of the record that has been read so far.
+                None => match lazy.read()? {
+                    Some(record) => EncodedKv::from_encoded(record.bytes).decode().map_err(|_| history.missing(revision))?.key,
+                    None => return Ok(true),
+                },
+            };
+
+            watches_behind.matching(&key, &mut matching);
+            let mut event: Option<Event> = None;
+            for &group in &matching {
+                let (Some(group_history), Some((filters, _))) = (histories.get_mut(group), watches_behind.options.get(group)) else {
+                    continue;
+                };
+                if main < group_history.from || group_history.cut.is_some() || !filters.passes(lazy.tombstone) {
+                    continue;
+                }
+
+                // A full step ends this group's share before the current revision, because a revision is never delivered in part.
+                let is_full = events >= limits.catch_up_events || matched >= limits.queue_bytes;
+                if is_full && *first.get_or_insert(group) != group {
+                    group_history.cut = Some(main);
+                    group_history.batches.pop_if(|(begun, _)| *begun == main);
+                    continue;
+                }
+                first.get_or_insert(group);
+
+                let event = match &event {
+                    Some(event) => event,
+                    None => {
+                        let kv = if lazy.tombstone {
+                            deleted(&key, main)
+                        } else {
+                            let Some(record) = lazy.read()? else { return Ok(true) };
+                            read += record.bytes.len() - head.len();
+                            EncodedKv::from_encoded(record.bytes)
+                        };
+                        event.insert(Event { key: key.clone(), revision, delete: lazy.tombstone, kv })
+                    }
+                };
+
+                matched += event.kv.encoded_len();
+                events += 1;
+                match group_history.batches.last_mut() {
+                    Some((begun, events)) if *begun == main => events.push(event.clone()),
+                    _ => group_history.batches.push((main, vec![event.clone()])),
+                }
+            }
+            Ok(true)
+        })?;
+
+        let mut done = Vec::with_capacity(histories.len());
+        for (GroupHistory { from, batches, cut }, (_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
+            let batches: Vec<_> = batches.into_iter().map(|(main, events)| Batch::new(main, events)).collect();
+            // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk
+            // reads.
+            for batch in &batches {
+                batch.body(*prev_kv, &store)?;
+            }
+            done.push(GroupHistory { from, batches, cut });
+        }
+        Ok(CatchUpResult { watches_behind, nexts, histories: done, position: if whole { upto } else { last }, whole })
+    }
+}
+
+/// The slot for the result of a step that runs on another thread.
+pub(super) type PendingResult = Arc<Mutex<Option<Result<CatchUpResult>>>>;
+
+/// A step that a session hands to another thread.
+///
+/// Dropping the step wakes the session. If the step never ran, as when the server stops, or if the step panicked, the result is an error,
+/// so that the session never waits forever.
+pub(crate) struct PendingStep {
+    pub(super) step: Option<CatchUpStep>,
+    pub(super) result: PendingResult,
+    pub(super) queue: Arc<EventQueue>,
+    /// The step is overdue once the store reaches this revision. If the step waited longer, its watches would fall further behind.
+    pub due_revision: i64,
+    /// The events of the session's last step. Freeing them takes as long as sending them, so they are freed on the thread that runs the
+    /// step.
+    pub(super) delivered_events: Vec<GroupHistory<Arc<Batch>>>,
+}
+
+impl PendingStep {
+    /// Runs the step, reading up to the current revision.
+    pub fn read(mut self) {
+        self.delivered_events.clear();
+        let Some(mut step) = self.step.take() else { return };
+        step.upto = step.store.revision();
+        let found = step.read();
+        *lock(&self.result) = Some(found);
+    }
+
+    /// Whether the store has reached [`due_revision`](Self::due_revision).
+    pub fn is_overdue(&self) -> bool {
+        self.step.as_ref().is_some_and(|step| step.store.revision() >= self.due_revision)
+    }
+
+    /// Whether the step's session has been dropped.
+    pub fn is_abandoned(&self) -> bool {
+        Arc::strong_count(&self.result) == 1
+    }
+}
+
+impl Drop for PendingStep {
+    fn drop(&mut self) {
+        lock(&self.result).get_or_insert_with(|| Err(Error::Stopped));
+        self.queue.waker.wake();
+    }
+}

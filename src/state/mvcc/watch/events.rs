@@ -1,0 +1,113 @@
+//! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it; a batch from
+//! the history is encoded by the step that reads it.
+
+use std::sync::{Arc, OnceLock};
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+
+use crate::error::Result;
+use crate::proto::EncodedKv;
+use crate::state::mvcc::{Event, Store};
+
+/// Bytes charged for each queued batch, in addition to its events.
+pub(super) const BATCH_OVERHEAD: usize = 64;
+
+/// Maximum number of events in a batch that the sending thread encodes with their previous pairs. Larger batches are encoded on another
+/// thread.
+const PREV_INLINE: usize = 256;
+
+/// Once the events of one revision reach this many bytes, previous pairs are omitted. Otherwise, deleting all keys would load the whole
+/// store into memory.
+const PREV_BYTES_MAX: usize = 256 << 20;
+
+/// Field numbers for the hand-written encoding of `WatchResponse.events` and `Event`.
+const EVENTS_FIELD: u32 = 11;
+const EVENT_TYPE_FIELD: u32 = 1;
+const EVENT_KV_FIELD: u32 = 2;
+const EVENT_PREV_FIELD: u32 = 3;
+/// `Event.EventType.DELETE`; PUT is 0 and thus not written.
+const EVENT_DELETE: u64 = 1;
+
+/// The events of one revision that match a group of watchers, shared by all of them.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub revision: i64,
+    pub events: Vec<Event>,
+    plain: OnceLock<EncodedEvents>,
+    with_prev: OnceLock<EncodedEvents>,
+}
+
+/// Encoded events, each with the tag of `WatchResponse.events` before it.
+#[derive(Debug, Clone)]
+pub(crate) struct EncodedEvents {
+    pub bytes: Bytes,
+    /// The end offset of each event in `bytes`.
+    pub(super) ends: Vec<usize>,
+}
+
+impl Batch {
+    pub(super) fn new(revision: i64, events: Vec<Event>) -> Arc<Self> {
+        Arc::new(Batch { revision, events, plain: OnceLock::new(), with_prev: OnceLock::new() })
+    }
+
+    pub(super) fn cost(&self) -> usize {
+        BATCH_OVERHEAD + self.events.iter().map(|event| event.kv.encoded_len()).sum::<usize>()
+    }
+
+    /// The key-value pair that an event replaced; `None` if the event created the key, or if the pair has been compacted.
+    pub fn prev(event: &Event, store: &Store) -> Result<Option<EncodedKv>> {
+        let created = |kv: &EncodedKv| kv.view().is_ok_and(|kv| kv.create_revision == kv.mod_revision);
+        if !event.delete && created(&event.kv) {
+            return Ok(None);
+        }
+        store.before(&event.key, event.revision.main)
+    }
+
+    /// Whether the first call of [`body`](Self::body) with previous pairs is expensive.
+    pub(super) fn is_long(&self) -> bool {
+        self.events.len() > PREV_INLINE && self.with_prev.get().is_none()
+    }
+
+    /// The encoded events, cached after the first call.
+    pub(super) fn body(&self, prev_kv: bool, store: &Store) -> Result<&EncodedEvents> {
+        let cell = if prev_kv { &self.with_prev } else { &self.plain };
+        if let Some(body) = cell.get() {
+            return Ok(body);
+        }
+        let body = self.encode(if prev_kv { PREV_BYTES_MAX } else { 0 }, store)?;
+        Ok(cell.get_or_init(|| body))
+    }
+
+    /// Encodes the events, including previous pairs while the output is smaller than `prev_bytes`.
+    pub(super) fn encode(&self, prev_bytes: usize, store: &Store) -> Result<EncodedEvents> {
+        let mut bytes = BytesMut::with_capacity(self.cost());
+        let mut ends = Vec::with_capacity(self.events.len());
+        for event in &self.events {
+            let prev = if bytes.len() < prev_bytes { Batch::prev(event, store)? } else { None };
+            encode_event(event, prev.as_ref(), &mut bytes);
+            ends.push(bytes.len());
+        }
+        Ok(EncodedEvents { bytes: bytes.freeze(), ends })
+    }
+}
+
+fn encode_event(event: &Event, prev: Option<&EncodedKv>, out: &mut BytesMut) {
+    // Each of the three fields has a tag of one byte.
+    let field = |len: usize| 1 + encoded_len_varint(len as u64) + len;
+    let len = if event.delete { 2 } else { 0 } + field(event.kv.encoded_len()) + prev.map_or(0, |kv| field(kv.encoded_len()));
+    encode_key(EVENTS_FIELD, WireType::LengthDelimited, out);
+    encode_varint(len as u64, out);
+    if event.delete {
+        encode_key(EVENT_TYPE_FIELD, WireType::Varint, out);
+        encode_varint(EVENT_DELETE, out);
+    }
+    for (number, kv) in [(EVENT_KV_FIELD, Some(&event.kv)), (EVENT_PREV_FIELD, prev)] {
+        if let Some(kv) = kv {
+            encode_key(number, WireType::LengthDelimited, out);
+            encode_varint(kv.encoded_len() as u64, out);
+            kv.encode_raw(out);
+        }
+    }
+}

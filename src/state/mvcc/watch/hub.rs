@@ -1,0 +1,333 @@
+//! The [`WatchHub`]: which ranges are watched, and the delivery of each commit to the groups of watchers that it matches.
+//!
+//! ```text
+//! WatchHub::publish(commit) -> each WatchGroup (one range, the same filters) -> EventQueue::push, for each of its watches
+//! ```
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::events::{BATCH_OVERHEAD, Batch};
+use super::queue::EventQueue;
+use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
+use crate::error::{Error, Result};
+use crate::state::mvcc::intervals::Intervals;
+use crate::state::mvcc::{Committed, KeyRange, Store};
+use crate::telemetry::metrics::Counters;
+use crate::util::sync::lock;
+
+/// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this
+/// limit, groups that match further events fall behind.
+pub(super) const COMMIT_QUEUES: usize = 8;
+
+/// The watchers that have the same range and filters, identified by session and watch id.
+#[derive(Default)]
+struct WatchGroup {
+    members: BTreeMap<(u64, i64), Arc<EventQueue>>,
+    /// The group's index in the list of [`MatchedEvents`] while a commit is being published.
+    share: Cell<Option<usize>>,
+}
+
+/// The events of a commit that match a group.
+pub(super) struct MatchedEvents<'a> {
+    group: &'a WatchGroup,
+    /// Indexes into the commit's events, which are cheap to collect even if the group later overflows.
+    pub(super) events: Vec<u32>,
+    cost: usize,
+    /// Whether the events exceed a queue's capacity. If so, they were dropped, and the watchers read them from the history.
+    pub(super) overflows: bool,
+}
+
+type GroupsByFilter = BTreeMap<EventFilter, WatchGroup>;
+
+/// Tracks all watches of a server, and delivers each commit to the matching watches.
+pub(crate) struct WatchHub {
+    pub(super) registry: Mutex<Registry>,
+    /// The number of store replacements. Incremented under the lock; a session that sees a new value fetches the new store.
+    pub(super) stores: AtomicU64,
+    /// Whether the registry has an error. Sessions check this at each poll, without the lock.
+    has_error: AtomicBool,
+    pub(super) limits: WatchLimits,
+    pub(super) counters: Arc<Counters>,
+}
+
+/// Watch statistics, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WatchFigures {
+    pub streams: usize,
+    pub watches: usize,
+    /// Watches that are behind.
+    pub slow: usize,
+    /// Queued events.
+    pub pending: usize,
+}
+
+pub(super) struct Registry {
+    keys: BTreeMap<Bytes, GroupsByFilter>,
+    spans: Intervals<GroupsByFilter>,
+    /// The last published revision.
+    published: i64,
+    watches: usize,
+    pub(super) sessions: BTreeMap<u64, Arc<EventQueue>>,
+    pub(super) next_session: u64,
+    /// The newest store, once the original store has been replaced.
+    store: Option<Arc<Store>>,
+    error: Option<Error>,
+}
+
+impl Registry {
+    /// Collects the events of a commit by the groups that they match.
+    ///
+    /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed the queue size, or
+    /// if the group matches another event after the total for all groups has exceeded [`COMMIT_QUEUES`] times the queue size.
+    pub(super) fn match_events(&self, committed: &Committed, limits: WatchLimits) -> Vec<MatchedEvents<'_>> {
+        let mut shares: Vec<MatchedEvents<'_>> = Vec::new();
+        let mut total = 0usize;
+        let mut matching: Vec<&GroupsByFilter> = Vec::new();
+
+        for (number, event) in (0u32..).zip(&committed.events) {
+            let cost = event.kv.encoded_len();
+            matching.clear();
+            matching.extend(self.keys.get(&event.key));
+            self.spans.stab(&event.key, &mut |_, groups| matching.push(groups));
+            let groups = matching.iter().copied().flatten().filter(|(filters, _)| filters.passes(event.delete));
+            for (_, group) in groups {
+                let place = group.share.get().unwrap_or(shares.len());
+                if place == shares.len() {
+                    group.share.set(Some(place));
+                    shares.push(MatchedEvents { group, events: Vec::new(), cost: BATCH_OVERHEAD, overflows: false });
+                }
+                let Some(share) = shares.get_mut(place) else { continue };
+                if share.overflows {
+                    continue;
+                }
+
+                share.cost += cost;
+                total += cost;
+                if share.cost > limits.queue_bytes || total > limits.queue_bytes.saturating_mul(COMMIT_QUEUES) {
+                    share.overflows = true;
+                    share.events = Vec::new();
+                } else {
+                    share.events.push(number);
+                }
+            }
+        }
+
+        for share in &shares {
+            share.group.share.set(None);
+        }
+        shares
+    }
+}
+
+impl WatchHub {
+    /// A hub for a store whose newest revision is `revision`. `counters` counts the events sent.
+    pub fn new(revision: i64, counters: Arc<Counters>) -> Self {
+        let keys = BTreeMap::new();
+        let spans = Intervals::new();
+        let sessions = BTreeMap::new();
+        let registry = Registry { keys, spans, published: revision, watches: 0, sessions, next_session: 0, store: None, error: None };
+        WatchHub { registry: Mutex::new(registry), stores: AtomicU64::new(0), has_error: AtomicBool::new(false), limits: LIMITS, counters }
+    }
+
+    /// A hub with bounds that a test can reach.
+    #[cfg(any(test, fuzzing))]
+    pub fn with_limits(revision: i64, limits: WatchLimits) -> Self {
+        WatchHub { limits, ..WatchHub::new(revision, Arc::default()) }
+    }
+
+    /// Collects the watch statistics. This visits every stream, so do not call it on a hot path.
+    pub fn figures(&self) -> WatchFigures {
+        let (watches, queues) = {
+            let registry = lock(&self.registry);
+            (registry.watches, registry.sessions.values().cloned().collect::<Vec<_>>())
+        };
+        let mut figures = WatchFigures { streams: queues.len(), watches, ..WatchFigures::default() };
+        for queue in queues {
+            let state = lock(&queue.state);
+            figures.slow += state.behind.len();
+            figures.pending += state.queued.events;
+        }
+        figures
+    }
+
+    /// Delivers a commit to its watchers. Every commit is published, in the order of revisions.
+    pub fn publish(&self, committed: &Committed) {
+        // Wake the sessions only after releasing the locks, because sessions on other threads start running at once.
+        self.queue(committed).into_iter().for_each(Waker::wake);
+    }
+
+    /// Queues a commit for its watchers. Returns their wakers.
+    fn queue(&self, committed: &Committed) -> Vec<Waker> {
+        let mut woken = Vec::new();
+        let mut registry = lock(&self.registry);
+        debug_assert!(registry.published < committed.revision, "published {} after {}", committed.revision, registry.published);
+        registry.published = committed.revision;
+        if registry.watches == 0 {
+            return woken;
+        }
+
+        if let [event] = committed.events.as_slice() {
+            // This is by far the most frequent case. The commit has one event, so all groups share one batch.
+            let batch = Batch::new(committed.revision, vec![event.clone()]);
+            let mut deliver = |groups: &GroupsByFilter| {
+                for (filters, group) in groups {
+                    if filters.passes(event.delete) {
+                        group.deliver(&batch, &mut woken);
+                    }
+                }
+            };
+            if let Some(groups) = registry.keys.get(&event.key) {
+                deliver(groups);
+            }
+            registry.spans.stab(&event.key, &mut |_, groups| deliver(groups));
+            return woken;
+        }
+
+        // The commit has several events. Collect each group's events first, so that each watch gets them in one batch.
+        for share in registry.match_events(committed, self.limits) {
+            if share.overflows {
+                share.group.mark_behind(committed.revision, &mut woken);
+            } else {
+                let events = share.events.iter().map(|&number| committed.events[number as usize].clone()).collect();
+                share.group.deliver(&Batch::new(committed.revision, events), &mut woken);
+            }
+        }
+        woken
+    }
+
+    /// Switches to another store, whose history continues the history of the current store. The caller must not publish during this call.
+    pub fn replace(&self, store: &Arc<Store>) {
+        let mut registry = lock(&self.registry);
+        let published = std::mem::replace(&mut registry.published, store.revision());
+        registry.store = Some(store.clone());
+        self.stores.fetch_add(1, Ordering::Release);
+        for queue in registry.sessions.values() {
+            lock(&queue.state).mark_all_behind(published);
+            queue.waker.wake();
+        }
+    }
+
+    /// Rewinds all watches to before the last compaction, so that they are canceled.
+    #[cfg(feature = "testing")]
+    pub fn rewind_all(&self) {
+        let registry = lock(&self.registry);
+        for queue in registry.sessions.values() {
+            let mut state = lock(&queue.state);
+            state.mark_all_behind(registry.published);
+            state.behind.values_mut().for_each(|next| *next = 0);
+            drop(state);
+            queue.waker.wake();
+        }
+    }
+
+    /// Wakes all sessions, including those with nothing queued.
+    pub fn wake_all(&self) {
+        lock(&self.registry).sessions.values().for_each(|queue| queue.waker.wake());
+    }
+
+    /// Makes all sessions, including new ones, fail with an error, until this is called with `None`.
+    pub fn set_error(&self, error: Option<Error>) {
+        let has_error = error.is_some();
+        lock(&self.registry).error = error;
+        self.has_error.store(has_error, Ordering::Release);
+        self.wake_all();
+    }
+
+    pub(super) fn check_error(&self) -> Result<()> {
+        if self.has_error.load(Ordering::Acquire) { lock(&self.registry).error.clone().map_or(Ok(()), Err) } else { Ok(()) }
+    }
+
+    /// The number of replaced stores, and the newest store if any was replaced.
+    pub(super) fn store(&self) -> (u64, Option<Arc<Store>>) {
+        let registry = lock(&self.registry);
+        (self.stores.load(Ordering::Acquire), registry.store.clone())
+    }
+
+    pub(super) fn add(&self, range: &KeyRange, filters: EventFilter, queue: &Arc<EventQueue>, id: i64) -> bool {
+        let mut registry = lock(&self.registry);
+        if registry.watches >= WATCHES_MAX {
+            return false;
+        }
+        registry.watches += 1;
+        let groups = match range {
+            KeyRange::Key(key) => registry.keys.entry(key.clone()).or_default(),
+            KeyRange::Span(start, end) => registry.spans.entry(start.clone(), Some(end.clone())),
+            KeyRange::From(start) => registry.spans.entry(start.clone(), None),
+        };
+        groups.entry(filters).or_default().members.insert((queue.session, id), queue.clone());
+        true
+    }
+
+    pub(super) fn remove(&self, range: &KeyRange, filters: EventFilter, queue: &EventQueue, id: i64) {
+        let mut registry = lock(&self.registry);
+        let leave = |groups: &mut GroupsByFilter| {
+            let left = groups.get_mut(&filters).and_then(|group| group.members.remove(&(queue.session, id))).is_some();
+            groups.retain(|_, group| !group.members.is_empty());
+            (left, groups.is_empty())
+        };
+
+        let left = match range {
+            KeyRange::Key(key) => {
+                let (left, empty) = registry.keys.get_mut(key).map_or((false, false), leave);
+                if empty {
+                    registry.keys.remove(key);
+                }
+                left
+            }
+            KeyRange::Span(..) | KeyRange::From(_) => {
+                let end = if let KeyRange::Span(_, end) = range { Some(end) } else { None };
+                let (left, empty) = registry.spans.get_mut(range.start(), end).map_or((false, false), leave);
+                if empty {
+                    registry.spans.remove(range.start(), end);
+                }
+                left
+            }
+        };
+        registry.watches -= usize::from(left);
+    }
+
+    /// Marks the given watches as synced if their next revision has not been published yet, which means that they have caught up. Returns
+    /// whether all of them are synced.
+    pub(super) fn mark_synced(&self, queue: &EventQueue, watches: impl IntoIterator<Item = (i64, i64)>) -> bool {
+        let registry = lock(&self.registry);
+        let mut state = lock(&queue.state);
+        let mut all = true;
+        for (id, next) in watches {
+            if registry.published >= next {
+                all = false;
+                continue;
+            }
+            state.behind.remove(&id);
+            if let Some(watch) = state.watches.get_mut(&id) {
+                watch.next = next;
+            }
+        }
+        all
+    }
+
+    /// The revision up to which a session has received everything; `None` while events are queued or a watch is behind.
+    pub(super) fn synced_revision(&self, queue: &EventQueue) -> Option<i64> {
+        let registry = lock(&self.registry);
+        let state = lock(&queue.state);
+        (state.ready.is_empty() && state.behind.is_empty()).then_some(registry.published)
+    }
+}
+
+impl WatchGroup {
+    fn deliver(&self, batch: &Arc<Batch>, woken: &mut Vec<Waker>) {
+        let cost = batch.cost();
+        woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.push(id, batch, cost)));
+    }
+
+    /// Marks the watches of the group as behind, so that they read this revision from the history.
+    fn mark_behind(&self, revision: i64, woken: &mut Vec<Waker>) {
+        woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.mark_behind(id, revision)));
+    }
+}

@@ -1,0 +1,572 @@
+//! A [`Session`]: the watches of one client stream, polled by the task that sends to the client. It pops published events from its queue,
+//! and lets the watches that are behind [catch up](super::catch_up). See the [watch](super) module docs for an overview.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::task::AtomicWaker;
+use prost::Message;
+
+use super::catch_up::{BehindWatches, CatchUpResult, CatchUpStep, GroupHistory, PendingResult, PendingStep};
+use super::events::Batch;
+use super::hub::WatchHub;
+use super::queue::EventQueue;
+use super::{EventFilter, NO_WATCH, WATCHES_MAX};
+use crate::error::{ApplyError, Error, Result};
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use crate::state::mvcc::{KeyRange, Store};
+use crate::util::sync::lock;
+
+/// Maximum number of batch references that one catch-up step adds to the responses of all watches together. Beyond this limit, watches wait
+/// for the next step.
+const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
+
+/// A step costs time for each of its watches, so its limits are multiplied by their number divided by this, up to [`STEP_SCALE_MAX`].
+const STEP_WATCHES: usize = 512;
+const STEP_SCALE_MAX: usize = 128;
+
+/// One response to a watching client, before it is encoded.
+#[derive(Debug, Default)]
+pub(crate) struct WatchAnswer {
+    /// Revision for the header.
+    pub revision: i64,
+    pub watch_id: i64,
+    pub created: bool,
+    pub canceled: bool,
+    pub compact_revision: i64,
+    pub cancel_reason: String,
+    /// Whether another fragment of the same response follows.
+    pub fragment: bool,
+    /// The events, in order; the in-process client takes them from here without encoding.
+    pub batches: Vec<Arc<Batch>>,
+    /// Whether the watch requested previous key-values.
+    pub prev_kv: bool,
+    /// Part of the encoded events, if this is one of several fragments.
+    part: Option<Bytes>,
+}
+
+impl WatchAnswer {
+    /// Whether [`bodies`](Self::bodies) is expensive enough to belong on a thread that may block.
+    pub fn is_long(&self) -> bool {
+        self.prev_kv && self.part.is_none() && self.batches.iter().any(|batch| batch.is_long())
+    }
+
+    /// The encoded events, each with the tag of `WatchResponse.events`.
+    pub fn bodies(&self, store: &Store) -> Result<Vec<Bytes>> {
+        match &self.part {
+            Some(part) => Ok(vec![part.clone()]),
+            None => self.batches.iter().map(|batch| Ok(batch.body(self.prev_kv, store)?.bytes.clone())).collect(),
+        }
+    }
+}
+
+struct OpenWatch {
+    /// Distinguishes this watch from an earlier watch with the same id.
+    serial: u64,
+    range: KeyRange,
+    filters: EventFilter,
+    prev_kv: bool,
+    fragment: bool,
+    progress_notify: bool,
+    /// The start revision of the request; 0 means now. No progress is reported before this revision.
+    start: i64,
+    /// Whether the watch has received events since the last round of progress responses.
+    busy: bool,
+    /// Whether the watch was canceled because its next revision was compacted. As in etcd, the id stays in use until the client also
+    /// cancels the watch.
+    compacted: bool,
+}
+
+/// The watches of one client stream. Dropping it cancels them.
+pub(crate) struct Session {
+    hub: Arc<WatchHub>,
+    store: Arc<Store>,
+    /// The value of `WatchHub::stores` that `store` belongs to.
+    stores: u64,
+    queue: Arc<EventQueue>,
+    watchers: BTreeMap<i64, OpenWatch>,
+    next_id: i64,
+    /// Watches created so far.
+    created: u64,
+    /// Runs catch-up steps on another thread. If `None`, they run in `poll_next`.
+    executor: Option<StepExecutor>,
+    /// The step in flight on another thread. Its watches stay behind until the result arrives.
+    step: Option<PendingResult>,
+    /// The watches of the last step, cached because the next step usually has the same watches.
+    watches_behind: Option<Arc<BehindWatches>>,
+    /// The number of revisions that the last step read; `None` if the step reached the newest revision.
+    last_step_revisions: Option<i64>,
+    /// The revision that the last step has read up to, if that was the newest one, and a commit has since kept its watches from syncing.
+    missed_sync_at: Option<i64>,
+    /// The events of the last step, for the next step to free.
+    delivered_events: Vec<GroupHistory<Arc<Batch>>>,
+    /// Responses that are sent before all queued events: creations, cancellations, fragments.
+    answers: VecDeque<WatchAnswer>,
+    /// The store's revision at the time of a pending progress request. The response is sent once all events up to that revision have been
+    /// sent.
+    progress: Option<i64>,
+    /// Alternates between queued events and catching up; flips with each poll.
+    turn: bool,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        for (id, watcher) in &self.watchers {
+            self.hub.remove(&watcher.range, watcher.filters, &self.queue, *id);
+        }
+        lock(&self.hub.registry).sessions.remove(&self.queue.session);
+    }
+}
+
+/// Runs a step on a thread that may block.
+pub(crate) type StepExecutor = Arc<dyn Fn(PendingStep) + Send + Sync>;
+
+impl Session {
+    pub fn new(hub: Arc<WatchHub>, store: Arc<Store>) -> Self {
+        let queue = {
+            let mut registry = lock(&hub.registry);
+            registry.next_session += 1;
+            let session = registry.next_session;
+            let queue = Arc::new(EventQueue { session, limits: hub.limits, state: Mutex::default(), waker: AtomicWaker::new() });
+            registry.sessions.insert(session, queue.clone());
+            queue
+        };
+        // The hub may have switched to another store since the caller read `store`.
+        let (stores, newer) = hub.store();
+        Session {
+            hub,
+            store: newer.unwrap_or(store),
+            stores,
+            queue,
+            watchers: BTreeMap::new(),
+            next_id: 0,
+            created: 0,
+            executor: None,
+            step: None,
+            watches_behind: None,
+            last_step_revisions: None,
+            missed_sync_at: None,
+            delivered_events: Vec::new(),
+            answers: VecDeque::new(),
+            progress: None,
+            turn: false,
+        }
+    }
+
+    /// Reads the history on threads that may block, instead of in [`poll_next`](Self::poll_next).
+    pub fn reading_elsewhere(mut self, executor: StepExecutor) -> Self {
+        self.executor = Some(executor);
+        self
+    }
+
+    /// The number of responses waiting to be polled. The caller stops reading requests while this number is high.
+    pub fn backlog(&self) -> usize {
+        self.answers.len()
+    }
+
+    pub fn store(&self) -> &Arc<Store> {
+        &self.store
+    }
+
+    /// Switches to the newest store if the hub has replaced it.
+    fn refresh(&mut self) {
+        if self.stores != self.hub.stores.load(Ordering::Acquire) {
+            let (stores, store) = self.hub.store();
+            self.stores = stores;
+            self.store = store.unwrap_or_else(|| self.store.clone());
+        }
+    }
+
+    /// Creates a watch. The response with the watch's id is sent before any of its events.
+    pub fn create(&mut self, request: &WatchCreateRequest) {
+        self.refresh();
+        match self.add(request) {
+            Ok((watch_id, revision)) => {
+                // A pending progress response now follows this confirmation, so it must not lie before the new watch's start.
+                self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
+                self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
+                self.queue.waker.wake();
+            }
+            Err(reason) => self.refuse(reason),
+        }
+    }
+
+    /// Adds a watch. Returns its id and the newest revision, or the reason for refusing it.
+    fn add(&mut self, request: &WatchCreateRequest) -> std::result::Result<(i64, i64), String> {
+        if request.start_revision < 0 {
+            return Err(ApplyError::Compacted.to_string());
+        }
+        // An empty key means the smallest possible key.
+        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
+        let range = KeyRange::new(&key, &request.range_end);
+        if matches!(&range, KeyRange::Span(start, end) if start >= end) {
+            return Err("mvcc: watcher range is empty".into());
+        }
+
+        let id = if request.watch_id == 0 {
+            while self.watchers.contains_key(&self.next_id) {
+                self.next_id += 1;
+            }
+            self.next_id
+        } else {
+            request.watch_id
+        };
+        if self.watchers.contains_key(&id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
+        }
+
+        let mut filters = EventFilter::default();
+        for filter in &request.filters {
+            match FilterType::try_from(*filter) {
+                Ok(FilterType::Noput) => filters.no_put = true,
+                Ok(FilterType::Nodelete) => filters.no_delete = true,
+                Err(_) => {}
+            }
+        }
+
+        let mut revision = self.store.revision();
+        let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
+        // Every watch starts as behind. Whether it is synced is decided below, under the hub's lock.
+        lock(&self.queue.state).add(id, start);
+        // Also check the session's own count: watches canceled by a compaction are no longer in the hub, but still use memory here.
+        if self.watchers.len() >= WATCHES_MAX || !self.hub.add(&range, filters, &self.queue, id) {
+            self.forget(id);
+            return Err("etcdserver: too many watches".into());
+        }
+        if request.watch_id == 0 {
+            self.next_id += 1;
+        }
+
+        // Sync immediately, not on the first poll, because a compaction in between would cancel a watch that starts at the current
+        // revision.
+        if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
+            // Another thread has published a commit in the meantime, so start after that commit.
+            loop {
+                self.refresh();
+                revision = self.store.revision();
+                if self.hub.mark_synced(&self.queue, [(id, revision + 1)]) {
+                    break;
+                }
+            }
+        }
+
+        self.created += 1;
+        let watcher = OpenWatch {
+            serial: self.created,
+            range,
+            filters,
+            prev_kv: request.prev_kv,
+            fragment: request.fragment,
+            progress_notify: request.progress_notify,
+            start: request.start_revision,
+            busy: false,
+            compacted: false,
+        };
+        self.watchers.insert(id, watcher);
+        Ok((id, revision))
+    }
+
+    /// Queues a response that refuses a watch creation request.
+    pub fn refuse(&mut self, cancel_reason: String) {
+        let answer = WatchAnswer { revision: self.store.revision(), created: true, canceled: true, ..WatchAnswer::default() };
+        self.answers.push_back(WatchAnswer { watch_id: NO_WATCH, cancel_reason, ..answer });
+        self.queue.waker.wake();
+    }
+
+    /// Cancels a watch and queues the confirmation; an unknown id is ignored.
+    pub fn cancel(&mut self, id: i64) {
+        if self.end(id) {
+            self.answers.push_back(WatchAnswer { revision: self.store.revision(), watch_id: id, canceled: true, ..WatchAnswer::default() });
+            self.queue.waker.wake();
+        }
+    }
+
+    /// Removes the watch from the hub, with its queued events.
+    fn end(&mut self, id: i64) -> bool {
+        let Some(watcher) = self.watchers.remove(&id) else { return false };
+        self.hub.remove(&watcher.range, watcher.filters, &self.queue, id);
+        self.forget(id);
+        true
+    }
+
+    /// Cancels a watch whose next revision was compacted. `next` is 0 if a test has rewound the watch.
+    fn end_compacted(&mut self, id: i64, next: i64, compacted: i64) {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return };
+        watcher.compacted = true;
+        self.hub.remove(&watcher.range, watcher.filters, &self.queue, id);
+        self.forget(id);
+        let cancel_reason = if next == 0 { crate::error::ApplyError::Compacted.to_string() } else { String::new() };
+        self.answers.push_back(WatchAnswer {
+            watch_id: id,
+            canceled: true,
+            compact_revision: compacted,
+            cancel_reason,
+            ..WatchAnswer::default()
+        });
+    }
+
+    fn forget(&self, id: i64) {
+        lock(&self.queue.state).remove(id);
+    }
+
+    /// Requests one progress response for the whole stream. It is sent once every watch has received everything. As in etcd, no response is
+    /// sent if a watch is behind or starts at a future revision.
+    pub fn progress(&mut self) {
+        self.refresh();
+        // A watch that is marked as behind may have nothing left to read.
+        self.sync_caught_up();
+        let newest = self.store.revision();
+        let synced = lock(&self.queue.state).behind.is_empty();
+        let started = self.watchers.values().all(|watcher| watcher.start <= newest);
+        if synced && started && !self.watchers.is_empty() {
+            self.progress = Some(newest);
+            self.queue.waker.wake();
+        }
+    }
+
+    /// Queues a periodic progress response for each synced watch that requested progress notifications and has had no events since the last
+    /// call.
+    pub fn notify_progress(&mut self) {
+        let Some(revision) = self.hub.synced_revision(&self.queue) else { return };
+        for (id, watcher) in &mut self.watchers {
+            if watcher.progress_notify && !watcher.compacted && !watcher.busy && watcher.start <= revision {
+                self.answers.push_back(WatchAnswer { revision, watch_id: *id, ..WatchAnswer::default() });
+            }
+            watcher.busy = false;
+        }
+        self.queue.waker.wake();
+    }
+
+    /// The next response.
+    ///
+    /// # Errors
+    /// Fails if the history cannot be read. This is a fault of the member, and closes the stream.
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchAnswer>> {
+        self.queue.waker.register(cx.waker());
+        self.hub.check_error()?;
+        self.refresh();
+        if let Some(answer) = self.answers.pop_front() {
+            return Poll::Ready(Ok(answer));
+        }
+
+        // Watches that are behind take turns with synced watches, so that neither kind starves the other.
+        let behind = match &self.step {
+            Some(step) => lock(step).is_some(),
+            None => !lock(&self.queue.state).behind.is_empty(),
+        };
+        if !behind {
+            // No further step will free these events.
+            self.delivered_events.clear();
+        }
+        self.turn = !self.turn;
+        let queued = if behind && self.turn { None } else { self.queue.pop() };
+        if let Some((id, batches)) = queued {
+            self.answer(id, batches, 0)?;
+        } else if behind {
+            self.catch_up()?;
+            // There may be more to read; yield to other tasks first.
+            cx.waker().wake_by_ref();
+        }
+
+        if self.answers.is_empty()
+            && let Some(newest) = self.progress
+            && let Some(revision) = self.hub.synced_revision(&self.queue)
+        {
+            if revision >= newest {
+                self.progress = None;
+                return Poll::Ready(Ok(WatchAnswer { revision, watch_id: NO_WATCH, ..WatchAnswer::default() }));
+            }
+            // Another thread has applied that revision, and is about to publish it.
+            cx.waker().wake_by_ref();
+        }
+        match self.answers.pop_front() {
+            Some(answer) => Poll::Ready(Ok(answer)),
+            None => Poll::Pending,
+        }
+    }
+
+    /// Queues a response with these events, in fragments if the watch requested them. `revision` 0 means the revision of the last batch.
+    fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) -> Result<()> {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
+        watcher.busy = true;
+        self.hub.counters.events.add(batches.iter().map(|batch| batch.events.len() as u64).sum());
+        let last = batches.last().map_or(0, |batch| batch.revision);
+        let head = || WatchAnswer { revision: revision.max(last), watch_id: id, prev_kv: watcher.prev_kv, ..WatchAnswer::default() };
+
+        if watcher.fragment {
+            let mut parts = Vec::new();
+            let mut part = BytesMut::new();
+            for batch in &batches {
+                let body = batch.body(watcher.prev_kv, &self.store)?;
+                let mut from = 0;
+                for &end in &body.ends {
+                    if !part.is_empty() && part.len() + (end - from) > self.hub.limits.fragment_bytes {
+                        parts.push(part.split().freeze());
+                    }
+                    part.put_slice(&body.bytes[from..end]);
+                    from = end;
+                }
+            }
+            if !parts.is_empty() {
+                // Events that fit into one response are sent whole, below.
+                parts.push(part.freeze());
+                let fragments = parts.len();
+                for (number, part) in parts.into_iter().enumerate() {
+                    // The in-process client takes whole events from the batches and never asks for fragments.
+                    self.answers.push_back(WatchAnswer { part: Some(part), fragment: number + 1 < fragments, ..head() });
+                }
+                return Ok(());
+            }
+        }
+        self.answers.push_back(WatchAnswer { batches, ..head() });
+        Ok(())
+    }
+
+    /// Marks watches with nothing left to read as synced. Does nothing while a step is in flight, because the step's events would be
+    /// delivered twice.
+    fn sync_caught_up(&mut self) {
+        if self.step.is_some() {
+            return;
+        }
+        let mut behind = lock(&self.queue.state).behind.clone();
+        let compacted = self.store.revisions().1;
+        behind.retain(|&id, next| {
+            let gone = *next < compacted;
+            if gone {
+                self.end_compacted(id, *next, compacted);
+            }
+            !gone
+        });
+        self.hub.mark_synced(&self.queue, behind);
+    }
+
+    /// The watches that are behind, each with the revision that it reads next.
+    #[cfg(test)]
+    pub fn behind(&self) -> BTreeMap<i64, i64> {
+        lock(&self.queue.state).behind.clone()
+    }
+
+    /// Starts a bounded step of reading the history for the watches that are behind, or takes the result of the previous step.
+    fn catch_up(&mut self) -> Result<()> {
+        if let Some(step) = &self.step {
+            let Some(found) = lock(step).take() else { return Ok(()) };
+            self.step = None;
+            return self.deliver(found?);
+        }
+
+        self.sync_caught_up();
+        let delivered_events = std::mem::take(&mut self.delivered_events);
+        let missed_sync_at = self.missed_sync_at.take();
+        let Some(step) = self.next_step() else { return Ok(()) };
+        // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory.
+        let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
+        let executor = if is_final { None } else { self.executor.as_ref() };
+        let Some(executor) = executor else {
+            let found = step.read()?;
+            return self.deliver(found);
+        };
+
+        let result = PendingResult::default();
+        self.step = Some(result.clone());
+        // A short step, as for a watch that starts right after a client has listed the keys, is due at once. A longer step is due once half
+        // as many revisions have been written as the step is expected to read.
+        let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
+        let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
+        executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
+        Ok(())
+    }
+
+    /// The next step for the watches that are behind, if there are any.
+    pub(super) fn next_step(&self) -> Option<CatchUpStep> {
+        let mut watches = Vec::new();
+        let mut nexts = Vec::new();
+        for (&id, &next) in &lock(&self.queue.state).behind {
+            if let Some(watcher) = self.watchers.get(&id) {
+                watches.push((id, watcher.serial));
+                nexts.push(next);
+            }
+        }
+
+        let from = *nexts.iter().min()?;
+        let watches_behind = self.watches_behind.clone().filter(|watches_behind| watches_behind.watches == watches);
+        let ranges = match &watches_behind {
+            Some(_) => Vec::new(),
+            None => {
+                let watchers = watches.iter().filter_map(|(id, _)| self.watchers.get(id));
+                watchers.map(|watcher| (watcher.range.clone(), watcher.filters, watcher.prev_kv)).collect()
+            }
+        };
+
+        let scale = watches.len().div_ceil(STEP_WATCHES).min(STEP_SCALE_MAX);
+        let mut limits = self.hub.limits;
+        limits.catch_up_records = limits.catch_up_records.saturating_mul(scale);
+        limits.catch_up_bytes = limits.catch_up_bytes.saturating_mul(scale);
+        limits.response_bytes = limits.response_bytes.saturating_mul(scale).min(limits.queue_bytes.max(limits.response_bytes));
+        Some(CatchUpStep { store: self.store.clone(), limits, watches, ranges, watches_behind, nexts, from, upto: self.store.revision() })
+    }
+
+    /// Delivers the result of a step.
+    fn deliver(&mut self, found: CatchUpResult) -> Result<()> {
+        let CatchUpResult { watches_behind, nexts, histories, position, whole } = found;
+        // A compaction may have run during the step, in which case the result may lack events.
+        let compacted = self.store.revisions().1;
+        let mut done = Vec::new();
+        for ((&(id, serial), &next), &group) in watches_behind.watches.iter().zip(&nexts).zip(&watches_behind.groups) {
+            // The watch may have been canceled meanwhile, and its id taken by another watch.
+            if self.watchers.get(&id).is_none_or(|watcher| watcher.serial != serial || watcher.compacted) {
+                continue;
+            }
+            if next < compacted {
+                self.end_compacted(id, next, compacted);
+            } else if let Some(history) = histories.get(group) {
+                done.push((id, next, history));
+            }
+        }
+
+        let mut positions = Vec::new();
+        let mut delivered = 0;
+        for (id, next, history) in done {
+            // The remaining watches have received nothing, and stay behind for the next step.
+            if delivered > DELIVERED_MAX {
+                break;
+            }
+            let upto = history.cut.map_or(position, |cut| cut - 1);
+            let unsent: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
+            delivered += unsent.len();
+            for batches in unsent.chunks(self.hub.limits.response_revisions) {
+                self.answer(id, batches.to_vec(), if whole && history.cut.is_none() { upto } else { 0 })?;
+            }
+            positions.push((id, next.max(upto + 1)));
+        }
+
+        {
+            let mut state = lock(&self.queue.state);
+            for (id, position) in &positions {
+                if let Some(next) = state.behind.get_mut(id) {
+                    *next = *position;
+                }
+            }
+        }
+
+        let is_synced = self.hub.mark_synced(&self.queue, positions);
+        self.missed_sync_at = (whole && !is_synced).then_some(position);
+        self.watches_behind = Some(watches_behind);
+        self.last_step_revisions = if whole { None } else { nexts.iter().min().map(|from| position + 1 - from) };
+        self.delivered_events = histories;
+        Ok(())
+    }
+}
+
+/// Encodes a response: `head`, which holds every field except the events, followed by the already encoded events.
+pub(crate) fn encode_answer(head: &WatchResponse, bodies: &[Bytes], out: &mut impl BufMut) -> Result<()> {
+    head.encode(out)
+        .map_err(|err| Error::Failed(format!("a watch response of {} bytes does not fit its buffer: {err}", head.encoded_len())))?;
+    for body in bodies {
+        out.put_slice(body);
+    }
+    Ok(())
+}

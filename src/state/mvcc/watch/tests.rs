@@ -1,0 +1,327 @@
+use std::task::Waker;
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use prost::Message;
+
+use super::events::Batch;
+use super::hub::COMMIT_QUEUES;
+use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits};
+use crate::error::Error;
+use crate::proto::etcdserverpb::WatchCreateRequest;
+use crate::state::mvcc::Store;
+use crate::state::mvcc::model::both::poll;
+use crate::storage::history::HistoryOptions;
+use crate::storage::mem::Mem;
+use crate::util::sync::lock;
+
+pub(crate) fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {
+    let backend = Arc::new(Mem::new());
+    let (store, _) = Store::open(backend.clone(), HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() }, &mut |_, _| {}).unwrap();
+    let hub = Arc::new(WatchHub::with_limits(store.revision(), limits));
+    (backend, Arc::new(store), hub)
+}
+
+pub(crate) fn watch(key: String, range_end: &str) -> WatchCreateRequest {
+    WatchCreateRequest { key: key.into(), range_end: range_end.to_owned().into(), ..WatchCreateRequest::default() }
+}
+
+pub(crate) fn from(start_revision: i64, watch: WatchCreateRequest) -> WatchCreateRequest {
+    WatchCreateRequest { start_revision, ..watch }
+}
+
+/// Puts keys in one revision, and publishes the commit.
+pub(crate) fn put(store: &Store, hub: &WatchHub, keys: impl IntoIterator<Item = String>, value: &Bytes) {
+    let mut writer = store.begin();
+    for key in keys {
+        writer.put(&key.into(), value, 0);
+    }
+    hub.publish(&writer.finish().unwrap());
+    store.history().commit(Bytes::new());
+}
+
+/// Deleting all keys must not load all of them into memory.
+#[test]
+fn previous_pairs_are_bounded() {
+    let (_backend, store, hub) = furnished(LIMITS);
+    put(&store, &hub, ["a", "b", "c"].map(String::from), &Bytes::from(vec![b'x'; 100]));
+    let mut writer = store.begin();
+    for key in ["a", "b", "c"] {
+        writer.delete(&key.into());
+    }
+    let deleted = writer.finish().unwrap();
+    let batch = Batch::new(deleted.revision, deleted.events);
+    let has_prev = |prev_bytes| {
+        let ends = batch.encode(prev_bytes, &store).unwrap().ends;
+        let begins = std::iter::once(&0).chain(&ends);
+        begins.zip(&ends).map(|(begin, end)| end - begin > 100).collect::<Vec<_>>()
+    };
+    assert_eq!((has_prev(0), has_prev(150), has_prev(1000)), (vec![false; 3], vec![true, true, false], vec![true; 3]));
+}
+
+/// Polls the session until it is idle, and returns the number of events that each watch received.
+fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
+    let mut counts = BTreeMap::new();
+    while let Some(answer) = poll(session) {
+        assert!(!answer.canceled, "{}", answer.cancel_reason);
+        *counts.entry(answer.watch_id).or_default() += answer.batches.iter().map(|batch| batch.events.len()).sum::<usize>();
+    }
+    counts
+}
+
+/// Large values span many chunks on disk. Only the first chunk of an unwatched value is read, and each step reads only a few such values.
+#[test]
+fn unwatched_values_are_not_read_in_full() {
+    let (backend, store, hub) = furnished(LIMITS);
+    let value = Bytes::from(vec![b'x'; 300_000]);
+    for number in 0..100 {
+        put(&store, &hub, [format!("k{number}")], &value);
+    }
+    store.history().sync().unwrap();
+    let mut session = Session::new(hub.clone(), store.clone());
+    session.create(&from(2, watch("none".to_owned(), "")));
+    assert!(poll(&mut session).unwrap().created);
+    let before = backend.calls().gets;
+    assert!(session.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
+    let one_step = backend.calls().gets - before;
+    assert!((1..=20).contains(&one_step), "{one_step} reads in one step");
+    assert_eq!(drain(&mut session), BTreeMap::new());
+    assert!(session.behind().is_empty());
+    let all = backend.calls().gets - before;
+    assert!((100..200).contains(&all), "{all} reads in total");
+    // A watched value is read in full: 19 chunks.
+    session.create(&from(2, watch("k7".to_owned(), "")));
+    let before = backend.calls().gets;
+    assert_eq!(drain(&mut session), [(1, 1)].into());
+    let all = backend.calls().gets - before;
+    assert!((119..220).contains(&all), "{all} reads in total");
+}
+
+/// Covers publishing, canceling and creating watches while a step is in flight, and a step that is dropped without running.
+#[test]
+fn polling_thread_does_not_read_history() {
+    let (backend, store, hub) = furnished(LIMITS);
+    let value = Bytes::from_static(b"value");
+    for number in 0..100 {
+        put(&store, &hub, [format!("k{}", number % 10)], &value);
+    }
+    store.history().sync().unwrap();
+    let deferred: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
+    let to = deferred.clone();
+    let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| lock(&to).push(step)));
+    let before = backend.calls().gets;
+    session.create(&from(2, watch("k".to_owned(), "l")));
+    session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k3".to_owned(), "") }));
+    assert_eq!(drain(&mut session), [(0, 0), (7, 0)].into());
+    assert_eq!((backend.calls().gets - before, lock(&deferred).len()), (0, 1));
+    // While the step is in flight, one watch is recreated with another range, and all watches get new events both before and after the step
+    // runs.
+    session.cancel(7);
+    assert!(poll(&mut session).unwrap().canceled);
+    session.create(&from(2, WatchCreateRequest { watch_id: 7, ..watch("k4".to_owned(), "") }));
+    put(&store, &hub, ["k3".to_owned(), "k4".to_owned()], &value);
+    let step = lock(&deferred).pop().unwrap();
+    step.read();
+    put(&store, &hub, ["k4".to_owned()], &value);
+    let before = backend.calls().gets;
+    let mut sum = drain(&mut session);
+    assert_eq!(sum, [(0, 102), (7, 0)].into());
+    assert_eq!(backend.calls().gets, before);
+    loop {
+        let Some(step) = lock(&deferred).pop() else { break };
+        step.read();
+        for (id, events) in drain(&mut session) {
+            *sum.entry(id).or_default() += events;
+        }
+    }
+    assert_eq!(sum, [(0, 103), (7, 12)].into());
+    assert!(session.behind().is_empty());
+    // The server stops: the step is dropped, and the stream ends.
+    session.create(&from(2, watch("k5".to_owned(), "")));
+    assert!(poll(&mut session).unwrap().created);
+    assert_eq!(drain(&mut session), BTreeMap::new());
+    lock(&deferred).clear();
+    let end = session.poll_next(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(end, Poll::Ready(Err(Error::Stopped))));
+}
+
+/// After a snapshot replaces the store, each watch receives every revision once and in order, or is canceled as compacted.
+#[test]
+fn watches_continue_after_store_is_replaced() {
+    let value = Bytes::from_static(b"value");
+    let key = |number: i64| [format!("k{}", number % 3)];
+    let (_, old, hub) = furnished(LIMITS);
+    let (_, new, other) = furnished(LIMITS);
+    for number in 0..20 {
+        put(&new, &other, key(number), &value);
+    }
+    new.compact(4).unwrap();
+    for number in 0..5 {
+        put(&old, &hub, key(number), &value);
+    }
+    let mut session = Session::new(hub.clone(), old.clone());
+    // The watches start at: the current revision, a revision that is compacted in the new store, one that is not compacted, one that exists
+    // only in the new store, and a future revision.
+    for start in [0, 2, 5, 12, 22] {
+        session.create(&from(start, watch("k".to_owned(), "l")));
+    }
+    for _ in 0..5 {
+        assert!(poll(&mut session).unwrap().created);
+    }
+    for number in 5..10 {
+        put(&old, &hub, key(number), &value);
+    }
+    hub.replace(&new);
+    // A session created with the old store still watches the new store.
+    let mut later = Session::new(hub.clone(), old);
+    later.create(&watch("k".to_owned(), "l"));
+    put(&new, &hub, key(20), &value);
+    let mut seen: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
+    let mut compacted = Vec::new();
+    while let Some(answer) = poll(&mut session) {
+        if answer.canceled {
+            compacted.push((answer.watch_id, answer.compact_revision));
+        }
+        seen.entry(answer.watch_id).or_default().extend(answer.batches.iter().map(|batch| batch.revision));
+    }
+    assert_eq!(compacted, [(1, 4)]);
+    for (id, first) in [(0, 7), (2, 5), (3, 12), (4, 22)] {
+        assert_eq!(seen[&id], (first..=22).collect::<Vec<_>>(), "watch {id}");
+    }
+    assert_eq!(drain(&mut later), [(0, 1)].into());
+    assert!(session.behind().is_empty() && later.behind().is_empty());
+}
+
+/// With a large revision and many overlapping ranges, no single step holds the revision's events for all ranges, yet every watch receives
+/// the whole revision.
+#[test]
+fn step_is_bounded_with_overlapping_ranges() {
+    const KEYS: usize = 300;
+    const RANGES: usize = 20;
+    let limits = WatchLimits { catch_up_events: 500, ..LIMITS };
+    let (_, store, hub) = furnished(limits);
+    put(&store, &hub, ["k".to_owned()], &Bytes::new());
+    put(&store, &hub, (0..KEYS).map(|number| format!("k{number:04}")), &Bytes::new());
+    put(&store, &hub, ["k1".to_owned()], &Bytes::new());
+    let mut session = Session::new(hub.clone(), store.clone());
+    for number in 0..RANGES {
+        session.create(&from(2, watch(format!("k{number:04}"), "l")));
+        // A duplicate watch costs nothing extra.
+        session.create(&from(2, watch(format!("k{number:04}"), "l")));
+    }
+    let found = session.next_step().unwrap().read().unwrap();
+    let events: usize = found.histories.iter().flat_map(|history| &history.batches).map(|batch| batch.events.len()).sum();
+    assert!((KEYS..=500 + KEYS).contains(&events), "{events} events in one step");
+    assert_eq!((found.histories.len(), found.nexts.len()), (RANGES, 2 * RANGES));
+    let expected = (0..2 * RANGES).map(|id| (id as i64, KEYS - id / 2 + 1));
+    assert_eq!(drain(&mut session), expected.collect());
+}
+
+/// A step encodes the events for each range, so it must not hold a large value for all ranges at once.
+#[test]
+fn step_holds_large_value_for_few_ranges() {
+    const RANGES: usize = 20;
+    let (_, store, hub) = furnished(WatchLimits { queue_bytes: 25_000, ..LIMITS });
+    put(&store, &hub, ["k9".to_owned()], &Bytes::from(vec![0; 10_000]));
+    let mut session = Session::new(hub.clone(), store.clone());
+    for number in 0..RANGES {
+        session.create(&from(2, watch(format!("k{number:04}"), "l")));
+    }
+    let found = session.next_step().unwrap().read().unwrap();
+    assert_eq!(found.histories.iter().map(|history| history.batches.len()).sum::<usize>(), 3);
+    assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, 1)).collect());
+}
+
+#[test]
+fn matched_events_of_a_commit_are_bounded() {
+    const KEYS: usize = 2000;
+    const RANGES: usize = 50;
+    let limits = WatchLimits { queue_bytes: 10_000, ..LIMITS };
+    let (_, store, hub) = furnished(limits);
+    let mut session = Session::new(hub.clone(), store.clone());
+    for number in 0..RANGES {
+        // Distinct overlapping ranges that all end at the same key.
+        session.create(&watch(format!("k{number:04}"), "l"));
+    }
+    // Add a range that matches only a few keys.
+    session.create(&watch("k0000".to_owned(), "k0004"));
+    let mut writer = store.begin();
+    for number in 0..KEYS {
+        writer.put(&format!("k{number:04}").into(), &Bytes::from_static(b"value"), 0);
+    }
+    let committed = writer.finish().unwrap();
+    {
+        let registry = lock(&hub.registry);
+        let shares = registry.match_events(&committed, limits);
+        assert_eq!(shares.len(), RANGES + 1);
+        let kept: usize = shares.iter().map(|share| share.events.len()).sum();
+        assert!(kept * committed.events[0].kv.encoded_len() <= limits.queue_bytes * COMMIT_QUEUES, "{kept} events are kept");
+        assert_eq!(shares.iter().filter(|share| !share.overflows).count(), 1);
+        assert!(registry.match_events(&committed, limits).iter().all(|share| share.events.len() <= 4), "a second call matches too");
+    }
+    hub.publish(&committed);
+    let behind = session.behind();
+    assert_eq!(behind, (0..RANGES as i64).map(|id| (id, committed.revision)).collect());
+}
+
+/// A watch that is canceled or falls behind loses its place in the ready queue, and leaves no entry that would block progress
+/// notifications.
+#[test]
+fn ready_watches_keep_order_when_others_are_removed() {
+    let (_, store, hub) = furnished(WatchLimits { response_revisions: 1, ..LIMITS });
+    let mut session = Session::new(hub.clone(), store.clone());
+    let queue = lock(&hub.registry).sessions.values().next().unwrap().clone();
+    let write = |ids: &[i64]| ids.iter().for_each(|id| put(&store, &hub, [format!("k{id}")], &Bytes::new()));
+    (0..4).for_each(|id| session.create(&watch(format!("k{id}"), "")));
+    write(&[3, 1, 2, 0, 3]);
+    // A new watch does not inherit the queue position of an earlier watch with the same id.
+    session.cancel(1);
+    session.create(&WatchCreateRequest { watch_id: 1, ..watch("k1".to_owned(), "") });
+    write(&[1]);
+    drop(queue.mark_behind(2, store.revision()));
+    assert_eq!(std::iter::from_fn(|| queue.pop()).map(|(id, _)| id).collect::<Vec<_>>(), [3, 0, 1, 3]);
+    write(&[0, 0, 3]);
+    assert_eq!(queue.pop().map(|(id, _)| id), Some(0));
+    for id in [2, 3, 0] {
+        assert_eq!(hub.synced_revision(&queue), None);
+        session.cancel(id);
+    }
+    assert_eq!((hub.synced_revision(&queue), hub.figures().pending), (Some(store.revision()), 0));
+}
+
+#[test]
+fn compaction_hashes_do_not_depend_on_when_the_compactions_run() {
+    let hashes = |runs_each_at_once: bool| {
+        let (_, store, hub) = furnished(LIMITS);
+        (0..20).for_each(|_| put(&store, &hub, ["key".to_owned()], &Bytes::from_static(b"value")));
+        for at in [5, 10, 15] {
+            store.compact(at).unwrap();
+            while (runs_each_at_once || at == 15) && store.compact_step().unwrap().is_some() {}
+        }
+        store.compaction_hashes().iter().map(|hash| (hash.compacted, hash.hashed, hash.hash)).collect::<Vec<_>>()
+    };
+    assert_eq!((hashes(false), hashes(true).len()), (hashes(true), 3));
+}
+
+/// Each step visits all its watches, so their number must not also multiply the steps.
+#[test]
+fn many_watches_sync_in_few_steps_although_every_step_is_overtaken() {
+    const WATCHES: usize = 2000;
+    let (_backend, store, hub) = furnished(LIMITS);
+    let value = Bytes::new();
+    for first in (0..WATCHES).step_by(100) {
+        put(&store, &hub, (first..first + 100).map(|key| format!("other/{key}")), &value);
+    }
+    let steps: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
+    let deferred = steps.clone();
+    let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| lock(&deferred).push(step)));
+    (0..WATCHES).for_each(|key| session.create(&from(1, watch(key.to_string(), ""))));
+    assert_eq!(drain(&mut session).values().sum::<usize>(), 0);
+    lock(&steps).pop().unwrap().read();
+    put(&store, &hub, ["0".into()], &value);
+    assert_eq!(drain(&mut session), [(0, 1)].into());
+    assert!(session.behind().is_empty());
+}
