@@ -42,18 +42,15 @@
 #![warn(missing_docs)]
 
 mod api;
-mod background;
 pub mod backup;
-mod bolt;
 #[cfg(feature = "cli")]
 pub mod cli;
 pub mod client;
 pub mod config;
+mod dev;
 pub mod embed;
 mod error;
 mod etcd_data;
-#[cfg(feature = "cli")]
-pub mod log_dump;
 mod member;
 mod net;
 // For the binary. Not part of the API.
@@ -64,19 +61,12 @@ pub mod proto;
 pub mod proxy;
 mod raft;
 mod server;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub mod sim;
 mod state;
 mod telemetry;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
 #[doc(hidden)]
 pub mod storage;
-// For the micro-benchmarks, which are also a separate crate. Not part of the API.
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub mod internals;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -96,7 +86,18 @@ pub mod reexports {
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub use dev::fuzz;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use dev::internals;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use dev::sim;
 pub use error::{ApplyError, Error, ErrorKind, Result};
+#[cfg(feature = "cli")]
+pub use raft::log_dump;
 pub use server::Server;
 #[cfg(fuzzing)]
 #[doc(hidden)]
@@ -106,10 +107,6 @@ pub use state::mvcc::model;
 pub use state::snapshot;
 pub use telemetry::status::Readiness;
 pub use telemetry::{metrics, spans};
-
-#[cfg(fuzzing)]
-#[doc(hidden)]
-pub mod fuzz;
 
 /// Compiles and runs the Rust code of the README and of the pages under `docs/`.
 #[cfg(doctest)]

@@ -29,6 +29,7 @@
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; handing over and stepping down; a log that was rolled back |
 //! | [`health`] | the snapshot that health checks and the status page render |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
+//! | [`background`] | the thread that writes applied state to disk, and frees space |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
 //! | [`timeline`] | naming the cluster's timeline for its backups |
@@ -41,8 +42,8 @@ use std::time::{Duration, SystemTime};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Semaphore, watch};
 
-use crate::background::{BackgroundWriter, Debt, WriterEvents};
 use crate::error::{Error, Result};
+use crate::member::background::{BackgroundWriter, Debt, WriterEvents};
 use crate::net::peer::Transport;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::raft::Raft;
@@ -87,6 +88,7 @@ pub(crate) use refusals::{OTHER_DATA, REMOVED};
 pub(crate) use requests::RangeAnswer;
 pub(crate) use users::Unidentified;
 
+pub(crate) mod background;
 mod batcher;
 mod catch_up_queue;
 mod context;

@@ -14,6 +14,7 @@
 //! | [`transfer`] | snapshots from one member to another |
 //! | [`restored`] | the initial state of a cluster that is restored from a backup |
 //! | `seed` | writes the state and log of a stopped member, for a restore or a conversion from etcd |
+//! | `log_dump` | prints the log, for `quorate log` |
 //!
 //! # One entry, many requests
 //! A log entry holds a *batch* of the commands that arrived while the previous entry was being written. It is appended, synced and
@@ -44,6 +45,8 @@ pub(crate) mod apply;
 mod commit_notice;
 pub(crate) mod config;
 pub(crate) mod log;
+#[cfg(feature = "cli")]
+pub mod log_dump;
 pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod network;

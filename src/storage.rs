@@ -9,6 +9,7 @@
 //! | [`keys`], `space` | the keys of the backend; its use of the disk |
 //! | `damage`, `uncached` | recognising and recording damage; reading past the page cache |
 //! | `dir`, `kind`, `files` | the data directory; whose directory it is; durable file operations |
+//! | `bolt` | etcd's bbolt files |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
 //!
@@ -43,6 +44,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 
+pub(crate) mod bolt;
 pub(crate) mod damage;
 pub mod dir;
 pub(crate) mod files;

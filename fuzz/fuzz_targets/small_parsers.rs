@@ -1,4 +1,4 @@
-//! See `src/fuzz.rs`.
+//! See `src/dev/fuzz.rs`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate::fuzz::small_parsers(bytes));

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use super::format::{BackupSource, reader};
 use super::location::open;
-use crate::bolt;
 use crate::config::RestoreOptions;
 use crate::error::Result;
 use crate::etcd_data::EtcdSnapshot;
 use crate::state::snapshot::{Decoder, Item, Summary};
+use crate::storage::bolt;
 
 /// A source to restore from. It yields metadata first, then the history. Items are unverified until all have been read.
 pub(super) enum Restorable {

@@ -408,11 +408,11 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::bolt::{BoltWriter, BucketSize};
     use crate::proto::KeyValue;
     use crate::raft::transfer::etcd::StoredLease;
     use crate::state::lease::Lease;
     use crate::state::snapshot;
+    use crate::storage::bolt::{BoltWriter, BucketSize};
     use crate::storage::replace::RESTORING;
     use crate::util::progress::Progress;
 

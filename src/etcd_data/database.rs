@@ -25,7 +25,6 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use sha2::{Digest, Sha256};
 
 use super::members::{EtcdMembers, parse_id, parse_json};
-use crate::bolt::{BoltFile, Cursor};
 use crate::error::{Error, Result};
 use crate::proto::KeyValueRef;
 use crate::proto::authpb::{Role, User};
@@ -37,6 +36,7 @@ use crate::state::auth::store::AuthStore;
 use crate::state::lease::Lease;
 use crate::state::mvcc::META_COMPACTED;
 use crate::state::snapshot::{Header, ITEM_MAX, Item, Summary};
+use crate::storage::bolt::{BoltFile, Cursor};
 
 /// The path of the database in an etcd data directory.
 pub(crate) const DATABASE: &str = "member/snap/db";
@@ -375,9 +375,9 @@ fn decode_bounded<T: Message + Default>(value: &[u8], fields: &mut usize) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bolt::{BoltWriter, BucketSize};
     use crate::config::REQUEST_BYTES_MAX;
     use crate::proto::authpb::Permission;
+    use crate::storage::bolt::{BoltWriter, BucketSize};
 
     /// Reads a file that has these entries in one bucket, from page 2 on, and nothing else.
     fn read(bucket: &'static str, entries: &[(&str, Vec<u8>)]) -> Result<Summary, String> {

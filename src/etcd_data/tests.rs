@@ -10,13 +10,13 @@ use tempfile::TempDir;
 
 use super::records::{CONF_CHANGE, V2Request};
 use super::*;
-use crate::bolt::{BoltWriter, BucketSize};
 use crate::proto::KeyValue;
 use crate::proto::authpb::permission::Type;
 use crate::proto::authpb::{Permission, Role, User};
 use crate::proto::etcdserverpb::{
     AlarmMember, AlarmType, AuthRoleGrantPermissionRequest, AuthUserChangePasswordRequest, DeleteRangeRequest, PutRequest, TxnRequest,
 };
+use crate::storage::bolt::{BoltWriter, BucketSize};
 use crate::storage::files;
 
 const TERM: u64 = 2;

@@ -17,7 +17,7 @@ use super::context::MemberContext;
 use super::leader_client::LeaderClient;
 use super::leadership::matched;
 use super::lost_entries::LostEntries;
-use crate::background::BackgroundWriter;
+use crate::member::background::BackgroundWriter;
 use crate::proto::stream::{Condition, Problem};
 use crate::util::sync::lock;
 

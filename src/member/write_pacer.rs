@@ -1,4 +1,4 @@
-//! Delays entries on their way into the log, at the rate that the [background writer](crate::background) can sustain.
+//! Delays entries on their way into the log, at the rate that the [background writer](crate::member::background) can sustain.
 //!
 //! A leader paces its proposals. A follower paces the appends that it accepts: if it is one of the quorum, that slows the writers, and
 //! otherwise it falls behind without slowing anyone.
@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
 use super::log_retention::retained_bytes_max;
-use crate::background::BackgroundWriter;
 use crate::error::Result;
+use crate::member::background::BackgroundWriter;
 
 #[derive(Clone)]
 pub(super) struct WritePacer {

@@ -1,4 +1,4 @@
-//! A supervised node in a [simulation](crate::sim).
+//! A supervised node in a [simulation](crate::dev::sim).
 //!
 //! Its directory, bootstrap, exchanges and reconciler are the real [`NodeParts`]. The simulation takes the place of its ports and of its
 //! server's threads and disks. It has no TLS, and none of the [outputs](super::outputs) for a host.

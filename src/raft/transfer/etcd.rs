@@ -1,4 +1,4 @@
-//! Writes a snapshot in etcd's format, which etcd's tools can restore: a [bbolt](crate::bolt) file followed by its SHA-256.
+//! Writes a snapshot in etcd's format, which etcd's tools can restore: a [bbolt](crate::storage::bolt) file followed by its SHA-256.
 //!
 //! | bucket | content |
 //! |---|---|
@@ -23,7 +23,6 @@ use prost::Message;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::bolt::{BoltWriter, BucketSize};
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::Member;
 use crate::raft::alarms::META_ALARM;
@@ -34,6 +33,7 @@ use crate::state::lease::Lease;
 use crate::state::mvcc::Pin;
 use crate::state::snapshot::CHUNK;
 use crate::storage::Revision;
+use crate::storage::bolt::{BoltWriter, BucketSize};
 use crate::storage::history::RECORD_OVERHEAD;
 
 use super::write::STEP_BYTES;

@@ -1,0 +1,14 @@
+//! Entry points for this project's own tests, which are separate crates. None of them is part of the API, or of an ordinary build.
+//!
+//! | module | for | built with |
+//! |---|---|---|
+//! | `sim` | simulated clusters of members or of nodes | the feature `simulation` |
+//! | `fuzz` | the fuzz targets | `--cfg fuzzing` |
+//! | `internals` | the micro-benchmarks | the feature `internals` |
+
+#[cfg(fuzzing)]
+pub mod fuzz;
+#[cfg(feature = "internals")]
+pub mod internals;
+#[cfg(feature = "simulation")]
+pub mod sim;
