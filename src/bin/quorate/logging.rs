@@ -28,6 +28,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+mod compat;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
 mod rotation;
@@ -97,7 +98,8 @@ impl<S: Subscriber> Layer<S> for WarningLayer {
 /// A message with the invalid text and an example.
 pub fn parse_filter(text: &str) -> Result<Targets, String> {
     let expected = "it must be levels and modules such as info,quorate::embed=debug,openraft=off";
-    text.parse::<Targets>().map_err(|err| format!("the log filter is {text:?}: {err}; {expected}"))
+    let filter = text.parse::<Targets>().map_err(|err| format!("the log filter is {text:?}: {err}; {expected}"))?;
+    Ok(compat::with_moved_targets(filter))
 }
 
 fn open(output: &LogOutput, rotation: &LogRotation, now: fn() -> SystemTime) -> Result<Box<dyn Write + Send>, Error> {
@@ -304,6 +306,14 @@ mod tests {
         for line in got.iter().step_by(2) {
             serde_json::from_str::<serde_json::Value>(line).unwrap();
         }
+    }
+
+    #[test]
+    fn filter_of_an_earlier_release_selects_moved_modules() {
+        let filter = parse_filter("warn,quorate::peer::link=debug,quorate::tls=debug,quorate::net::tls=error").unwrap();
+        assert!(filter.would_enable("quorate::net::peer::link::dial", &Level::DEBUG));
+        assert!(!filter.would_enable("quorate::net::peer::resolver", &Level::DEBUG));
+        assert!(!filter.would_enable("quorate::net::tls", &Level::WARN), "the current name takes precedence");
     }
 
     #[test]
