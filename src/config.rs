@@ -478,8 +478,11 @@ impl Config {
 
     /// The address from which to connect to other members, if it is configured.
     pub(crate) fn member_address(&self) -> Option<IpAddr> {
-        let addresses = self.initial_advertise_peer_urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
-        addresses.filter(|_| self.set_member_local_addr).find(|ip| !ip.is_loopback() && !ip.is_unspecified())
+        if !self.set_member_local_addr {
+            return None;
+        }
+        let mut addresses = self.initial_advertise_peer_urls.iter().filter_map(|url| url.host().parse::<IpAddr>().ok());
+        addresses.find(|ip| !ip.is_loopback() && !ip.is_unspecified())
     }
 
     /// The peer URLs to advertise: the configured URLs, or else this member's URLs in `initial_cluster`, or else the bound URLs.

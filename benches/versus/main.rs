@@ -549,7 +549,9 @@ impl Run {
         ];
         for (name, plot) in plots {
             // The rows of three members also differ in the member that the clients use, so they do not form lines.
-            if let Some(svg) = plot.svg()?.filter(|_| self.args.members == 1 || name != "versus-clients.svg") {
+            if let Some(svg) = plot.svg()?
+                && (self.args.members == 1 || name != "versus-clients.svg")
+            {
                 fs::write(out.join(name), svg)?;
                 self.report.plots.push(name);
             }

@@ -93,7 +93,7 @@ pub fn pauses(report: &Report) -> Plot {
     let panels = report.pause_events.iter().map(|&event| {
         let phases = [0, 1].map(|side| report.phases(side, event).last());
         let lines = phases.map(|phase| phase.iter().flat_map(|phase| &phase.points).map(|at| (at.at_s, at.latency.max_us)).collect());
-        let marks = phases.map(|phase| phase.filter(|_| event != Event::Quiet).map(|phase| phase.took_s));
+        let marks = if event == Event::Quiet { [None, None] } else { phases.map(|phase| phase.map(|phase| phase.took_s)) };
         Panel { marks, ..Panel::new(&format!("put, {}", event.title()), x, latency_axis("greatest latency in 0.1 s"), lines) }
     });
     Plot { title: "Put latency during maintenance and logins", legend: report.names.clone(), panels: panels.collect(), columns: 2 }

@@ -79,8 +79,10 @@ pub fn run(args: &Args) -> Result<Vec<Figure>> {
         let a = expired_leases(&args.side(0), count, &args.dir).inspect_err(|error| eprintln!("no figure for A: {error}")).ok();
         figures.push(Figure { title, unit: "expired", a, b: expired_leases(&args.side(1), count, &args.dir)?, must: 0.0 });
     }
-    for value_bytes in [16, 1000, 100_000].into_iter().filter(|_| mirror) {
-        figures.extend(mirror_figures(&args.side(1), MIRROR_BYTES / scale, value_bytes, &args.dir)?);
+    if mirror {
+        for value_bytes in [16, 1000, 100_000] {
+            figures.extend(mirror_figures(&args.side(1), MIRROR_BYTES / scale, value_bytes, &args.dir)?);
+        }
     }
     Ok(figures)
 }

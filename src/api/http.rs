@@ -219,7 +219,7 @@ impl Http {
             return refuse_page();
         }
         let origin = self.access.origin(request.headers());
-        let gateway = self.gateway.as_ref().filter(|_| request.method() != Method::OPTIONS);
+        let gateway = if request.method() == Method::OPTIONS { None } else { self.gateway.as_ref() };
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
             // The gateway does not pass the client's certificate on to its calls. A client that relies on its certificate therefore gets an
             // error, rather than being treated as anonymous.
@@ -244,14 +244,18 @@ impl Http {
             },
             None => {
                 let (head, _) = request.into_parts();
-                match self.status.as_ref().filter(|_| StatusPage::takes(&head)) {
-                    Some(page) => Box::pin(page.answer(&head, usage.certificate())).await.map(ResponseBody::whole),
-                    None => self.answer(&head.method, &head.uri).await.map(ResponseBody::whole),
+                match &self.status {
+                    Some(page) if StatusPage::takes(&head) => {
+                        Box::pin(page.answer(&head, usage.certificate())).await.map(ResponseBody::whole)
+                    }
+                    _ => self.answer(&head.method, &head.uri).await.map(ResponseBody::whole),
                 }
             }
         };
         // As in etcd, a WebSocket upgrade gets no CORS headers, because CORS does not apply to WebSockets.
-        if let Some(origin) = origin.filter(|_| response.status() != StatusCode::SWITCHING_PROTOCOLS) {
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS
+            && let Some(origin) = origin
+        {
             response.headers_mut().insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
             response.headers_mut().extend(CORS);
         }
@@ -331,11 +335,12 @@ impl Http {
     /// when all checks are selected.
     async fn check(&self, path: &str, checks: &[Check], query: &str) -> Response<Bytes> {
         let list = if path.starts_with("/livez") { "livez" } else { "readyz" };
-        let excluded: BTreeSet<String> = values(query, "exclude").filter(|_| path.strip_prefix('/') == Some(list)).collect();
+        let selects_all = path.strip_prefix('/') == Some(list);
+        let excluded: BTreeSet<String> = if selects_all { values(query, "exclude").collect() } else { BTreeSet::new() };
         let verbose = values(query, "verbose").next().is_some();
         let mut lines = String::new();
         let mut failed = false;
-        let requested = values(query, "redundant").next().filter(|_| path == "/readyz").map(|_| &Check::Redundant);
+        let requested = if path == "/readyz" && values(query, "redundant").next().is_some() { Some(&Check::Redundant) } else { None };
         let health = self.checks.local_health();
         for check in checks.iter().chain(requested).filter(|check| !excluded.contains(check.name())) {
             let outcome = check.run(&*self.checks, &health).await;

@@ -50,9 +50,11 @@ impl Api {
         }
         let header = Some(self.member.header_now());
         // If only one of the two lookups above found the lease, it was granted or revoked between them.
-        Ok(match found.filter(|_| remaining >= 0) {
-            Some(found) => LeaseTimeToLiveResponse { header, id: request.id, ttl: remaining, granted_ttl: found.granted, keys: found.keys },
-            None => LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() },
+        Ok(match found {
+            Some(found) if remaining >= 0 => {
+                LeaseTimeToLiveResponse { header, id: request.id, ttl: remaining, granted_ttl: found.granted, keys: found.keys }
+            }
+            _ => LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() },
         })
     }
 

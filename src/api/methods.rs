@@ -197,7 +197,10 @@ mod tests {
     fn every_method_has_a_kind() {
         let mut declared = BTreeSet::new();
         for file in prost_types::FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap().file {
-            for service in file.service.iter().filter(|_| !file.package().starts_with("grpc.") && !file.package().starts_with("quorate.")) {
+            if file.package().starts_with("grpc.") || file.package().starts_with("quorate.") {
+                continue;
+            }
+            for service in &file.service {
                 declared.extend(service.method.iter().map(|method| format!("/{}.{}/{}", file.package(), service.name(), method.name())));
             }
         }

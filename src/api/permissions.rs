@@ -79,7 +79,10 @@ impl Credentials {
     /// know yet that authentication is enabled.
     fn unapplied_login(&self, member: &Member) -> Option<u64> {
         let is_up_to_date = member.leadership.is_sole_voter() || member.leadership.is_learner();
-        self.token.as_ref().filter(|_| !is_up_to_date).and_then(|token| member.users.unapplied_login(token.as_bytes()))
+        if is_up_to_date {
+            return None;
+        }
+        member.users.unapplied_login(self.token.as_ref()?.as_bytes())
     }
 
     fn identify(&self, member: &Member, can_wait: bool) -> Result<Caller, Unidentified> {

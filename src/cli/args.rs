@@ -69,7 +69,9 @@ fn describe(mut error: clap::Error) -> String {
         }
     }
     // clap takes any word after a member's flags for a subcommand.
-    if let Some(word) = error.get(ContextKind::InvalidSubcommand).filter(|_| error.kind() == ErrorKind::ArgumentConflict) {
+    if error.kind() == ErrorKind::ArgumentConflict
+        && let Some(word) = error.get(ContextKind::InvalidSubcommand)
+    {
         return format!("unexpected argument '{}'; a command comes before all flags", word.to_string().escape_debug());
     }
     error.remove(ContextKind::Usage);

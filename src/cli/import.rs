@@ -102,7 +102,9 @@ pub(super) fn parse_import(
     // A copy of the directory may have its own WAL, while the flags name that of the original.
     let is_copy = files::resolved(&etcd_dir) != files::resolved(&settings.config.effective_data_dir());
     let has_own_wal = is_copy && has_segments(&etcd_dir.join("member/wal"));
-    options.etcd_wal_dir = options.etcd_wal_dir.or(settings.config.wal_dir.filter(|_| !has_own_wal));
+    if !has_own_wal {
+        options.etcd_wal_dir = options.etcd_wal_dir.or(settings.config.wal_dir);
+    }
     options.etcd_max_learners = options.etcd_max_learners.max(settings.config.max_learners);
     Ok(Action::Backup(BackupCommand::CheckImport { etcd_dir, options: Box::new(options), refused, ignored, json: flags.json }))
 }

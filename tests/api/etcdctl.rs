@@ -171,11 +171,11 @@ impl Side {
         let mut out = String::new();
         // Drops the client's log lines and progress bars; the last bar may have the next output on its line.
         for line in text.lines().filter(|l| !l.starts_with("{\"level\":")) {
-            let verdict = ["PASS:", "FAIL:"].iter().find_map(|verdict| line.find(verdict)).filter(|_| line.contains('\r'));
+            let verdict = ["PASS:", "FAIL:"].iter().find_map(|verdict| line.find(verdict));
             let mut line = match verdict {
+                _ if !line.contains('\r') => line.to_owned(),
                 Some(at) => line.split_at(at).1.to_owned(),
-                None if line.contains('\r') => continue,
-                None => line.to_owned(),
+                None => continue,
             };
             for field in FIELDS {
                 let mut from = 0;

@@ -327,7 +327,7 @@ async fn peer_metrics_match_etcd() {
     let mut leads = None;
     until("exactly one member is the leader", async || {
         let leaders: Vec<usize> = (0..3).filter(|at| sum(&servers[*at], "etcd_server_is_leader") == 1.0).collect();
-        leads = leaders.first().copied().filter(|_| leaders.len() == 1);
+        leads = if leaders.len() == 1 { Some(leaders[0]) } else { None };
         leads.is_some()
     })
     .await;

@@ -279,7 +279,8 @@ async fn entries_after_a_redundant_snapshot_are_applied() {
         let chunk = peer.get_snapshot(to(&servers[0], GetSnapshotRequest { id: 1, offset: size })).await.unwrap().into_inner();
         assert_eq!(chunk.refused, "");
         chunks.push(PutSnapshotRequest { id: 1, term: 99, offset: size, bytes: chunk.bytes.clone(), crc32c: chunk.crc32c });
-        (size, last) = (size + chunk.bytes.len() as u64, chunk.last.filter(|_| chunk.end));
+        size += chunk.bytes.len() as u64;
+        last = if chunk.end { chunk.last } else { None };
     }
     insist("a put", || client.put("key", "after it")).await;
     stop_all(servers).await;

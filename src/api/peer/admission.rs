@@ -31,7 +31,10 @@ const MEMBERS: &str = "/quorate.peer.Peer/Members";
 /// Checks that the caller's certificate permits a unary call. Sealed (HMAC-authenticated) bootstrap messages are allowed with any
 /// certificate.
 pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Option<&ClientCertificate>) -> Result<(), Status> {
-    let Some(certificate) = certificate.filter(|_| path != SAY) else { return Ok(()) };
+    if path == SAY {
+        return Ok(());
+    }
+    let Some(certificate) = certificate else { return Ok(()) };
     match unary::from_headers(headers)? {
         Some(hello) => certificate.check_member(hello.from).map_err(Status::permission_denied),
         None if certificate.is_certified() => Ok(()),

@@ -152,7 +152,7 @@ impl BoltFile {
     fn node(&self, id: u64, left: &mut u64) -> Result<Node> {
         let read = |pages: u64| {
             let is_inside = id.checked_add(pages).is_some_and(|end| end <= self.pages);
-            let bytes = pages.checked_mul(self.page_bytes).filter(|_| is_inside);
+            let bytes = if is_inside { pages.checked_mul(self.page_bytes) } else { None };
             let mut page = vec![0; bytes.ok_or_else(|| self.damaged(id, "beyond the end of the file"))? as usize];
             self.file.read_exact_at(&mut page, id * self.page_bytes).map_err(|err| Error::io("read", &self.path, err))?;
             Ok::<_, Error>(Bytes::from(page))

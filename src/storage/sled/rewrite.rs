@@ -142,7 +142,9 @@ impl Sled {
         let (large, small): (Vec<_>, Vec<_>) = chunk.entries.iter().partition(|(_, entry)| entry.len() >= LARGE_VALUE_BYTES);
         let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
         let moved: Vec<(Box<[u8]>, Pointer)> = large.iter().map(|(key, _)| key.as_ref().into()).zip(pointers).collect();
-        if let Some(rewrite) = self.read().rewrite.as_ref().filter(|_| !chunk.entries.is_empty()) {
+        if !chunk.entries.is_empty()
+            && let Some(rewrite) = self.read().rewrite.as_ref()
+        {
             let mut batch = ::sled::Batch::default();
             small.into_iter().for_each(|(key, entry)| batch.insert(key, entry));
             moved.iter().for_each(|(key, pointer)| batch.insert(key.as_ref(), pointer.encode(key).as_ref()));

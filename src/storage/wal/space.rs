@@ -270,12 +270,14 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
         } else {
             let file = disk.create(from).map_err(failure(disk, "create", from))?;
             file.reserve(capacity).map_err(failure(disk, RESERVE, from))?;
-            for at in (0..capacity).step_by(ZERO_CHUNK as usize).filter(|_| shared.options.fsync) {
-                file.write_zeros(at, capacity.min(at + ZERO_CHUNK)).map_err(failure(disk, "write zeros to", from))?;
-                if shared.lock().stopped {
-                    return Err(SpaceFailure::Stopped);
+            if shared.options.fsync {
+                for at in (0..capacity).step_by(ZERO_CHUNK as usize) {
+                    file.write_zeros(at, capacity.min(at + ZERO_CHUNK)).map_err(failure(disk, "write zeros to", from))?;
+                    if shared.lock().stopped {
+                        return Err(SpaceFailure::Stopped);
+                    }
+                    file.sync().map_err(failure(disk, SYNC, from))?;
                 }
-                file.sync().map_err(failure(disk, SYNC, from))?;
             }
             file
         };

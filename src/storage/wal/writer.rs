@@ -387,7 +387,9 @@ impl LogWriter {
         let (committed, version) = self.shared.lock().writable_committed(&self.taken);
         let segment = &self.position.segment;
         self.buf.begin(segment.salt, MAX_FRAME_BYTES);
-        if let Some(committed) = committed.filter(|_| version != self.frame_committed) {
+        if version != self.frame_committed
+            && let Some(committed) = committed
+        {
             self.buf.push(&LogRecord::Committed(&committed));
         }
         let written = segment.file.write_at(self.buf.finish_mark(self.position.frame), self.position.offset);

@@ -65,7 +65,7 @@ impl Backups {
 
     /// Returns the state for the status page, or `None` if backups are not enabled.
     pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
-        let time = |seconds: u64| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0);
+        let time = |seconds: u64| if seconds == 0 { None } else { SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)) };
         let since = time(self.since.load(Ordering::Relaxed))?;
         let newest = time(self.newest());
         let missed = lock(&self.expected).as_ref().and_then(|(schedule, delay)| {

@@ -350,10 +350,12 @@ async fn run() {
     let mut trio = Cluster::builder(Kind::subject().program()).flag(CHEAP).build();
     let has_tls = setting("QUORATE_AUTH_TLS").unwrap_or(0) == 1;
     let ports = [0, 1, 2].map(|at| trio[at].client_port);
-    for member in trio.iter_mut().filter(|_| has_tls) {
-        member.tls_port = member.client_port;
-        member.add_flag("--auto-tls");
-        ["listen", "advertise"].into_iter().for_each(|flag| member.add_flag(format!("--{flag}-client-urls={}", member.tls_url())));
+    if has_tls {
+        for member in trio.iter_mut() {
+            member.tls_port = member.client_port;
+            member.add_flag("--auto-tls");
+            ["listen", "advertise"].into_iter().for_each(|flag| member.add_flag(format!("--{flag}-client-urls={}", member.tls_url())));
+        }
     }
     trio.iter_mut().for_each(harness::Member::spawn);
     let endpoints = ports.map(|port| ClientPort::new(port, has_tls));

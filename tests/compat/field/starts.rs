@@ -103,7 +103,7 @@ async fn interrupt(fleet: &mut Fleet, node: usize, file: &str) {
 async fn cluster_of(fleet: &Fleet, node: usize) -> String {
     until_some("a cluster that accepts writes", async || {
         let health = fleet.health(node).await;
-        health["cluster"].as_str().filter(|_| health["access"] == "read-write").map(str::to_owned)
+        if health["access"] == "read-write" { health["cluster"].as_str().map(str::to_owned) } else { None }
     })
     .await
 }

@@ -177,7 +177,7 @@ impl World {
             }
             Event::Join(at) => drop(next.step(at, PaxosNode::join_only_cluster)),
             Event::Ask { from, to, is_hello } => {
-                let request = self.nodes[from].request.clone().filter(|_| !is_hello).unwrap_or(NodeRequest::Hello);
+                let request = if is_hello { NodeRequest::Hello } else { self.nodes[from].request.clone().unwrap_or(NodeRequest::Hello) };
                 let response = next.step(to, |node| node.handle_request(&request)).unwrap();
                 next.step(from, |node| node.handle_response(to, response));
             }

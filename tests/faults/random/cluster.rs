@@ -101,8 +101,10 @@ impl Cluster {
             let _ = writeln!(std::io::stderr(), "skipped: disk faults, because no test disks are available: {why}");
             assert!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "no fault may be skipped with CI=true");
         }
-        for (member, threads) in members.iter_mut().zip([1, 2, 8]).filter(|_| !program.is_etcd()) {
-            member.add_flag(format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or(threads)));
+        if !program.is_etcd() {
+            for (member, threads) in members.iter_mut().zip([1, 2, 8]) {
+                member.add_flag(format!("--threads={}", crate::random::setting("QUORATE_FAULT_THREADS").unwrap_or(threads)));
+            }
         }
         members.iter_mut().for_each(|member| member.exit_timeout = TIMEOUT);
         let links = Links::between(&mut members).await;

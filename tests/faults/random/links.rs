@@ -75,7 +75,9 @@ impl Links {
     /// Heals all links. With `reset` it closes all connections, which drops the delayed data.
     pub fn heal(&self, reset: bool) {
         self.change(|_, _, link| *link = Flow::default());
-        self.gates.iter().filter(|_| reset).for_each(Gate::reset);
+        if reset {
+            self.gates.iter().for_each(Gate::reset);
+        }
     }
 }
 

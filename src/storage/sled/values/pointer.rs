@@ -42,7 +42,10 @@ impl Pointer {
 
     /// Decodes the entry of `key`. Returns `None` if the entry is the value itself.
     pub fn decode(key: &[u8], entry: &[u8]) -> Option<Pointer> {
-        let (mut body, found) = entry.split_last_chunk().filter(|_| entry.len() == POINTER_BYTES)?;
+        if entry.len() != POINTER_BYTES {
+            return None;
+        }
+        let (mut body, found) = entry.split_last_chunk()?;
         if u32::from_be_bytes(*found) != seal(key, body) || body.get_u8() != TAG {
             return None;
         }

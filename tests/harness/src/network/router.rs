@@ -109,7 +109,7 @@ impl Router {
 fn destination(packet: &[u8]) -> Option<usize> {
     let address = packet.get(16..20)?;
     let is_ipv4 = packet[0] >> 4 == 4;
-    usize::from(address[3] % SECOND_ADDRESS_OFFSET).checked_sub(1).filter(|_| is_ipv4 && address[..3] == SUBNET)
+    if is_ipv4 && address[..3] == SUBNET { usize::from(address[3] % SECOND_ADDRESS_OFFSET).checked_sub(1) } else { None }
 }
 
 /// The source port and the destination port of a TCP packet.
