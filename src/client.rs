@@ -78,6 +78,7 @@ mod admin;
 mod backend;
 mod backup;
 mod changes;
+mod compat;
 mod election;
 mod events;
 mod forward;

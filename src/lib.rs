@@ -70,14 +70,6 @@ pub mod storage;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-/// The old name of [`log_dump`].
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-#[deprecated(note = "use quorate::log_dump")]
-pub mod listing {
-    pub use super::log_dump::*;
-}
-
 /// The crates whose types appear in this crate's API, in the versions that it uses.
 pub mod reexports {
     pub use {bytes, futures_util, prometheus_client, prost, serde_json, tokio, tonic};
@@ -98,6 +90,10 @@ pub use dev::sim;
 pub use error::{ApplyError, Error, ErrorKind, Result};
 #[cfg(feature = "cli")]
 pub use raft::log_dump;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+#[allow(deprecated, reason = "the path of 0.1.0 keeps working")]
+pub use raft::log_dump::compat::listing;
 pub use server::Server;
 #[cfg(fuzzing)]
 #[doc(hidden)]

@@ -113,6 +113,7 @@ pub(crate) mod node {
     tonic::include_proto!("quorate.node");
 }
 
+mod compat;
 mod problem;
 mod raw;
 

@@ -88,12 +88,6 @@ impl Leadership {
         self.0.own.held_condition()
     }
 
-    /// The former name of [`held_condition`](Self::held_condition).
-    #[deprecated(note = "use held_condition")]
-    pub fn is_held(&self) -> Compare {
-        self.held_condition()
-    }
-
     /// The leader's session. Leadership is lost when the session is [lost](Session::lost).
     pub fn session(&self) -> &Session {
         &self.0.own.session

@@ -87,12 +87,6 @@ impl Lock {
         self.0.own.held_condition()
     }
 
-    /// The former name of [`held_condition`](Self::held_condition).
-    #[deprecated(note = "use held_condition")]
-    pub fn is_held(&self) -> Compare {
-        self.held_condition()
-    }
-
     /// The session that holds the lock. The lock is lost when the session is [lost](Session::lost).
     pub fn session(&self) -> &Session {
         &self.0.own.session

@@ -48,12 +48,6 @@ impl Tenure {
         self.held_condition.clone()
     }
 
-    /// The former name of [`held_condition`](Self::held_condition).
-    #[deprecated(note = "use held_condition")]
-    pub fn is_held(&self) -> Compare {
-        self.held_condition()
-    }
-
     /// The fencing token: every later tenure of the same key or election has a higher revision.
     pub fn revision(&self) -> i64 {
         self.revision

@@ -1,25 +1,6 @@
 //! Names and descriptions of the reasons why a member is unfit to lead or to serve.
 
-use super::stream::{Condition, Problem};
-
-impl Condition {
-    /// The form for a ping, from which earlier releases too can tell that a rebuilding member must not lead.
-    pub(crate) fn into_sent(mut self) -> Condition {
-        if self.problem() == Problem::Rebuilding {
-            self.is_rebuilding = true;
-            self.problem = Problem::LostEntries.into();
-        }
-        self
-    }
-
-    /// Reverses [`into_sent`](Self::into_sent).
-    pub(crate) fn into_received(mut self) -> Condition {
-        if std::mem::take(&mut self.is_rebuilding) {
-            self.problem = Problem::Rebuilding.into();
-        }
-        self
-    }
-}
+use super::stream::Problem;
 
 impl Problem {
     /// The name of the problem in metrics and log fields. These names must not change.
@@ -68,20 +49,5 @@ impl Problem {
     /// Whether a member with this problem may still be the leader if no other member takes over.
     pub(crate) fn may_lead(self) -> bool {
         !matches!(self, Problem::LostEntries | Problem::Corrupt | Problem::Stopping | Problem::Rebuilding)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rebuilding_is_sent_as_a_problem_that_earlier_releases_know() {
-        for problem in [Problem::Rebuilding, Problem::LostEntries] {
-            let condition = Condition { problem: problem.into(), ..Condition::default() };
-            let sent = condition.clone().into_sent();
-            assert_eq!(sent.problem(), Problem::LostEntries);
-            assert_eq!(sent.into_received(), condition);
-        }
     }
 }

@@ -27,6 +27,10 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::state::lease::Lessor;
 
+mod compat;
+
+pub(crate) use compat::META_FENCE;
+
 /// The name of the user, and of the role, with all permissions.
 pub(crate) const ROOT: &str = "root";
 
@@ -45,13 +49,6 @@ const PART_BYTES: usize = 4096;
 
 /// Maximum length of a user or role name, which becomes part of a storage name.
 const NAME_BYTES_MAX: usize = 960;
-
-/// A marker entry that prevents the first release of quorate from loading this state. The marker is stored with the first auth change. The
-/// first release ignores the auth entries above, so it would serve all data to any client and apply commands that other members reject.
-/// However, that release parses the marker's name as a removed member with an invalid id, and therefore rejects any snapshot that contains
-/// the marker. A data directory with users is rejected even before the state is read: see [`dir`](crate::storage::dir). This name must
-/// never change.
-pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
 
 /// The revision before the first change, as in etcd.
 const FIRST_REVISION: u64 = 1;

@@ -1,0 +1,7 @@
+//! Keeps a state with users away from 0.1.0. That release ignores the auth entries, so it would serve all data to any client, and apply
+//! commands that other members reject.
+
+/// A marker entry, stored with the first auth change. 0.1.0 parses its name as a removed member with an invalid id, and therefore rejects
+/// any snapshot that contains it. A data directory with users is rejected even before the state is read: see [`dir`](crate::storage::dir).
+/// This name must never change.
+pub(crate) const META_FENCE: &[u8] = b"member/removed/: users need a newer release";
