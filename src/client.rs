@@ -495,20 +495,22 @@ impl Client {
     /// Watches the changes after a read at `revision`, which has found the request's single key, with its value, or none of its keys. A
     /// remote watch detects a restore since that read.
     fn watch_after_read(&self, request: WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> Watcher {
-        let namespaced = match &self.namespace {
-            Some(namespace) => namespace.watch(request.clone()),
-            None => request.clone(),
-        };
-        self.watch_after(request.with_start_revision(revision + 1), SeenHistory::of_read(&namespaced, revision, found))
+        let request = self.namespaced_watch(request.with_start_revision(revision + 1));
+        let seen = SeenHistory::of_read(&request, revision, found);
+        Watcher::new(self.backend.clone(), self.namespace.clone(), Cursor::new(request, seen))
     }
 
     /// As [`watch`](Self::watch), for a caller that has seen some of the store's history.
     fn watch_after(&self, request: WatchCreateRequest, seen: SeenHistory) -> Watcher {
-        let request = match &self.namespace {
+        Watcher::new(self.backend.clone(), self.namespace.clone(), Cursor::new(self.namespaced_watch(request), seen))
+    }
+
+    /// The request with its keys as the store has them.
+    fn namespaced_watch(&self, request: WatchCreateRequest) -> WatchCreateRequest {
+        match &self.namespace {
             Some(namespace) => namespace.watch(request),
             None => request,
-        };
-        Watcher::new(self.backend.clone(), self.namespace.clone(), Cursor::new(request, seen))
+        }
     }
 
     // ---- Leases
