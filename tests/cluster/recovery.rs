@@ -87,14 +87,18 @@ async fn restore_uses_wal_dir_and_overwrites_no_log() {
     assert_eq!(checksums(dir.path()), before);
     options.wal_dir = Some(new_log.clone());
     restore(&file, &options).unwrap();
-    assert!(visit(&data, None).await.is_err());
-    assert!(visit(&data, Some(&old_log)).await.is_err());
+    let refusal = visit(&data, None).await.unwrap_err();
+    assert!(refusal.contains("this member's log is in"), "{refusal}");
+    let refusal = visit(&data, Some(&old_log)).await.unwrap_err();
+    assert!(refusal.contains("is not this member's"), "{refusal}");
     assert_eq!(visit(&data, Some(&new_log)).await, Ok(2));
     // Restore with `wal_dir` set to the default location, reached through a symlink.
     std::os::unix::fs::symlink(&data, dir.path().join("link")).unwrap();
     options.wal_dir = Some(dir.path().join("link/member/wal"));
     restore(&file, &options).unwrap();
-    assert!(!visit(&data, Some(&new_log)).await.unwrap_err().contains("mv "), "the advice would overwrite a log");
+    let refusal = visit(&data, Some(&new_log)).await.unwrap_err();
+    assert!(refusal.contains("is not this member's"), "{refusal}");
+    assert!(!refusal.contains("mv "), "the advice would overwrite a log: {refusal}");
     assert_eq!(visit(&data, options.wal_dir.as_deref()).await, Ok(2));
 }
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::{Home, Kind, Member};
+use harness::{Home, Kind, Member, TIMEOUT, eventually};
 use rand::prelude::*;
 use rand::rngs::StdRng;
 
@@ -12,6 +12,9 @@ use crate::crash::load::{LedgerLoad, Round, Shape};
 
 /// The largest number of requests in a round. More requests would not add coverage.
 const MAX_REQUESTS: u64 = 800;
+
+/// After this time a round makes do with fewer requests, so that large values on a slow disk do not prolong the test.
+const ROUND_BUDGET: Duration = Duration::from_secs(10);
 
 /// The member under test, and the data that it must have.
 pub struct Trial<'a> {
@@ -42,17 +45,28 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// Starts a load, and waits until a random number of requests is acknowledged, and sometimes for several seconds, during which the log
-    /// is purged.
+    /// Starts a load, and waits until a random number of requests is acknowledged: at least one, however slow the member is. Some rounds
+    /// last several seconds, so that the member's periodic work runs too.
+    ///
+    /// # Panics
+    /// If the member acknowledges no request, because a crash could then lose nothing.
     pub async fn load_for_a_while(&mut self, shape: Shape) -> LedgerLoad {
-        /// Even a slow disk acknowledges requests within this time.
-        const TIMEOUT: Duration = Duration::from_secs(10);
-        let (load, begun) = (self.load(shape).await, Instant::now());
+        let load = self.load(shape).await;
+        eventually("the member acknowledges a request", TIMEOUT, async || {
+            if load.acknowledged() > 0 {
+                Ok(())
+            } else {
+                Err(format!("{} refused for space; failed: {:?}", load.no_space(), load.unknown()))
+            }
+        })
+        .await;
+
+        let begun = Instant::now();
         if self.rng.random_ratio(1, 10) {
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(5_000..7_000))).await;
         }
         let wanted = self.rng.random_range(0..MAX_REQUESTS);
-        while load.acknowledged() < wanted && begun.elapsed() < TIMEOUT {
+        while load.acknowledged() < wanted && begun.elapsed() < ROUND_BUDGET {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..20))).await;
