@@ -8,7 +8,8 @@
 //!
 //! # Invariants
 //! - Every command finds its cluster through [`Cluster::find`].
-//! - Nothing here judges health. [`ClusterStatus`] only selects among the reports that members and nodes [publish](crate::telemetry::status).
+//! - Nothing here judges health. [`ClusterStatus`] only selects among the reports that members and nodes
+//!   [publish](crate::telemetry::status).
 
 mod cluster;
 mod page;

@@ -1,7 +1,7 @@
 //! Reading an arbitrary etcd database or WAL must return items or an error, without a panic or excessive memory use.
 //!
 //! Nearly every raw input would be rejected early for a wrong checksum or page number, so the target also wraps the input in valid framing.
-//! The formats are reimplemented from the tables in the module docs of `bolt.rs` and `etcd_data/log.rs`.
+//! The formats are reimplemented from the tables in the module docs of `storage/bolt.rs` and `etcd_data/log.rs`.
 
 #![no_main]
 

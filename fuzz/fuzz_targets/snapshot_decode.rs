@@ -3,7 +3,7 @@
 //!
 //! Checksums would make the decoder reject nearly every input early, so each input is tried twice: unchanged, and split into frames with
 //! correct lengths, sequence numbers and checksums. For the second attempt, each frame is read from the input as a kind byte, a two-byte
-//! length and the payload. The framing is reimplemented from the table in the module docs of `snapshot.rs`.
+//! length and the payload. The framing is reimplemented from the table in the module docs of `state/snapshot.rs`.
 
 #![no_main]
 

@@ -1,9 +1,9 @@
 //! The Maintenance service, and compaction.
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
-//! [backup format](crate::state::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed the
-//! output of the previous step. A blocking thread is occupied only during a step, never while waiting for the client, so that backups do
-//! not delay reads.
+//! [backup format](crate::state::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed
+//! the output of the previous step. A blocking thread is occupied only during a step, never while waiting for the client, so that backups
+//! do not delay reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

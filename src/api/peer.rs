@@ -1,4 +1,5 @@
-//! The peer port: the methods that members call on each other, on [streams](crate::net::peer) or as unary calls. See `proto/quorate/peer.proto`.
+//! The peer port: the methods that members call on each other, on [streams](crate::net::peer) or as unary calls. See
+//! `proto/quorate/peer.proto`.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

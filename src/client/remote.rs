@@ -14,7 +14,8 @@
 //! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
 //! - A response that is still arriving does not time out, however large it is (`activity.rs`).
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
-//! - The URL of an endpoint determines whether TLS is used (`src/net/channel.rs`). If a user is configured, calls carry a token (`auth.rs`).
+//! - The URL of an endpoint determines whether TLS is used (`src/net/channel.rs`). If a user is configured, calls carry a token
+//!   (`auth.rs`).
 //! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
 //!   use several connections at the same time (`renew.rs`).
 //! - All watches of a client share one stream (`watch.rs`).

@@ -1,7 +1,7 @@
 //! Lease renewal, TTL queries and expiry, all of which happen at the leader.
 //!
-//! Every member stores all leases, but only the leader's [`Lessor`](crate::state::lease::Lessor) tracks time. Renewals are not written to the log.
-//! Followers batch their clients' renewals and forward them to the leader, as they do with commands.
+//! Every member stores all leases, but only the leader's [`Lessor`](crate::state::lease::Lessor) tracks time. Renewals are not written to
+//! the log. Followers batch their clients' renewals and forward them to the leader, as they do with commands.
 //!
 //! ```text
 //! keep-alive of 7, 8 at b:   b --Renew [7, 8]--> a (leads): TTLs 60, 0 (no such lease)

@@ -1,5 +1,5 @@
-//! Clients of the other members, for Raft and for the requests that members forward to each other. The [transport](crate::net::peer) carries
-//! their calls.
+//! Clients of the other members, for Raft and for the requests that members forward to each other. The [transport](crate::net::peer)
+//! carries their calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

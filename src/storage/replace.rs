@@ -118,7 +118,8 @@ pub(crate) fn finish_interrupted(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Fails if an interrupted restore or exchange has left the data directory without a member. A new, empty member must not start in such a directory.
+/// Fails if an interrupted restore or exchange has left the data directory without a member. A new, empty member must not start in such a
+/// directory.
 ///
 /// # Errors
 /// `Format`; the message names the directory that holds the previous and the new member.

@@ -10,7 +10,8 @@
 //! n2' has moved, or finds n2 at its own URL; it first asks the servers and JOIN, and starts its server only if it is not a copy
 //! ```
 //!
-//! A copy stores the verdict, sets its data aside, and joins as a new node. Members guard their links in the same way; see [`crate::net::peer`].
+//! A copy stores the verdict, sets its data aside, and joins as a new node. Members guard their links in the same way; see
+//! [`crate::net::peer`].
 //!
 //! # Invariants
 //! - Nothing that a copy sends is recorded, and it gets neither the cluster record nor a certificate.

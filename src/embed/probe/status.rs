@@ -1,4 +1,5 @@
-//! A client node's data for the [status page](crate::telemetry::status). It queries the servers through the prober's clients, using only etcd's API.
+//! A client node's data for the [status page](crate::telemetry::status). It queries the servers through the prober's clients, using only
+//! etcd's API.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

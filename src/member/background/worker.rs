@@ -1,8 +1,8 @@
 //! The background writer's loop. Each turn runs one short round of each task, so that the thread can switch tasks or stop within
 //! milliseconds: it compacts, writes, and frees space.
 //!
-//! The loop works on the member's [current](crate::state::mvcc::Current) store. After a snapshot has replaced that store, the next turn switches
-//! to the new one and drops all unwritten changes of the old one.
+//! The loop works on the member's [current](crate::state::mvcc::Current) store. After a snapshot has replaced that store, the next turn
+//! switches to the new one and drops all unwritten changes of the old one.
 //!
 //! # Compaction
 //! A compaction is done in rounds of at most about [`ROUND_TIME`]. The dead-record marks of each round are written before the next round,
