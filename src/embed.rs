@@ -42,6 +42,7 @@
 //! | [`membership`], [`admin`] | operators' requests |
 //! | `irreversible` | every step that cannot be undone, and the evidence that it needs |
 //! | `health`, `backups` | the health report and metrics; backups, and restoring a cluster from one |
+//! | `compat` | the deprecated names of release 0.1.0 |
 //!
 //! # Invariants
 //! - A node's role and cluster are on disk before it acts in that role. [`bootstrap`] decides them, and [`membership`] changes the role. A
@@ -106,14 +107,8 @@ pub use self::probe::Peer;
 pub use crate::client::{Secret, TlsFiles};
 pub use crate::config::{BackupConfig, StoreOptions};
 
-#[doc(hidden)]
-#[deprecated(note = "use quorate::embed::bootstrap")]
-pub mod founding;
+mod compat;
 
-/// The former name of [`membership`].
 #[doc(hidden)]
-#[deprecated(note = "use quorate::embed::membership")]
-#[allow(deprecated)]
-pub mod members {
-    pub use super::membership::{MembershipChange as Order, change_servers as give};
-}
+#[allow(deprecated, reason = "keeps the paths of release 0.1.0")]
+pub use self::compat::{founding, members};

@@ -72,6 +72,7 @@ use std::time::Duration;
 
 #[cfg(feature = "cli")]
 mod command;
+mod compat;
 mod host;
 mod settings;
 #[cfg(test)]
@@ -508,12 +509,6 @@ impl EmbedConfig {
     /// Returns the log directory of the node with this id, if the log is stored outside the data directory.
     pub(super) fn log_dir(&self, node: impl std::fmt::Display) -> Option<PathBuf> {
         self.wal_dir.as_ref().map(|dir| dir.join(node.to_string()))
-    }
-
-    /// Returns [`promote_timeout`](Self::promote_timeout), or the value that a program has set under the field's former name.
-    #[allow(deprecated, reason = "supports the old field")]
-    pub(super) fn promotion_limit(&self) -> Duration {
-        if self.promote_timeout == PROMOTE_TIMEOUT { self.enlist_timeout } else { self.promote_timeout }
     }
 
     /// Whether TLS is used between this node and other nodes, and between its server and clients.

@@ -248,12 +248,6 @@ impl Node {
         self.running.promoted.clone()
     }
 
-    /// The former name of [`promoted`](Self::promoted).
-    #[deprecated(note = "use promoted")]
-    pub fn enlisted(&self) -> watch::Receiver<bool> {
-        self.promoted()
-    }
-
     /// Promotes clients to servers, so that there are three or five: see [`membership`](super::membership). The clients are named by
     /// address, `host[:port]`.
     ///

@@ -11,6 +11,8 @@ use tonic::Status;
 
 use crate::proto::founding::Envelope;
 
+mod compat;
+
 /// A token with fewer distinct pairs of adjacent bytes is weak. Even 24 random hexadecimal digits have about 18.
 const DISTINCT_PAIRS_MIN: usize = 10;
 
@@ -18,7 +20,7 @@ const DISTINCT_PAIRS_MIN: usize = 10;
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Token {
     secret: Vec<u8>,
-    /// The secret that earlier releases read from the same setting; empty if it is the same.
+    /// The secret that earlier releases read from the same setting, or empty if they read `secret` too. See [`compat`].
     former: Vec<u8>,
 }
 
@@ -26,16 +28,6 @@ impl Token {
     /// Creates a token; an empty secret means no token.
     pub fn new(secret: impl Into<Vec<u8>>) -> Token {
         Token { secret: secret.into(), former: Vec::new() }
-    }
-
-    /// Records the secret that earlier releases read from the same setting.
-    pub(crate) fn set_former(&mut self, former: &[u8]) {
-        self.former = if former == self.secret { Vec::new() } else { former.to_vec() };
-    }
-
-    /// The token of the nodes that run an earlier release with the same setting. It is not set if that is this token.
-    pub(crate) fn former(&self) -> Token {
-        Token::new(self.former.clone())
     }
 
     /// Whether a token is set.

@@ -1,12 +1,13 @@
 //! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
 //!
-//! A value means what was typed: it is read [without](unquoted) the characters around it, and without YAML's conversions. Releases up to
-//! 0.1.3 kept both. Where a node's data or its cluster depends on that former reading, [`Former`] says how it still applies.
+//! A byte order mark, whitespace and quotes around a value are [removed](unquoted), and YAML's conversions do not apply: `01` stays `01`.
+//! Earlier releases read values differently; [`Former`] says where their reading still applies.
 
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use super::compat::Former;
 use super::host::{self, host_and_port, port, split_scheme};
 use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
 use crate::client::Secret;
@@ -43,20 +44,6 @@ struct Setting {
     alias: Option<&'static str>,
     read: fn(&mut EmbedConfig, &str) -> Read<()>,
     former: Former,
-}
-
-/// The effect of a value's former reading, if that differs from the value as it was typed.
-#[derive(Clone, Copy)]
-enum Former {
-    Ignored,
-    /// The former reading applies if it names a file that exists.
-    Path,
-    /// The former reading applies, because stored keys depend on it.
-    Kept,
-    /// The former reading is accepted from other nodes.
-    Token(fn(&mut EmbedConfig) -> &mut Token),
-    /// Surrounding characters are a part of the value, but YAML's conversions do not apply.
-    Verbatim,
 }
 
 impl Setting {
@@ -306,14 +293,12 @@ impl EmbedConfig {
     /// Applies one setting. `spelled` is its name as the operator wrote it, and `former` is the value as earlier releases read it.
     fn set(&mut self, setting: &Setting, spelled: &str, typed: &str, former: &str) -> Result<()> {
         let meant = if matches!(setting.former, Former::Verbatim) { typed } else { unquoted(typed) };
-        let remedy = match setting.former {
-            Former::Path if former != meant && Path::new(former).exists() => Some("stop the node, and rename the file"),
-            Former::Kept if former != meant => Some("keys are stored with that prefix; to change it, copy them to the new one"),
-            _ => None,
-        };
-        let value = if remedy.is_some() { former } else { meant };
+        let warning = setting.former.warning(spelled, former, meant);
+        let value = if warning.is_some() { former } else { meant };
+        // A variable overrides the file's value, and so also the warning about that value.
         self.misread.retain(|(name, _)| *name != setting.name);
-        self.misread.extend(remedy.map(|remedy| (setting.name, format!("{spelled} is read as {former:?}, not as {meant:?}: {remedy}"))));
+        self.misread.extend(warning.map(|warning| (setting.name, warning)));
+
         // A number such as `1e9` is valid only after YAML's conversion.
         let read = (setting.read)(self, value).or_else(|hint| if former == typed { Err(hint) } else { (setting.read)(self, former) });
         read.map_err(|hint| {
@@ -322,9 +307,8 @@ impl EmbedConfig {
                 false => format!("{spelled} is {:?}; {hint}", without_user(value)),
             })
         })?;
-        if let Former::Token(token) = setting.former {
-            token(self).set_former(former.as_bytes().trim_ascii());
-        }
+
+        setting.former.record_token(self, former);
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
-//! The former names of [`bootstrap`](super::bootstrap), for programs that use them.
+//! The names that [`bootstrap`](crate::embed::bootstrap) and its items had in release 0.1.0.
 
-/// The former names of the items in [`paxos`](super::bootstrap::paxos).
+/// The former names of the items in [`paxos`](crate::embed::bootstrap::paxos).
 pub mod agree {
     pub use crate::embed::bootstrap::paxos::{
         ATTEMPT_TICKS, Ballot, ClusterView as Known, Decision, Effect, EntryStatus as Standing, FRESH_TICKS, HELLO_TICKS, JOIN_MAX,
