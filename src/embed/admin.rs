@@ -144,12 +144,15 @@ impl Admin {
         if config.backend == Backend::Etcd {
             return Err(not_embedded());
         }
+
         let mut security = Security::open(config)?;
         if config.uses_own_ca() {
+            // This client is not a node, so it uses a key of its own that is never stored.
             let key = NodeKey::generate()?;
             security.use_own_ca(config, NodeId(key.derived_id()), key)?;
         }
         let admin = Admin::with(security.dialer, config.join_urls(), None);
+
         let detected = || {
             let ip = config.listen_ip.filter(|ip| !ip.is_unspecified()).or_else(|| source_ip(INTERNET))?;
             config.clone().with_advertise_ip(ip).peer_url().ok()
@@ -192,7 +195,8 @@ impl Admin {
         if entries.iter().all(is_address) {
             return Ok(());
         }
-        // The first releases list no nodes. Any other failure recurs with the change itself.
+
+        // An error is ignored: releases up to 0.1.1 cannot list their nodes, and any other failure recurs with the change itself.
         let nodes = self.nodes().await.unwrap_or_default();
         for entry in entries {
             let mut named: Vec<&NodeSummary> = nodes.iter().filter(|node| node.name == *entry || node.id == *entry).collect();
@@ -200,6 +204,7 @@ impl Admin {
             if named.iter().any(|node| node.role == Role::Client) {
                 named.retain(|node| node.role == Role::Client);
             }
+
             let addresses: BTreeSet<&String> = named.iter().map(|node| &node.address).collect();
             if addresses.len() > 1 {
                 return Err(ineligible(
@@ -238,15 +243,18 @@ impl Admin {
             [] => return Err(ineligible(NOT_A_NODE, format!("no node is named {name:?}; see `quorate node list`"))),
             _ => return Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use the address, or the id", nodes.len()))),
         };
+
         let mut client = self.dialer.client(self.dialer.url(&node.address));
         let (who, ticket) = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
             Ok(NodeResponse::Present { who, ticket, .. }) if who.node.to_string() == node.id => (who.node, ticket),
             _ => return Err(ineligible(UNREACHABLE, format!("{name} does not answer at {}; replace a server that is down", node.address))),
         };
         send(&mut client, who, ticket, &Request::Command(Kind::Drain(Hello {}))).await?;
+
         let deadline = Instant::now() + self.drain_timeout;
+        let is_drained = |nodes: Vec<NodeSummary>| nodes.iter().all(|other| other.id != node.id || other.role == Role::Client);
         // Errors are ignored, because the request may reach the drained server while it is stopping.
-        while !self.nodes().await.is_ok_and(|nodes| nodes.iter().all(|other| other.id != node.id || other.role == Role::Client)) {
+        while !self.nodes().await.is_ok_and(is_drained) {
             if Instant::now() >= deadline {
                 return Err(Error::OutcomeUnknown(format!("{name} is still a server after {:?}", self.drain_timeout)));
             }
@@ -265,7 +273,12 @@ impl Admin {
         let mut redundant_since = None;
         loop {
             let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await;
-            match listed.map_or_else(|err| Some(err.to_string()), |listed| first_pending(&listed.nodes)) {
+            let problem = match listed {
+                Ok(listed) => first_pending(&listed.nodes),
+                Err(err) => Some(err.to_string()),
+            };
+
+            match problem {
                 None if redundant_since.get_or_insert_with(Instant::now).elapsed() >= REDUNDANCY_HOLD => return Ok(()),
                 None => {}
                 Some(pending) if began.elapsed() >= timeout => {
@@ -301,13 +314,16 @@ impl Admin {
         let mut seen: BTreeSet<String> = next.iter().cloned().collect();
         let mut local = self.local.as_ref().filter(|(url, _)| !seen.contains(url));
         loop {
+            // The node on this machine is the last resort.
             if next.is_empty()
                 && let Some((url, join_digest)) = local.take()
                 && self.has_join(url, join_digest).await
+                && seen.insert(url.clone())
             {
-                next.extend(seen.insert(url.clone()).then(|| url.clone()));
+                next.push_back(url.clone());
             }
             let Some(url) = next.pop_front() else { break };
+
             let mut client = self.dialer.client(url.clone());
             let failure = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
                 Ok(NodeResponse::Present { known, .. }) if *cluster.get_or_insert(known.decision.cluster) != known.decision.cluster => {
@@ -317,6 +333,8 @@ impl Admin {
                     let servers = known.servers.into_iter().map(|server| server.peer_url);
                     next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
                     match standing {
+                        // Only a server that is not ready is skipped. After any other outcome the request may have taken effect, or
+                        // would be refused again.
                         NodeStanding::Server => match send(&mut client, who.node, ticket, request).await {
                             Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
                             outcome => return outcome,
@@ -346,7 +364,7 @@ impl Admin {
     }
 }
 
-/// The work that remains, as far as a server's list shows it.
+/// The first reason in a server's list why the cluster is not redundant yet.
 fn first_pending(nodes: &[ListedNode]) -> Option<String> {
     if !nodes.iter().any(|listed| listed.is_member) {
         return Some("a server does not know the members yet".into());
@@ -354,14 +372,19 @@ fn first_pending(nodes: &[ListedNode]) -> Option<String> {
     nodes.iter().find_map(pending)
 }
 
-/// The work that remains, as far as a listed node shows it.
+/// The reason why a listed server keeps the cluster from being redundant. `None` if there is no such reason, or the node is a client.
 fn pending(listed: &ListedNode) -> Option<String> {
-    let name = &listed.who.as_ref().filter(|_| listed.is_member)?.name;
+    if !listed.is_member {
+        return None;
+    }
+    let name = &listed.who.as_ref()?.name;
+
     let is_recent = listed.last_contact_ms_ago.is_some_and(|ago| Duration::from_millis(ago) < REPORT_AGE_MAX);
-    match listed.report.as_ref().filter(|_| is_recent) {
+    let report = if is_recent { listed.report.as_ref() } else { None };
+    match report {
         None => Some(format!("server {name} does not answer")),
         Some(_) if !listed.votes => Some(format!("server {name} does not vote yet")),
-        // An earlier release has no reconciler.
+        // Releases up to 0.1.2 report no session, and have no reconciler to assess the cluster.
         Some(report) if report.session == 0 => None,
         Some(report) => match &report.assessment {
             Some(assessment) => Some(assessment.pending.clone()).filter(|pending| !pending.is_empty()),
@@ -370,14 +393,17 @@ fn pending(listed: &ListedNode) -> Option<String> {
     }
 }
 
+/// Sends a request to one node, with the ticket from that node's response to `Present`.
 async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Request) -> Result<Outcome> {
     let (request, command) = match request.clone() {
         Request::Change(order) => (NodeRequest::Order { ticket, order }, None),
+        // A command travels in the extension of a `Present`. A release that does not know it responds without an outcome.
         Request::Command(kind) => (NodeRequest::Present { from: None }, Some(Command { ticket: wire::id(ticket), kind: Some(kind) })),
     };
     let reply = client.exchange(REQUEST_TIMEOUT, Some(to), &request, Extension { command, ..Extension::default() }).await;
     let Reply { response, extension, .. } =
         reply.map_err(|status| Error::OutcomeUnknown(format!("{}: {}", client.url(), status.message())))?;
+
     let (reason, what) = match (response, extension.outcome) {
         (NodeResponse::Ordered { outcome: Ok(()), .. }, _) => return Ok(Outcome::default()),
         (NodeResponse::Ordered { outcome: Err(Refusal { reason, what }), .. }, _)

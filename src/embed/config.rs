@@ -60,8 +60,8 @@
 //!
 //! # Invariants
 //! - Every error names the setting, its value, and what it must be. The value of a secret never appears in errors or in `Debug` output.
-//! - A validated configuration has a `JOIN` list of distinct `host:port`, which are loopback addresses if and only if this node's address
-//!   is.
+//! - A validated configuration has a `JOIN` list of distinct `host:port`. Either its entries and this node's address are all on loopback,
+//!   or none of them is.
 //! - A node with a known address has certificates, a token or `KV_PLAINTEXT`, or is on loopback; `security.rs` has the rules for
 //!   certificates. If the address is detected at startup, this check runs then.
 //! - Nothing here uses the network: the node resolves the names in `JOIN` once it runs.
@@ -242,9 +242,9 @@ pub struct EmbedConfig {
     /// members and certificate files. The default differs from [`Config::default`] in that history is compacted: a thousand revisions are
     /// kept. Defragmentation needs no schedule: the server reclaims space automatically.
     pub server: Config,
-    /// The settings that keep the reading of an earlier release, each with a warning.
+    /// The settings that keep the reading of an earlier release, each with a warning. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
-    /// A warning for each `KV_*` variable that is no setting.
+    /// A warning for each unknown `KV_*` variable.
     pub(crate) unknown: Vec<String>,
     /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::TestHooks>>,
@@ -346,29 +346,45 @@ impl EmbedConfig {
         if self.start_timeout.is_zero() {
             return invalid("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
         }
+
         self.validate_backup()?;
         if !self.mirror.is_empty() && self.mirror_max_bytes == 0 {
             return invalid("KV_MIRROR_MAX_BYTES is 0; it must be a positive number of bytes");
         }
-        if self.backend == Backend::Etcd {
-            if self.addr.is_empty() {
-                return invalid("KV_ADDR is not set; with KV_BACKEND=etcd it must name the endpoints of etcd");
-            }
-            if self.replace_after.is_some() {
-                return invalid("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
-            }
-            let endpoint = self.endpoint_address();
-            let is_own = |url: &&Url| url.listen_ip() == Some(endpoint.ip()) && url.port() == Some(endpoint.port());
-            if let Some(url) = self.addr.iter().find(is_own).filter(|_| !self.mirror.is_empty()) {
-                return invalid(format!("KV_ADDR has {url}, where this node serves its mirror; change KV_CLIENT_PORT"));
-            }
-            return tls::validate(self);
+
+        match self.backend {
+            Backend::Etcd => self.validate_etcd(),
+            Backend::Embedded => self.validate_embedded(),
         }
+    }
+
+    fn validate_etcd(&self) -> Result<()> {
+        if self.addr.is_empty() {
+            return invalid("KV_ADDR is not set; with KV_BACKEND=etcd it must name the endpoints of etcd");
+        }
+        if self.replace_after.is_some() {
+            return invalid("KV_REPLACE_AFTER is set, but KV_BACKEND is etcd, which manages its own members; unset it");
+        }
+
+        // Only a node with a mirror listens at the local endpoint.
+        let endpoint = self.endpoint_address();
+        let is_own = |url: &&Url| url.listen_ip() == Some(endpoint.ip()) && url.port() == Some(endpoint.port());
+        if !self.mirror.is_empty()
+            && let Some(url) = self.addr.iter().find(is_own)
+        {
+            return invalid(format!("KV_ADDR has {url}, where this node serves its mirror; change KV_CLIENT_PORT"));
+        }
+
+        tls::validate(self)
+    }
+
+    fn validate_embedded(&mut self) -> Result<()> {
         if !self.addr.is_empty() {
             return invalid("KV_ADDR is set, but KV_BACKEND is embedded; unset it, or set KV_BACKEND=etcd");
         }
         tls::validate(self)?;
         self.member().validate()?;
+
         if !is_name(&self.hostname) {
             let hint = "it must be a name without commas, equals signs and surrounding whitespace";
             return invalid(format!("HOSTNAME is {:?}; {hint}", self.hostname));
@@ -380,18 +396,21 @@ impl EmbedConfig {
             let checked = host::name(name).map_err(|why| Error::Config(format!("ADVERTISE_IP is {name:?}; {why}")))?;
             self.advertise_name = Some(checked);
         }
+
         if self.client_port == self.peer_port {
             return invalid(format!("KV_CLIENT_PORT and KV_PEER_PORT are both {}; change one of them", self.peer_port));
         }
         if let Some(port) = self.health_port.filter(|port| [self.client_port, self.peer_port].contains(port)) {
             return invalid(format!("KV_HEALTH_PORT is {port}, the same as KV_CLIENT_PORT or KV_PEER_PORT; change one of them"));
         }
+
         if self.data_dir.as_os_str().is_empty() {
             return invalid("KV_DATA_DIR is empty; name a directory");
         }
         if self.wal_dir.as_ref().is_some_and(|dir| dir.as_os_str().is_empty()) {
             return invalid("KV_WAL_DIR is empty; name a directory, or leave it out");
         }
+
         self.validate_join()
     }
 
@@ -418,6 +437,7 @@ impl EmbedConfig {
         if self.join.len() > JOIN_MAX {
             return invalid(format!("JOIN has {} entries; it may have {JOIN_MAX}, and three or five are enough", self.join.len()));
         }
+
         let mut join: Vec<String> = Vec::new();
         for entry in &self.join {
             let one = address(entry, self.peer_port).map_err(|why| Error::Config(format!("JOIN has {:?}; {why}", without_user(entry))))?;
@@ -427,6 +447,7 @@ impl EmbedConfig {
             join.push(one);
         }
         self.join = join;
+
         match self.founders() {
             servers if ![1, 3, 5].contains(&servers) => return invalid(format!("KV_SERVERS is {servers}; it must be 1, 3, 5 or auto")),
             servers if servers > self.join.len() && !self.join.iter().any(|entry| host::may_name_several(entry)) => {
@@ -435,6 +456,7 @@ impl EmbedConfig {
             }
             _ => {}
         }
+
         match (&self.advertise_name, self.known_ip()) {
             (Some(name), _) => self.check_host(name),
             (None, Some(own)) => self.check_ip(own),
@@ -452,6 +474,7 @@ impl EmbedConfig {
         self.check_host(&own.to_string())
     }
 
+    /// As [`check_ip`](Self::check_ip), for a DNS name or an IP address in text form.
     fn check_host(&self, own: &str) -> Result<()> {
         for entry in &self.join {
             if is_loopback(entry) != is_loopback(own) {
@@ -464,8 +487,13 @@ impl EmbedConfig {
                 return invalid(format!("JOIN has {entry} and ADVERTISE_IP is {own}: {named} is a loopback address, and {why}; {hint}"));
             }
         }
+
         if !self.is_on_loopback() && !self.is_tls() && !self.uses_own_ca() && !self.plaintext {
-            let own = self.listen_ip.filter(|_| is_loopback(own)).map_or_else(|| own.to_owned(), |ip| ip.to_string());
+            // If the advertised address is on loopback, it is KV_LISTEN_IP that exposes the node.
+            let own = match self.listen_ip {
+                Some(ip) if is_loopback(own) => ip.to_string(),
+                _ => own.to_owned(),
+            };
             let hint =
                 "set KV_TOKEN to a long secret, or KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or KV_PLAINTEXT=true if the network is trusted";
             return invalid(format!("the nodes would use plain text: KV_TLS_CA is not set, and this node's address is {own}; {hint}"));
@@ -513,12 +541,12 @@ impl EmbedConfig {
 
     /// Whether TLS is used between this node and other nodes, and between its server and clients.
     pub fn is_tls(&self) -> bool {
-        !self.tls.is_empty() || self.uses_own_ca() && self.tls_mode != TlsMode::Prepare
+        !self.tls.is_empty() || (self.uses_own_ca() && self.tls_mode != TlsMode::Prepare)
     }
 
     /// Whether this node gets its certificate from the cluster's own CA.
     pub(super) fn uses_own_ca(&self) -> bool {
-        let is_wanted = self.tls_mode != TlsMode::Auto || !self.plaintext && !self.is_on_loopback();
+        let is_wanted = self.tls_mode != TlsMode::Auto || (!self.plaintext && !self.is_on_loopback());
         self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }
 
@@ -532,6 +560,7 @@ impl EmbedConfig {
         self.server_count.is_none() && self.servers == Servers::Auto
     }
 
+    /// How many servers the cluster should have, if `JOIN` names this many machines.
     pub(super) fn servers_for(&self, machines: usize) -> usize {
         self.server_count.unwrap_or(match self.servers {
             Servers::One => 1,

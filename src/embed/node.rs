@@ -82,15 +82,18 @@ impl Node {
 
     async fn start_thread(mut config: EmbedConfig, is_supervised: bool) -> Result<Node> {
         config.validate()?;
+
         let control = Arc::new(Control { is_supervised, ..Control::default() });
         // Dropping this future cancels the start.
         let guard = control.stop.clone().drop_guard();
+
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
         let shared = control.clone();
         let drain_timeout = config.promotion_limit();
         let server_config = Box::new(config.member());
         let thread = std::thread::Builder::new().name(format!("quorate-embed-{}", config.hostname)).spawn(move || {
+            // `lifecycle::run` takes this sender once the node has started.
             let mut started = Some(started);
             let threads = BLOCKING_THREADS + backups::THREADS;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(threads).build();
@@ -104,13 +107,15 @@ impl Node {
                 }
                 Err(err) => Err(Error::io("create the runtime of", "the node", err)),
             };
-            // The receivers may be gone.
+
+            // If the node never started, its error goes to the caller of the start; otherwise to `shutdown`. Either may be gone.
             match (started, ended) {
                 (Some(started), Err(err)) => drop(started.send(Err(err))),
                 (_, ended) => drop(finished.send(ended)),
             }
         });
         let thread = thread.map_err(|err| Error::io("start the thread of", "the node", err))?;
+
         let running = match wait.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited during startup".into()))) {
             Ok(running) => running,
             Err(err) => {
@@ -118,6 +123,7 @@ impl Node {
                 return Err(err);
             }
         };
+
         let _ = guard.disarm();
         Ok(Node { running, control, drain_timeout, server_config, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
@@ -294,11 +300,13 @@ impl Node {
     /// As [`grow`](Self::grow); `OutcomeUnknown` if the node is still a server after [`EmbedConfig::promote_timeout`].
     pub async fn drain(&self) -> Result<()> {
         self.request(HostChange::Drain).await?;
+
         let mut roles = self.roles();
         tokio::select! {
             biased;
             Ok(_) = roles.wait_for(|role| *role == Role::Client) => Ok(()),
             stopped = self.stopped() => match stopped {
+                // An unsupervised node stops like this once its server has been removed.
                 Err(Error::Removed) => Ok(()),
                 stopped => stopped.and(Err(Error::Stopped)),
             },
@@ -324,7 +332,8 @@ impl Node {
     /// As [`Server::ping`](crate::Server::ping), for the node's own thread and its server's thread.
     pub async fn ping(&self) {
         let member = self.running.report.facts().node.upgrade().and_then(|node| node.member());
-        for runtime in member.map(|member| member.runtime().clone()).iter().chain([&self.running.runtime]) {
+        let server_runtime = member.map(|member| member.runtime().clone());
+        for runtime in server_runtime.iter().chain([&self.running.runtime]) {
             let _ = runtime.spawn(async {}).await;
         }
     }
@@ -369,11 +378,13 @@ impl Node {
     async fn shutdown_by(self, deadline: Option<Instant>) -> Result<()> {
         *lock(&self.control.deadline) = deadline;
         self.control.stop.cancel();
+
         let done = lock(&self.done).take();
         let result = match done {
             Some(done) => done.await.unwrap_or_else(|_| Err(Error::Failed("the node's thread exited unexpectedly".into()))),
             None => Ok(()),
         };
+
         let thread = lock(&self.thread).take();
         if let Some(thread) = thread {
             join(thread);

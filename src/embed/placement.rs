@@ -34,6 +34,7 @@ impl From<&Report> for Placement {
 impl Placement {
     /// Ranks this node as an addition to `servers`; lower is better.
     pub fn rank<'a>(&self, servers: impl IntoIterator<Item = &'a Placement>) -> (usize, Reverse<u32>) {
+        // Each server in the same zone counts 2, so that a node without a zone ranks between no server and one server.
         let crowding = if self.zone.is_empty() { 1 } else { 2 * servers.into_iter().filter(|server| server.zone == self.zone).count() };
         (crowding, Reverse(self.priority))
     }
@@ -45,10 +46,15 @@ pub(super) fn next_move(servers: &[Placement], clients: &[Placement], may_move: 
     let moves = servers.iter().enumerate().filter(|(from, _)| may_move(*from)).filter_map(|(from, server)| {
         let others = || servers.iter().enumerate().filter(move |(other, _)| *other != from).map(|(_, other)| other);
         let (crowding, _) = server.rank(others());
+
+        // Any eligible client may replace an ineligible server. Otherwise both zones must be known, and the client's less crowded.
         let is_better = |client: &Placement| !server.zone.is_empty() && !client.zone.is_empty() && client.rank(others()).0 < crowding;
         let candidates = clients.iter().enumerate().filter(|(_, client)| client.is_eligible && (!server.is_eligible || is_better(client)));
         let (to, _) = candidates.min_by_key(|(_, client)| client.rank(others()))?;
-        Some(((server.is_eligible, Reverse(crowding), server.priority), (from, to)))
+
+        // An ineligible server moves first, then the one in the most crowded zone, then the one with the lowest priority.
+        let order = (server.is_eligible, Reverse(crowding), server.priority);
+        Some((order, (from, to)))
     });
     moves.min().map(|(_, chosen)| chosen)
 }

@@ -51,7 +51,7 @@ pub(super) struct Security {
     pub own_key: Option<KeyUse>,
 }
 
-/// The use of a node's key. Clients and ports that were made for another use must be replaced.
+/// How a node uses its key. When this changes, the clients and ports that were created before must be replaced.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct KeyUse {
     pub node: NodeId,
@@ -72,10 +72,11 @@ impl Security {
             }
             Backend::Etcd => {
                 options.tls = config.etcd_tls.clone();
-                (options.username, options.password) = (config.username.clone(), config.password.clone());
-                let is_open = |url: &&Url| !url.is_tls() && !url.listen_ip().is_some_and(|ip| ip.is_loopback());
+                options.username = config.username.clone();
+                options.password = config.password.clone();
+                let is_exposed = |url: &&Url| !url.is_tls() && !url.listen_ip().is_some_and(|ip| ip.is_loopback());
                 if !config.username.is_empty()
-                    && let Some(url) = config.addr.iter().find(is_open)
+                    && let Some(url) = config.addr.iter().find(is_exposed)
                 {
                     tracing::warn!(%url, "ETCD_PASSWORD is sent in plain text: use https:// in KV_ADDR, and set TLS_ETCD_CA");
                 }
@@ -83,10 +84,11 @@ impl Security {
             }
         };
         // Opening the files here produces errors that name the variables.
-        let connector = if options.tls.is_empty() { None } else { Some(tls::connector(names, &options.tls)?) };
-        options.connector = connector;
+        options.connector = if options.tls.is_empty() { None } else { Some(tls::connector(names, &options.tls)?) };
+
         let (acceptor, connector) = match config.backend {
             Backend::Embedded if !config.tls.is_empty() => {
+                // An error names the variable that the file came from: KV_PEER_TLS_* if that is set, otherwise KV_TLS_*.
                 let name = |own: &Option<PathBuf>, peer, node| if own.is_some() { peer } else { node };
                 let own = &config.peer_tls;
                 let ca = name(&own.ca, PEERS.ca, NODES.ca);
@@ -106,6 +108,7 @@ impl Security {
             tls_hint: HINT,
             filter: None,
         };
+
         if config.backend == Backend::Embedded && config.token.is_weak() {
             tracing::warn!("KV_TOKEN is easy to guess; `quorate node token` prints a strong one");
         }
@@ -121,7 +124,8 @@ impl Security {
     pub fn use_own_ca(&mut self, config: &EmbedConfig, node: NodeId, key: NodeKey) -> Result<()> {
         let tls = NodeTls::new(node.0, key, config.is_tls())?;
         let connector = tls.server_connector()?;
-        (self.options.connector, self.dialer.connector.tls) = (Some(connector.clone()), Some(connector));
+        self.options.connector = Some(connector.clone());
+        self.dialer.connector.tls = Some(connector);
         self.acceptor = Some(tls.peer_acceptor()?);
         self.dialer.tls = Some(tls);
         self.own_key = Some(KeyUse { node, requires_tls: config.is_tls() });
@@ -157,9 +161,12 @@ pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: 
         NodeState::Removed { .. } => return Ok(()),
     };
     let Some(url) = servers.first().map(|server| &server.peer_url) else { return Ok(()) };
+
+    // The servers' transports differ while the cluster moves to TLS, and a node then reaches some of them either way.
     if servers.iter().any(|server| is_tls(&server.peer_url) != is_tls(url)) {
         return Ok(());
     }
+
     let is_client = matches!(state, NodeState::Bound { role: Role::Client, .. });
     let has_files = !config.tls.is_empty();
     Err(Error::Config(match (is_tls(url), has_key) {

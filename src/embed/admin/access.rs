@@ -62,12 +62,12 @@ impl Admin {
     pub(crate) async fn statuses(&self, deadline: Instant) -> Vec<(String, Result<Value, String>)> {
         let mut answers: BTreeMap<String, Result<Value, String>> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
+        // The entries of JOIN are asked at once, without waiting for the lookup of their records.
         requests.push(async { Found::Nodes(self.addresses.clone()) }.boxed_local());
         requests.push(self.first_urls(QUICK_LOOKUP_TIMEOUT).map(Found::Nodes).boxed_local());
         if let Some((url, join_digest)) = &self.local {
-            let local =
-                self.has_join(url, join_digest).map(move |is_ours| Found::Nodes(is_ours.then(|| url.clone()).into_iter().collect()));
-            requests.push(local.boxed_local());
+            let found = move |is_ours: bool| Found::Nodes(if is_ours { vec![url.clone()] } else { Vec::new() });
+            requests.push(self.has_join(url, join_digest).map(found).boxed_local());
         }
 
         while let Ok(Some(found)) = timeout_at(deadline, requests.next()).await {
@@ -77,7 +77,7 @@ impl Admin {
                     for url in urls {
                         if answers.len() < ADDRESSES_MAX && !answers.contains_key(&url) {
                             answers.insert(url.clone(), Err("no answer in time".into()));
-                            // Two requests, because a status waits for dead servers, and the search must not.
+                            // A separate request finds further servers, because the status may be delayed by servers that are down.
                             requests.push(self.servers_known_to(url.clone()).map(Found::Nodes).boxed_local());
                             requests.push(self.status_of(url.clone()).map(move |answer| Found::Status(url, answer)).boxed_local());
                         }

@@ -47,7 +47,9 @@ impl Admin {
     /// # Errors
     /// See [`Admin`]; `Io`.
     pub async fn issue_credentials(&self, dir: &Path, options: &CredentialsOptions) -> Result<String> {
+        // Fails early if the cluster does not have its own CA.
         self.own_key()?;
+
         let key = NodeKey::generate()?;
         let request = CredentialsRequest {
             key: Bytes::copy_from_slice(key.public()),
@@ -58,7 +60,7 @@ impl Admin {
         self.fetch_credentials(Kind::Issue(request), &key, dir).await
     }
 
-    /// Lists the credentials that are neither expired nor revoked, by name. Those that release 0.1.2 has issued are not known.
+    /// Lists the credentials that are neither expired nor revoked, by name. Credentials issued by release 0.1.2 are not listed.
     ///
     /// # Errors
     /// See [`Admin`].

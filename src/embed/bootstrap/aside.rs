@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - A copy is deleted only when a quorum of the same cluster has replaced this node's server several times since.
-//! - A copy with a state file may be the last of its history, and is left to the operator. So is one whose identity cannot be read.
+//! - A copy with a state file may be the last of its history, and is never deleted. Neither is a copy whose identity cannot be read.
 //! - The names of the copies sort in the order of their creation, whatever the clock shows.
 
 use std::fs;
@@ -25,6 +25,7 @@ pub(super) const ASIDE_MAX: usize = 3;
 /// The directory that holds data being set aside, until the node's state no longer refers to that data.
 pub(super) const STAGING: &str = "removing";
 
+/// Moves entries of a directory into its staging directory. Skips those that are missing or already staged, so it can be repeated.
 pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
     let staging = dir.join(STAGING);
     make_dir(&staging)?;
@@ -46,7 +47,9 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
     let mut older: Vec<NaiveDateTime> = times.collect();
     older.sort();
     let now = DateTime::<Utc>::from(SystemTime::now()).naive_utc();
-    let time = older.last().and_then(|last| last.checked_add_signed(TimeDelta::milliseconds(1))).map_or(now, |next| next.max(now));
+    // The new name must sort last, even if the clock has gone back.
+    let after_newest = older.last().and_then(|last| last.checked_add_signed(TimeDelta::milliseconds(1)));
+    let time = after_newest.map_or(now, |next| next.max(now));
     let name = |time: &NaiveDateTime| format!("{ASIDE}{}", time.format(TIME_FORMAT));
 
     for root in roots().filter(|root| root.join(STAGING).exists()) {
@@ -56,7 +59,9 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
 
     let cluster_of = |time: &NaiveDateTime| replacing_cluster(&dir.join(name(time)), server);
     if let Some(cluster) = cluster_of(&time) {
-        for obsolete in older.iter().rev().filter(|time| cluster_of(time) == Some(cluster)).skip(ASIDE_MAX - 1) {
+        let newest_first = older.iter().rev().filter(|time| cluster_of(time) == Some(cluster));
+        // The new copy counts towards the limit.
+        for obsolete in newest_first.skip(ASIDE_MAX - 1) {
             roots().try_for_each(|root| remove_tree(&root.join(name(obsolete))))?;
         }
     }

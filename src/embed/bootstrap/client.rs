@@ -141,11 +141,14 @@ impl NodeClient {
         extension: Extension,
     ) -> Result<Reply, Status> {
         let extension = Extension { key: self.dialer.key(), ..extension };
+
+        // Try each token once, beginning with the one that was used last. The current token follows the last of the older ones.
         let older_tokens = self.dialer.older_tokens.len();
         for _ in 0..older_tokens {
             match self.call(limit, to, request, &extension).await {
                 Err(status) if status.code() == Code::Unauthenticated => {
-                    self.older_token = Some(self.older_token.map_or(0, |index| index + 1)).filter(|next| *next < older_tokens);
+                    let next = self.older_token.map_or(0, |index| index + 1);
+                    self.older_token = if next < older_tokens { Some(next) } else { None };
                 }
                 reply => return reply,
             }
@@ -155,6 +158,7 @@ impl NodeClient {
 
     async fn call(&mut self, limit: Duration, to: Option<NodeId>, request: &NodeRequest, extension: &Extension) -> Result<Reply, Status> {
         self.connect().await?;
+
         let token = self.older_token.and_then(|index| self.dialer.older_tokens.get(index)).unwrap_or(&self.dialer.token);
         let envelope = wire::request(token, to, request, extension);
         let sent = envelope.clone();
@@ -163,6 +167,8 @@ impl NodeClient {
             FoundingClient::new(transport).max_decoding_message_size(MESSAGE_BYTES_MAX).say(sent).await
         });
         let (response, extension) = wire::open_response(token, &envelope, &response.await?)?;
+
+        // All nodes share the token, so the seal does not show which of them has responded. The certificate does.
         let is_sender = |identity: &NodeIdentity| identity.node == response.who().0 && identity.key == extension.key;
         if self.is_identified && !lock(&self.seen).as_ref().is_some_and(is_sender) {
             return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));
@@ -172,8 +178,12 @@ impl NodeClient {
             // over TLS.
             self.channel = self.dialer.channel(&self.seen);
         }
-        let clocks = asked.zip(extension.report.as_ref().and_then(|report| report.clock_ms)).zip(wall_clock_ms());
-        let clock_offset_ms = clocks.map_or(0, |((asked, theirs), answered)| drift_ms(asked, theirs, answered));
+
+        let their_clock = extension.report.as_ref().and_then(|report| report.clock_ms);
+        let clock_offset_ms = match (asked, their_clock, wall_clock_ms()) {
+            (Some(asked), Some(theirs), Some(answered)) => drift_ms(asked, theirs, answered),
+            _ => 0,
+        };
         Ok(Reply { response, extension, clock_offset_ms })
     }
 
@@ -185,6 +195,7 @@ impl NodeClient {
             let ours = if self.dialer.connector.tls.is_some() { "TLS" } else { "plain text" };
             return Err(Status::unavailable(format!("the peer's URL is {}, but this node uses {ours} with all peers", self.url)));
         }
+
         let address = host_port(&self.url);
         self.is_identified = self.dialer.tls.is_some();
         match self.channel.connect(|| Ok(self.dialer.url(address))).await {

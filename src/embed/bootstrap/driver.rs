@@ -50,7 +50,9 @@ const REPORT_CHANGED: Duration = Duration::from_secs(1);
 pub(crate) enum BootstrapProgress {
     /// The node belongs to no cluster yet. The text names the nodes that it is waiting for.
     Waiting(String),
+    /// The node belongs to this cluster, in this role.
     Bound(Role, ClusterView),
+    /// An operator has removed the node.
     Removed,
     /// Another node at an entry of the list runs on a copy of this directory, and keeps the id.
     Copied,
@@ -72,7 +74,9 @@ impl BootstrapProgress {
 
 enum Input {
     Request(NodeRequest, oneshot::Sender<NodeResponse>),
+    /// See [`Driver::learn`].
     Learn(ClusterView),
+    /// See [`Driver::announced`].
     Announced(ClusterView),
     /// A change of this node's role, and the channel that signals that it is on disk.
     Change(fn(&mut PaxosNode) -> Vec<Effect>, oneshot::Sender<Result<()>>),
@@ -106,12 +110,14 @@ impl Driver {
             .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
         let (progress_sender, progress) = watch::channel(first);
         let (promoted_sender, promoted) = watch::channel(false);
+
         let me = paxos.me().clone();
         let promotion = paxos.promotion().cloned();
         let names: BTreeSet<String> = join.iter().chain(&paxos.list().entries).cloned().collect();
         let (records_sender, records) = watch::channel(Records::default());
         let (seen_sender, seen) = watch::channel(SeenRecords::default());
         let session = environment::random();
+
         let core = Core {
             entries: Vec::new(),
             join: JoinEntries::new(paxos.list(), is_auto),
@@ -127,6 +133,7 @@ impl Driver {
             logged: String::new(),
             logged_at: None,
         };
+
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let searching = progress.clone();
@@ -242,12 +249,27 @@ struct JoinEntry {
     client: NodeClient,
     /// The node that last responded at this address.
     who: Option<NodeId>,
+    /// The number of requests in flight.
     pending: usize,
     /// The error of the last request, if it failed.
     error: Option<String>,
     greeting: Greeting,
     /// Whether this node greets the entry at all.
     is_greeted: bool,
+}
+
+impl JoinEntry {
+    fn new(address: &str, dialer: &Dialer) -> JoinEntry {
+        JoinEntry {
+            address: address.to_owned(),
+            client: dialer.client(dialer.url(address)),
+            who: None,
+            pending: 0,
+            error: None,
+            greeting: Greeting::default(),
+            is_greeted: true,
+        }
+    }
 }
 
 /// The outcome of a request to the entry with this address, and the client with its connection.
@@ -283,6 +305,7 @@ impl Core {
                 "bootstrap: looking for a cluster, or for enough nodes to bootstrap one"
             );
         }
+
         loop {
             let step = tokio::select! {
                 input = queue.recv() => match input {
@@ -290,16 +313,7 @@ impl Core {
                     None => return,
                 },
                 Some(response) = self.requests.next() => self.handle_response(response).await,
-                _ = ticks.tick() => {
-                    self.update_entries();
-                    self.select_greeted();
-                    let effects = self.paxos.tick();
-                    self.report();
-                    if self.paxos.bound().is_some() {
-                        self.entries.iter_mut().for_each(|entry| entry.client.disconnect());
-                    }
-                    self.carry_out(effects, None).await
-                }
+                _ = ticks.tick() => self.tick().await,
             };
             if let Err(err) = step {
                 tracing::error!(error = %err, "bootstrap: failed to save the node's state; the node stops participating");
@@ -309,6 +323,20 @@ impl Core {
         }
     }
 
+    async fn tick(&mut self) -> Result<()> {
+        self.update_entries();
+        self.select_greeted();
+        let effects = self.paxos.tick();
+        self.report();
+
+        // A bound node no longer greets the entries, so their connections would stay open unused.
+        if self.paxos.bound().is_some() {
+            self.entries.iter_mut().for_each(|entry| entry.client.disconnect());
+        }
+        self.carry_out(effects, None).await
+    }
+
+    /// Handles an input. An error stops the driver.
     async fn handle(&mut self, input: Input) -> Result<()> {
         let effects = match input {
             Input::Request(request, answer) => {
@@ -317,7 +345,12 @@ impl Core {
             }
             Input::Change(change, done) => {
                 let effects = change(&mut self.paxos);
-                let _ = done.send(self.carry_out(effects, None).await.inspect_err(|_| self.publish(self.paxos.state())));
+                let saved = self.carry_out(effects, None).await;
+                if saved.is_err() {
+                    // The cluster has already made the change, so it takes effect even though it is not on disk.
+                    self.publish(self.paxos.state());
+                }
+                let _ = done.send(saved);
                 return Ok(());
             }
             Input::Learn(known) => {
@@ -338,6 +371,7 @@ impl Core {
         if !matches!(self.paxos.state(), NodeState::Unbound(_)) {
             return;
         }
+
         if self.records.has_changed().unwrap_or(false) || self.seen.borrow().addresses.is_empty() {
             let seen = self.join.seen(&self.records.borrow_and_update(), records::is_of_this_machine);
             self.join.has_changed |= seen != *self.seen.borrow();
@@ -348,40 +382,32 @@ impl Core {
         }
 
         let (addresses, open) = self.join.current(&self.seen.borrow());
+        // An entry that stays in the list keeps its connection and its history.
         let mut before = std::mem::take(&mut self.entries);
         for address in &addresses {
             self.entries.push(match before.iter().position(|entry| entry.address == *address) {
                 Some(at) => before.swap_remove(at),
-                None => {
-                    let client = self.dialer.client(self.dialer.url(address));
-                    JoinEntry {
-                        address: address.clone(),
-                        client,
-                        who: None,
-                        pending: 0,
-                        error: None,
-                        greeting: Greeting::default(),
-                        is_greeted: true,
-                    }
-                }
+                None => JoinEntry::new(address, &self.dialer),
             });
         }
         self.paxos.set_entries(addresses, open);
     }
 
+    /// Decides which entries get a `Hello`; see [`greetings`].
     fn select_greeted(&mut self) {
         if self.paxos.bound().is_some() {
             return;
         }
         if !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
-            return self.entries.iter_mut().for_each(|entry| entry.is_greeted = true);
+            self.entries.iter_mut().for_each(|entry| entry.is_greeted = true);
+            return;
         }
 
         let outcomes: Vec<Outcome> = self.entries.iter().map(|entry| entry.greeting.outcome).collect();
-        // Only their own answers end a conflict between entries.
+        // A conflict ends only when the entries in it respond differently, so all entries are greeted while it lasts.
         let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
         for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
-            // Records that this node knows only from another must be able to expire.
+            // Records that this node learned from an entry are dropped only after another request to that entry.
             entry.is_greeted = is_selected || has_conflict || self.join.has_other_records(&entry.address, &self.seen.borrow());
         }
     }
@@ -390,19 +416,21 @@ impl Core {
     fn send(&mut self, at: usize, request: NodeRequest) {
         let Some(entry) = self.entries.get_mut(at) else { return };
         let is_hello = request == NodeRequest::Hello;
-        let most = if is_hello { 1 } else { REQUESTS_MAX };
-        if entry.pending >= most || !is_hello && entry.who.is_none() {
+        let pending_max = if is_hello { 1 } else { REQUESTS_MAX };
+        if entry.pending >= pending_max || (!is_hello && entry.who.is_none()) {
             return;
         }
         if is_hello && !(entry.is_greeted && entry.greeting.is_due(Instant::now())) {
             return;
         }
+
         // Dialing a name whose records are not known yet could mistake a whole pool for one machine.
         if let Some(obstacle) = self.records.borrow().obstacle(&entry.address) {
             entry.error = Some(obstacle);
             entry.greeting.outcome = Outcome::Failed;
             return;
         }
+
         entry.pending += 1;
         let mut client = entry.client.clone();
         let who = entry.who;
@@ -418,8 +446,10 @@ impl Core {
 
     async fn handle_response(&mut self, (address, client, response): EntryResponse) -> Result<()> {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.address == address) else { return Ok(()) };
+        // The request used a clone of the client, which may have opened a connection since.
         entry.client = client;
         entry.pending = entry.pending.saturating_sub(1);
+
         let outcome = match response.as_ref().map(|reply| &reply.response) {
             Err(_) => Outcome::Failed,
             Ok(response) if response.who() == self.paxos.me().node => Outcome::Own,
@@ -431,12 +461,16 @@ impl Core {
         let Reply { response, extension, .. } = match response {
             Ok(reply) => reply,
             Err(status) => {
+                // The request may have named a node that is no longer at this address. The next `Hello` finds the current one.
                 entry.who.take_if(|_| status.code() == Code::FailedPrecondition);
                 entry.error = Some(status.message().to_owned());
                 self.join.note(&address, None);
                 return Ok(());
             }
         };
+
+        // This node's id with another session comes from a copy of its directory. An unbound node gives up the id if the copy is
+        // bound, or has the lower session.
         let session = extension.report.as_ref().map_or(0, |report| report.session);
         if response.who() == self.paxos.me().node && session != self.session {
             entry.error = Some("it runs on a copy of this node's directory".into());
@@ -445,16 +479,21 @@ impl Core {
             }
             return Ok(());
         }
+
         entry.who = Some(response.who());
         entry.error = None;
-        // The records in a promise must count before the promise does.
+        // The response's records may add entries that a quorum must include, so they are applied before Paxos sees the response.
         self.join.note(&address, Some(extension.records.unwrap_or_default()));
         self.update_entries();
+
+        // The update may have moved the entry, or dropped it.
         let Some(at) = self.entries.iter().position(|entry| entry.address == address) else { return Ok(()) };
         self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
         if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
-            self.paxos.set_read_only(at, known.decision.cluster, !report.older_clusters.is_empty() || !report.claims.is_empty());
+            let is_read_only = !report.older_clusters.is_empty() || !report.claims.is_empty();
+            self.paxos.set_read_only(at, known.decision.cluster, is_read_only);
         }
+
         let effects = self.paxos.handle_response(at, response);
         self.carry_out(effects, None).await
     }
@@ -498,6 +537,7 @@ impl Core {
         if let Some(progress) = BootstrapProgress::of(state, self.paxos.serves()) {
             self.progress.send_replace(progress);
         }
+
         let is_promoted = matches!(state, NodeState::Enlisted { .. }) && !self.paxos.serves();
         if is_promoted != *self.promoted.borrow() {
             if is_promoted {
@@ -512,9 +552,11 @@ impl Core {
         if !matches!(self.paxos.state(), NodeState::Unbound(_)) {
             return;
         }
+
         let errors: Vec<Option<&str>> = self.entries.iter().map(|entry| entry.error.as_deref()).collect();
         let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
         let text = waiting_for(&self.paxos, &errors, &greeted);
+
         let pause = if text == self.logged { REPORT } else { REPORT_CHANGED };
         if self.logged_at.is_none_or(|at| at.elapsed() >= pause) {
             let at = &self.paxos.me().peer_url;
@@ -526,6 +568,7 @@ impl Core {
             self.logged_at = Some(Instant::now());
             self.logged.clone_from(&text);
         }
+
         self.progress.send_if_modified(|progress| match progress {
             BootstrapProgress::Waiting(before) if *before != text => {
                 *before = text;

@@ -48,14 +48,20 @@ impl JoinEntries {
                     addresses.truncate(JOIN_MAX);
                 }
                 self.is_open |= !seen.addresses.is_empty();
-                // Most nodes see the same records, and only confirm the entries.
+
+                // The first answer of most nodes only confirms the current entries, which then need not be computed again.
                 let is_news =
                     self.answered.contains_key(entry) || seen.addresses != self.entries || seen.own.iter().any(|own| own != entry);
                 self.has_changed |= is_news || self.aliases.contains(entry);
                 self.answered.insert(entry.to_owned(), seen);
             }
-            // A dead node must not keep dead records alive.
-            None => self.has_changed |= self.answered.get_mut(entry).is_some_and(|seen| !std::mem::take(&mut seen.addresses).is_empty()),
+            // Forget the records of a node that no longer answers, or they would stay in the list for ever.
+            None => {
+                if let Some(seen) = self.answered.get_mut(entry) {
+                    self.has_changed |= !seen.addresses.is_empty();
+                    seen.addresses.clear();
+                }
+            }
         }
     }
 
@@ -81,15 +87,19 @@ impl JoinEntries {
         if !self.is_open {
             return (self.configured.clone(), None);
         }
+
         let all: BTreeSet<&String> = self.answered.values().chain([seen]).flat_map(|seen| &seen.addresses).collect();
         let entries: Vec<String> = all.into_iter().take(JOIN_MAX).cloned().collect();
         self.answered.retain(|entry, _| entries.contains(entry));
-        // A machine has several records, and its node may listen at only one of them.
+
+        // A machine may have several records, while its node listens at only one of them. A record that has never answered is
+        // optional if a node reports it as an address of its own machine.
         let is_alias = |entry: &String| {
             !self.answered.contains_key(entry) && self.answered.values().chain([seen]).any(|seen| seen.own.contains(entry))
         };
         self.aliases = entries.iter().filter(|entry| is_alias(entry)).cloned().collect();
         self.entries.clone_from(&entries);
+
         let optional = entries.iter().enumerate().filter(|(_, entry)| self.aliases.contains(*entry)).map(|(at, _)| at).collect();
         (entries, Some(OpenList { optional, is_auto: self.is_auto }))
     }

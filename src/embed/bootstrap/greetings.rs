@@ -19,8 +19,10 @@ const PROPOSERS: usize = 2;
 /// The number of further entries that a node greets before it joins a cluster, to notice a second one.
 const WITNESSES: usize = 4;
 
-/// The first pause between two greetings, and the longest for each step of the list's stretch. An answer stays fresh for over twice as long.
+/// The first pause between two greetings. It doubles while their outcome stays the same.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
+
+/// The growth of the longest pause with each step of the list's stretch. An answer stays fresh for more than twice the longest pause.
 const PAUSE_PER_STEP: Duration = Duration::from_millis(600);
 
 /// The outcome of the last request to an entry.
@@ -45,7 +47,7 @@ pub(super) struct Greeting {
 impl Greeting {
     pub fn note(&mut self, now: Instant, outcome: Outcome, stretch: u64) {
         let pause = if outcome == self.outcome { 2 * self.pause } else { Duration::ZERO };
-        // Short lists are greeted at the full rate.
+        // A short list has a stretch of 1, and so no pause.
         self.pause = pause.max(PAUSE_MIN).min(PAUSE_PER_STEP * (stretch as u32 - 1));
         self.outcome = outcome;
         self.last = Some(now);
@@ -58,10 +60,12 @@ impl Greeting {
 
 /// Whether a node greets each entry of a large pool. `seed` differs between nodes.
 pub(super) fn select(outcomes: &[Outcome], seed: u64) -> Vec<bool> {
+    // The leading entries end with the last proposer. Failed entries do not count as proposers, and are still greeted.
     let mut working = outcomes.iter().enumerate().filter(|(_, outcome)| **outcome != Outcome::Failed);
     let leading = working.nth(PROPOSERS - 1).map_or(outcomes.len(), |(at, _)| at + 1);
     let is_proposer = outcomes[..leading].contains(&Outcome::Own);
 
+    // The witnesses are evenly spaced, and the seed spreads the nodes' greetings over the pool.
     let has_cluster = outcomes.contains(&Outcome::Bound);
     let stride = outcomes.len().div_ceil(WITNESSES);
     let is_witness = |at: usize| has_cluster && at % stride == seed as usize % stride;

@@ -70,6 +70,7 @@ impl LockedDir {
             return Err(Error::io("write", self.path.join(name), err));
         }
 
+        // The directory may have been displaced during the write.
         self.check_in_place()
     }
 }

@@ -68,6 +68,7 @@ impl NodeDir {
         loop {
             let locked = LockedDir::open(path)?;
             let loaded = NodeDir::load(&locked, options);
+            // If another directory has appeared at the path meanwhile, as when a disk is mounted late, open that one instead.
             if !locked.is_displaced() {
                 return loaded.map(|(node, state)| (NodeDir { locked, node }, state));
             }
@@ -91,6 +92,7 @@ impl NodeDir {
                 create(dir, &RecordFile::default(), options)?
             }
         };
+
         if let Some(aside) = aside::keep_staged(path, options.wal_dir.as_deref(), SERVER)? {
             tracing::warn!(path = %aside.display(), "this node is no longer a server, has left its cluster, or was a copy: its data was set aside");
         }
@@ -125,6 +127,7 @@ impl NodeDir {
         if !self.has_key() {
             return create_key(|pem| self.locked.write(KEY, pem));
         }
+
         let path = self.path().join(KEY);
         let damaged = |why: String| {
             let what = format!("{why}; restore the file, or, if the cluster serves without this node, move its directory away");
@@ -173,6 +176,8 @@ fn choose_id(with_key: bool, store_key: impl FnOnce(&[u8]) -> Result<()>) -> Res
     if with_key {
         return Ok(NodeId(create_key(store_key)?.derived_id()));
     }
+
+    // An id that looks as if it were derived from a key is skipped, because `NodeDir::has_key` would then expect that key.
     let random = || u128::from(environment::random()) << 64 | u128::from(environment::random());
     Ok(NodeId(std::iter::repeat_with(random).find(|id| !tls::is_derived(*id)).unwrap_or_default()))
 }
@@ -190,6 +195,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     let path = dir.path();
     let file = record_file::read(path)?.unwrap_or_default();
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
+    let is_copy = from_id(&file.copy_of) == Some(node.0);
+
     let has_former_server = match &state {
         NodeState::Removed { cluster } if file.record.as_ref().is_some_and(|record| record.is_removed(node)) => {
             let cluster = format_args!("{cluster:032x}");
@@ -198,15 +205,18 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
         }
         // Releases up to 0.1.1 left a replaced server without a view of its cluster.
         NodeState::Removed { .. } => return start_over(dir, node, &state, file, options),
-        _ if is_superseded || from_id(&file.copy_of) == Some(node.0) => return start_over(dir, node, &state, file, options),
+        _ if is_superseded || is_copy => return start_over(dir, node, &state, file, options),
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
+        // Data of another member is left from an earlier time as a server.
         NodeState::Enlisted { grant, .. } => {
             matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
         }
         NodeState::Bound { role: Role::Server, .. } | NodeState::Unbound(_) => false,
     };
+
     if has_former_server {
-        // An outdated server may have accepted writes that the cluster never got.
+        // An outdated server may have accepted writes that the cluster never got. A state file in the copy keeps `aside` from
+        // ever deleting it.
         let stored = identity_in(&path.join(SERVER).join("member"));
         if matches!(stored, Ok(Some(found)) if found.member_id == file.outdated_member) {
             stage(dir, node, &[], options)?;
@@ -220,11 +230,14 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
 /// Sets all data aside, and reinitializes the directory for a new node. If the old one had a cluster, it may not bootstrap another.
 fn start_over(dir: &LockedDir, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     stage(dir, node, &[SERVER, KEY], options)?;
+
     let staging = dir.path().join(STAGING);
+    // If an interrupted attempt has already staged the old node's files, they are kept.
     if !staging.join(FILE).exists() {
         record_file::write(&staging, &RecordFile { record: file.record, ..RecordFile::default() })?;
         state_file::write(&staging, node, state)?;
     }
+
     let has_joined = file.has_joined || !matches!(state, NodeState::Unbound(_));
     create(dir, &RecordFile { has_joined, successor: file.successor, copy_of: file.copy_of, ..RecordFile::default() }, options)
 }

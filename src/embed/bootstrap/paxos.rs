@@ -100,7 +100,7 @@ pub struct PaxosNode {
     me: NodeInfo,
     list: JoinList,
     state: NodeState,
-    /// The entry of the list that points to this node, identified by receiving this node's own response from it.
+    /// The entry of the list that points to this node. The node finds it by receiving its own response from there.
     own: Option<usize>,
     /// The further entries from which this node's own response came. Unless the list is open, the node must not propose if there are any.
     own_again: BTreeSet<usize>,
@@ -112,6 +112,7 @@ pub struct PaxosNode {
     failed_proposals: u32,
     /// The highest round seen.
     round: u64,
+    /// The number of ticks since the start.
     now: u64,
     /// The tick since which enough nodes have been ready to bootstrap.
     ready_since: Option<u64>,
@@ -131,6 +132,7 @@ impl PaxosNode {
         let mut list = list;
         let mut state = state;
         let serves = matches!(state, NodeState::Enlisted { .. });
+
         if let NodeState::Unbound(unbound) = &mut state {
             match &unbound.accepted {
                 Some((_, decision)) if unbound.list != list.id => {
@@ -138,9 +140,13 @@ impl PaxosNode {
                     let servers = decision.founders.len();
                     list = JoinList { id: unbound.list, quorum: quorum(entries.len()), entries, servers };
                 }
-                _ => (unbound.list, unbound.entries) = (list.id, list.entries.clone()),
+                _ => {
+                    unbound.list = list.id;
+                    unbound.entries = list.entries.clone();
+                }
             }
         }
+
         let mut node = PaxosNode {
             me,
             list,
@@ -240,12 +246,12 @@ impl PaxosNode {
 
     /// Handles a response from the entry of the list with index `at`.
     pub fn handle_response(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
-        let mut effects = self.take(at, response);
+        let mut effects = self.apply_response(at, response);
         effects.extend(self.save_clusters());
         effects
     }
 
-    fn take(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
+    fn apply_response(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
         if response.who() == self.me.node {
             if *self.own.get_or_insert(at) != at {
                 self.own_again.insert(at);
@@ -254,13 +260,17 @@ impl PaxosNode {
             self.clusters.answered(at, self.now, false);
             return Vec::new();
         }
-        self.clusters.answered(at, self.now, !matches!(response, NodeResponse::Unbound { .. } | NodeResponse::Removed { .. }));
+
+        let has_no_cluster = matches!(response, NodeResponse::Unbound { .. } | NodeResponse::Removed { .. });
+        self.clusters.answered(at, self.now, !has_no_cluster);
+
         match response {
             NodeResponse::Bound { known, .. } => return self.discovered_cluster(at, known),
             NodeResponse::Unbound { who, list, listed, servers } => {
                 let status = if list == self.list.id {
                     EntryStatus::Ready(who)
                 } else if JoinList::new(self.list.entries.clone(), servers).id == list {
+                    // This node's entries yield the same id with the other node's number of servers, so only that number differs.
                     EntryStatus::OtherServers { name: who.name, servers }
                 } else {
                     EntryStatus::OtherList { name: who.name, listed, servers }
@@ -286,6 +296,7 @@ impl PaxosNode {
         let ready = node(&status);
         let is_twice = ready.is_some() && self.entries.iter().any(|(&other, entry)| other != at && node(&entry.status) == ready);
         let status = if is_twice { EntryStatus::Twice } else { status };
+
         let first = match self.entries.get(&at) {
             Some(entry) if node(&entry.status) == node(&status) => entry.first,
             _ => self.now,
@@ -299,11 +310,14 @@ impl PaxosNode {
         if !matches!(self.state, NodeState::Unbound(_)) {
             return Vec::new();
         }
+
         let mut effects = Vec::new();
+        // The remainder is 1 so that the first tick already greets.
         if self.now % HELLO_TICKS == 1 {
             effects.extend(self.others().map(|at| Effect::Ask { at, ask: NodeRequest::Hello }));
             effects.extend(self.unanswered());
         }
+
         if self.may_bootstrap() {
             effects.extend(self.tick_proposer());
         } else {

@@ -22,10 +22,12 @@ pub(in crate::embed) const FORMAT: u32 = 1;
 pub(in crate::embed) fn read(dir: &Path) -> Result<Option<RecordFile>> {
     let path = dir.join(FILE);
     let Some(bytes) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
+
     let damaged = |what: String| Error::Corrupt { path: path.clone(), offset: None, what };
     let checked = bytes.split_last_chunk().filter(|(content, checksum)| crc32c::crc32c(content) == u32::from_be_bytes(**checksum));
     let (content, _) =
         checked.ok_or_else(|| damaged("the checksum does not match; move the file away to fetch it from another server".into()))?;
+
     let file = RecordFile::decode(content).map_err(|err| damaged(err.to_string()))?;
     if file.format > FORMAT {
         return Err(Error::Format { path, what: format!("format version {} is newer than this release's, {FORMAT}", file.format) });

@@ -26,7 +26,7 @@ const RECORD_LIFETIME: Duration = Duration::from_secs(10);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of records for which the search interval grows by its own length.
+/// The number of records that add one more [`SEARCH_INTERVAL`] to the pause between two lookups.
 const RECORDS_PER_STEP: usize = 20;
 
 /// The records of each name, keyed by its entry, `name:port`.
@@ -67,9 +67,11 @@ impl Records {
         let name = self.0.entry(entry.to_owned()).or_default();
         name.error = answer.as_ref().err().cloned();
         let Ok(mut addresses) = answer else { return };
+
         // A link-local address means something else on every machine.
         addresses.retain(|address| !matches!(address.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local()));
         drop_loopback(&mut addresses, |address| address.ip().is_loopback());
+
         name.addresses.retain(|_, seen| now - *seen < RECORD_LIFETIME);
         name.addresses.extend(addresses.into_iter().map(|address| (address, now)));
         while name.addresses.len() > JOIN_MAX {

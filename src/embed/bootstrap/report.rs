@@ -13,6 +13,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
             "cluster {cluster:032x} at the JOIN addresses is read-only because an older cluster exists; waiting for the older cluster"
         );
     }
+
     let list = paxos.list();
     let mut ready = 0;
     let mut missing = Vec::new();
@@ -42,12 +43,14 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
             EntryStatus::Twice => format!("{entry} is the same node as another entry"),
         });
     }
+
     let mut text = format!("{ready} of {} nodes are ready to bootstrap a cluster", paxos.needed());
     let greets_all = !greeted.contains(&false);
     if !greets_all {
         let proposer = list.entries.iter().zip(errors).find(|(_, error)| error.is_none()).map_or("", |(entry, _)| entry);
         text = format!("waiting for {proposer}, which reports all missing nodes, to bootstrap a cluster of {} nodes", paxos.needed());
     }
+
     let eligible = (0..list.entries.len()).filter(|at| paxos.is_eligible(*at)).count();
     if paxos.is_forbidden() {
         text = "no node of an existing cluster has answered, and this node may not bootstrap one (KV_BOOTSTRAP is false, or it has left a cluster)".into();
@@ -58,6 +61,7 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
     } else if paxos.is_listening() {
         text += ", once this node has listened for an existing cluster (KV_BOOTSTRAP_DELAY)";
     }
+
     if !missing.is_empty() {
         text = format!("{text}; {}", missing.join(", "));
     }
@@ -76,6 +80,7 @@ pub(super) fn conflict(paxos: &PaxosNode) -> Option<String> {
     if clusters.len() < 2 {
         return None;
     }
+
     let entries = &paxos.list().entries;
     let at = |places: &[usize]| places.iter().filter_map(|at| entries.get(*at)).map(String::as_str).collect::<Vec<_>>().join(", ");
     let source = |places: &[usize]| if places.is_empty() { "by its announcement".into() } else { format!("at {}", at(places)) };

@@ -28,11 +28,14 @@ pub(crate) struct SaverThread {
 }
 
 impl Saver {
+    /// Starts the writer thread, or a task in a simulation.
+    ///
     /// # Errors
     /// `Io` if the thread cannot be started.
     pub fn start(dir: Arc<NodeDir>) -> Result<(Saver, SaverThread)> {
         let (writes, mut queue) = mpsc::channel::<Write>(WRITES_MAX);
         let (alive, ended) = oneshot::channel();
+
         #[cfg(feature = "simulation")]
         if crate::util::environment::is_simulated() {
             tokio::spawn(crate::util::environment::owned(async move {
@@ -43,6 +46,7 @@ impl Saver {
             }));
             return Ok((Saver(writes.clone()), SaverThread { saver: Saver(writes), thread: None, ended }));
         }
+
         let run = move || {
             while let Some(Some(write)) = queue.blocking_recv() {
                 write(&dir);

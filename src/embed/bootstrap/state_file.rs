@@ -10,8 +10,8 @@
 //! ```
 //!
 //! A promoted node has `"format": 2`, and `"enlisted": { "member": "...", "of": "...", "since": 9, "cluster": ... }` in place of `bound`.
-//! Everything that the first release understands is still written in format 1. A node that has encountered two clusters has `"met"` in its
-//! `unbound` object, which maps entries of JOIN to their clusters. The first release ignores that field.
+//! All other states are written in format 1. A node that has encountered two clusters has `"met"` in its `unbound` object, which maps
+//! entries of JOIN to their clusters. Every release since 0.1.0 reads both formats.
 //!
 //! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
 //!
@@ -78,16 +78,20 @@ fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {
     let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() };
     let whole: Value = serde_json::from_slice(bytes).map_err(|err| damaged(&format!("the file is not JSON: {err}")))?;
     let Value::Object(mut whole) = whole else { return Err(damaged("the file is not a JSON object")) };
+
+    // The whole text is compared, so that a change that parses to the same JSON, such as whitespace, is detected too.
     whole.remove("crc32c");
     if seal(whole.clone()).as_bytes() != bytes {
         return Err(damaged("the checksum does not match: the file is damaged or was edited"));
     }
+
     // The version is checked before the other fields, because another version may have changed their layout.
     let format = whole.get("format").and_then(Value::as_u64).ok_or_else(|| damaged("the format version is missing"))?;
     if format > FORMAT {
         let what = format!("format version {format} is newer than this release's, {FORMAT}");
         return Err(Error::Format { path: path.to_owned(), what });
     }
+
     let read = || Some((NodeId(from_hex(whole.get("node")?)?), state_from_json(whole.get("state")?)?));
     read().ok_or_else(|| damaged("a field is missing, or has a wrong value"))
 }
@@ -149,6 +153,7 @@ fn state_from_json(value: &Value) -> Option<NodeState> {
         let servers = nodes_from_json(of.get("servers")?)?;
         Some(ClusterView { decision: decision(of)?, servers, as_of: of.get("as_of")?.as_u64()? })
     };
+
     match kind.as_str() {
         "unbound" => {
             let entries = of.get("join")?.as_array()?.iter().map(|entry| entry.as_str().map(str::to_owned)).collect::<Option<_>>()?;

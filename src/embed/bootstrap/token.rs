@@ -37,6 +37,7 @@ impl Token {
 
     /// Whether the token is set, and obviously easy to guess: most of it consists of repetitions, or of runs such as `abc`.
     pub(crate) fn is_weak(&self) -> bool {
+        // Equal and consecutive bytes, as in `aa` and `ab`, do not count as a pair.
         let pairs = self.secret.windows(2).filter(|pair| pair[0].abs_diff(pair[1]) > 1);
         self.is_set() && pairs.collect::<std::collections::BTreeSet<_>>().len() < DISTINCT_PAIRS_MIN
     }
@@ -54,6 +55,7 @@ impl Token {
         mac.update(&envelope.version.to_be_bytes());
         mac.update(&[kind as u8]);
         for part in [&envelope.to, &envelope.nonce, &envelope.body] {
+            // The length keeps bytes from being moved between the parts.
             mac.update(&(part.len() as u64).to_be_bytes());
             mac.update(part);
         }

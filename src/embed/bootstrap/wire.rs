@@ -81,6 +81,7 @@ pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest, 
         }
         NodeRequest::Order { ticket, order } => ProtoRequest::Order(proto::Order { ticket: id(*ticket), order: Some(change_to(order)) }),
     };
+
     let body = proto::Question { question: Some(request), extension: extension.encode_to_vec().into() }.encode_to_vec().into();
     let nonce = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let to = to.map_or_else(Bytes::new, |to| id(to.0));
@@ -96,12 +97,14 @@ pub(crate) fn request(token: &Token, to: Option<NodeId>, request: &NodeRequest, 
 pub(crate) fn open_request(token: &Token, own: NodeId, envelope: &proto::Envelope) -> Result<(NodeRequest, Extension), Status> {
     check_version(envelope)?;
     token.verify(Kind::Request, envelope)?;
+
     let proto::Question { question: request, extension } =
         proto::Question::decode(envelope.body.clone()).map_err(|err| Status::invalid_argument(err.to_string()))?;
     let is_for_all = matches!(request, Some(ProtoRequest::Hello(_) | ProtoRequest::Present(_)));
     if !is_for_all && from_id(&envelope.to) != Some(own.0) {
         return Err(Status::failed_precondition(format!("this is node {own}, and the message is for another node")));
     }
+
     let read = || {
         Some(match request? {
             ProtoRequest::Hello(_) => NodeRequest::Hello,
@@ -159,9 +162,9 @@ pub(crate) fn response(token: &Token, request: &proto::Envelope, response: &Node
             ProtoResponse::Ordered(proto::Ordered { failure })
         }
     };
-    let body = proto::Reply { who: id(response.who().0), reply: Some(message), extension: extension.encode_to_vec().into() }
-        .encode_to_vec()
-        .into();
+
+    let reply = proto::Reply { who: id(response.who().0), reply: Some(message), extension: extension.encode_to_vec().into() };
+    let body = reply.encode_to_vec().into();
     let mut envelope = proto::Envelope { version: VERSION, to: Bytes::new(), body, nonce: request.nonce.clone(), seal: Bytes::new() };
     envelope.seal = token.seal(Kind::Response, &envelope);
     envelope
@@ -181,6 +184,7 @@ pub(crate) fn open_response(
     if envelope.nonce != request.nonce {
         return Err(Status::unauthenticated("the response belongs to another request"));
     }
+
     let response = proto::Reply::decode(envelope.body.clone()).map_err(|err| Status::invalid_argument(err.to_string()))?;
     let extension = response.extension;
     let read = || {
@@ -226,6 +230,7 @@ pub(crate) fn open_response(
                 },
             },
         };
+        // Some responses name their sender a second time, and both names must agree.
         (message.who() == who).then_some(message)
     };
     Ok((read().ok_or_else(malformed)?, extension_from(extension)?))
@@ -268,8 +273,9 @@ fn server_from(candidate: proto::Candidate) -> Option<NodeInfo> {
 }
 
 fn all_from(candidates: Vec<proto::Candidate>, one_from: fn(proto::Candidate) -> Option<NodeInfo>) -> Option<Vec<NodeInfo>> {
-    let some = (1..=SERVERS_MAX.min(JOIN_MAX)).contains(&candidates.len());
-    some.then_some(())?;
+    if !(1..=SERVERS_MAX.min(JOIN_MAX)).contains(&candidates.len()) {
+        return None;
+    }
     candidates.into_iter().map(one_from).collect()
 }
 
@@ -305,8 +311,8 @@ fn change_from(change: ProtoChange) -> Option<MembershipChange> {
     let fits = |text: &String| !text.is_empty() && text.len() <= TEXT_MAX;
     match change {
         ProtoChange::Grow(proto::Grow { nodes }) => {
-            let some = (1..=SERVERS_MAX).contains(&nodes.len()) && nodes.iter().all(fits);
-            some.then_some(MembershipChange::Grow { nodes })
+            let is_valid = (1..=SERVERS_MAX).contains(&nodes.len()) && nodes.iter().all(fits);
+            is_valid.then_some(MembershipChange::Grow { nodes })
         }
         ProtoChange::Replace(proto::Replace { server, by, even_alive }) => {
             (fits(&server) && fits(&by)).then_some(MembershipChange::Replace { server, by, even_alive })

@@ -50,6 +50,7 @@ impl EmbedConfig {
             self.plaintext = !uses_tls;
             self.tls_mode = if uses_tls { TlsMode::Required } else { TlsMode::Auto };
         }
+
         self.join = servers.iter().map(|server| host_port(&server.peer_url).to_owned()).collect();
         self.join.sort();
         self.join.dedup();

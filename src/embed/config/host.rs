@@ -23,6 +23,7 @@ pub(super) fn split_scheme(text: &str) -> Result<(bool, &str), String> {
 pub(super) fn name(text: &str) -> Result<String, String> {
     // A name that ends in a number is a mistyped IP address.
     let is_name = |host: &String| !host.contains(':') && host.rsplit('.').next().is_some_and(|last| last.parse::<u32>().is_err());
+    // An explicit port 0 is rejected, so 0 means that the text has no port.
     let host = host_and_port(text, 0).ok().filter(|(_, port)| *port == 0).map(|(host, _)| host);
     host.filter(is_name).ok_or_else(|| "it must be an IP address or a DNS name, without a port".into())
 }
@@ -45,9 +46,12 @@ pub(super) fn host_and_port(text: &str, default_port: u16) -> Result<(String, u1
     if text.is_empty() {
         return Err("there is an empty entry".into());
     }
+
+    // This comes first, because the last group of a bare IPv6 address looks like a port.
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Ok((ip.to_string(), default_port));
     }
+
     let (host, port) = match text.rsplit_once(':') {
         Some((host, number)) if !number.ends_with(']') => (host, port(number)?),
         _ => (text, default_port),
@@ -59,6 +63,7 @@ pub(super) fn host_and_port(text: &str, default_port: u16) -> Result<(String, u1
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok((ip.to_string(), port));
     }
+
     let fits = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '.' || c == '_';
     if host.is_empty() || !host.chars().all(fits) {
         return Err("it must be a host name or an IP address, with or without :port".into());

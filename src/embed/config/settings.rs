@@ -39,9 +39,10 @@ const CERT_LIFETIME_MIN: Duration = Duration::from_secs(60);
 type Read<T> = std::result::Result<T, String>;
 
 struct Setting {
-    /// The variable.
+    /// The name of the variable. The key in a file is the same, in lower case and with dashes.
     name: &'static str,
     alias: Option<&'static str>,
+    /// Parses a value, and stores it in the configuration.
     read: fn(&mut EmbedConfig, &str) -> Read<()>,
     former: Former,
 }
@@ -196,6 +197,7 @@ impl EmbedConfig {
             let name = name.into_string().ok()?;
             (name.starts_with("KV_") || find(&name).is_some()).then(|| (name, value.to_string_lossy().into_owned()))
         });
+
         // Shells and systemd do not export HOSTNAME.
         let machine = rustix::system::uname().nodename().to_str().ok().filter(|name| is_name(name)).map(str::to_owned);
         let defaults = EmbedConfig::default();
@@ -226,10 +228,15 @@ impl EmbedConfig {
         let mut vars: Vec<(String, String)> = vars.into_iter().filter(|(name, value)| is_set(name, value)).collect();
         // Aliases first, so that a setting's own name wins.
         vars.sort_by_key(|(name, _)| find(name).is_some_and(|setting| setting.name == name));
+
         let mut config = self;
         if let Some((_, path)) = vars.iter().find(|(name, _)| name == CONFIG_FILE) {
-            config.read_file(Path::new(if Path::new(path).exists() { path.as_str() } else { unquoted(path) }))?;
+            // As with `Former::Path`, the former reading applies if that file exists.
+            let path = if Path::new(path).exists() { path.as_str() } else { unquoted(path) };
+            config.read_file(Path::new(path))?;
         }
+
+        // The variables are applied after the file, so that they override it.
         check_tokens(vars.iter().map(|(name, _)| name.as_str()))?;
         for (name, value) in &vars {
             if let Some(setting) = find(name) {
@@ -313,7 +320,8 @@ impl EmbedConfig {
     }
 }
 
-/// Whether a value counts as set. An empty line of a file with CRLF endings does not, unless the missing value would be a secret.
+/// Whether a value counts as set. A value of only whitespace or quotes, such as the `\r` of a CRLF line ending, does not. The exceptions
+/// are a secret, which must not be dropped silently, and the name of a file that exists.
 fn is_set(name: &str, value: &str) -> bool {
     !value.is_empty() && (!unquoted(value).is_empty() || SECRETS.contains(&name) || Path::new(value).exists())
 }
@@ -361,11 +369,18 @@ fn token_file(path: &Path) -> Read<Token> {
     if bytes.len() as u64 > TOKEN_BYTES_MAX {
         return Err(format!("it is larger than {TOKEN_BYTES_MAX} bytes"));
     }
+
     let text = match bytes.strip_prefix(&UTF_16_MARK) {
-        Some(units) => String::from_utf16(&units.as_chunks().0.iter().map(|unit| u16::from_le_bytes(*unit)).collect::<Vec<_>>()).ok(),
+        Some(encoded) => {
+            let units: Vec<u16> = encoded.as_chunks().0.iter().map(|unit| u16::from_le_bytes(*unit)).collect();
+            String::from_utf16(&units).ok()
+        }
         None => String::from_utf8(bytes.clone()).ok(),
     };
-    let mut token = token(text.as_deref().map_or(&bytes[..], |text| unquoted(text).as_bytes()))?;
+
+    // A file that is not text is a binary secret.
+    let secret = text.as_deref().map_or(&bytes[..], |text| unquoted(text).as_bytes());
+    let mut token = token(secret)?;
     token.set_former(bytes.trim_ascii());
     Ok(token)
 }

@@ -45,6 +45,7 @@ pub(super) fn validate(config: &EmbedConfig) -> Result<()> {
             return invalid(format!("{name} is set, but this build has no TLS (the cargo feature `tls`)"));
         }
     }
+
     match config.backend {
         Backend::Etcd => validate_etcd(config),
         Backend::Embedded => validate_nodes(config),
@@ -54,6 +55,7 @@ pub(super) fn validate(config: &EmbedConfig) -> Result<()> {
 fn validate_etcd(config: &EmbedConfig) -> Result<()> {
     let files = &config.etcd_tls;
     check_pair(ETCD, files)?;
+
     let plain = config.addr.iter().find(|url| !url.is_tls());
     let secure = config.addr.iter().find(|url| url.is_tls());
     let ca = "set it to the file of the CA that has issued etcd's certificate";
@@ -68,6 +70,7 @@ fn validate_etcd(config: &EmbedConfig) -> Result<()> {
         }
         _ => {}
     }
+
     let has_password = !config.password.reveal().is_empty();
     match (config.username.is_empty(), has_password) {
         (true, true) => invalid("ETCD_PASSWORD is set, and ETCD_USERNAME is not; set both"),
@@ -88,6 +91,7 @@ fn validate_nodes(config: &EmbedConfig) -> Result<()> {
             return invalid(format!("{name} is set, but KV_BACKEND is embedded, which has no users; unset it, or set KV_BACKEND=etcd"));
         }
     }
+
     let files = &config.tls;
     if let Some(name) = first(NODES, files) {
         for (missing, file) in [(NODES.ca, &files.ca), (NODES.cert, &files.cert), (NODES.key, &files.key)] {
@@ -102,6 +106,7 @@ fn validate_nodes(config: &EmbedConfig) -> Result<()> {
         let hint = "set KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, too: they are for clients, and for peers where nothing else is set";
         return invalid(format!("{name} is set, and KV_TLS_CA is not; {hint}"));
     }
+
     check_pair(PEERS, &config.peer_tls)?;
     validate_token(config)
 }
@@ -119,6 +124,7 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         TlsMode::Required if config.plaintext => return invalid("KV_TLS_MODE is required, and KV_PLAINTEXT is true; unset one of them"),
         TlsMode::Prepare | TlsMode::Required => {}
     }
+
     if !config.uses_own_ca() {
         return Ok(());
     }
@@ -138,8 +144,8 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     Ok(())
 }
 
-/// The tokens that are accepted beside the current one: the previous token, and the readings of both by earlier releases. A reading that is
-/// too short for TLS cannot be in use by a cluster with TLS.
+/// The tokens that are accepted beside the current one: the previous token, and both tokens as earlier releases read them. With TLS from
+/// the token, those that are too short for it are left out: no node of such a cluster can be using them.
 pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
     let bytes_min = if config.uses_own_ca() && config.is_tls() { TOKEN_BYTES_MIN } else { 1 };
     let tokens = [config.token.former(), config.previous_token.clone(), config.previous_token.former()];
@@ -160,9 +166,11 @@ pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecur
         auto_tls: config.uses_own_ca() || set.auto_tls,
         ..set.clone()
     };
+
     let nodes = config.tls.clone();
     let peers = config.peer_tls.clone();
     let server = &config.server;
+    // The peer port falls back to the nodes' files: for the CA by itself, and for the certificate together with its key.
     let pair = if peers.cert.is_some() { &peers } else { &nodes };
     let of_peers = TlsFiles { ca: peers.ca.clone().or(nodes.ca.clone()), cert: pair.cert.clone(), key: pair.key.clone() };
     (plane(nodes, &server.client_transport_security), plane(of_peers, &server.peer_transport_security))

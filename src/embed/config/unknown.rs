@@ -1,4 +1,4 @@
-//! Warnings about `KV_*` variables that are no settings. They are not errors, because the host program may have variables of its own.
+//! Warnings about unknown `KV_*` variables. They are not errors, because the host program may have variables of its own.
 
 /// Maximum length of a name for which a setting is suggested. All settings are much shorter.
 const NAME_BYTES_MAX: usize = 64;
@@ -18,20 +18,25 @@ fn is_service_link(name: &str, value: &str) -> bool {
     name.ends_with("_SERVICE_HOST") || name.contains("_SERVICE_PORT") || has_port_number || value.starts_with("tcp://")
 }
 
-/// The setting that differs from a name by a typing error, or else the most similar of those that share the most words with it.
+/// The setting that an unknown name probably means. A setting that differs only by a typing error ranks first. Otherwise the setting that
+/// shares the most words with the name wins, and the edit distance breaks ties.
 pub(super) fn likely_intent<'a>(name: &str, settings: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     if name.len() > NAME_BYTES_MAX {
         return None;
     }
+
     let typed = name.trim_start_matches("KV_").to_ascii_uppercase();
     let candidates = settings.filter_map(|setting| {
         let bare = setting.trim_start_matches("KV_");
         let edits = edit_distance(typed.as_bytes(), bare.as_bytes());
         let is_typo = edits <= 1 + typed.len() / 8;
+
         // The first word names the subject, so it counts twice.
         let shared = typed.split('_').enumerate().filter(|(_, word)| bare.split('_').any(|other| other == *word));
         let weight: usize = shared.map(|(at, _)| if at == 0 { 2 } else { 1 }).sum();
-        (is_typo || weight >= 2).then_some(((!is_typo, std::cmp::Reverse(if is_typo { 0 } else { weight }), edits), setting))
+
+        let rank = (!is_typo, std::cmp::Reverse(if is_typo { 0 } else { weight }), edits);
+        (is_typo || weight >= 2).then_some((rank, setting))
     });
     candidates.min_by_key(|(rank, _)| *rank).map(|(_, setting)| setting)
 }

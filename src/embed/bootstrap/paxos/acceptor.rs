@@ -50,12 +50,14 @@ impl PaxosNode {
         }
     }
 
+    /// The response that says that this node belongs to no cluster. It also declines a request in which the node takes no part.
     fn present_unbound(&self) -> Effect {
         let listed = self.list.entries.len();
         let servers = self.list.servers;
         Effect::Answer(NodeResponse::Unbound { who: self.me.clone(), list: self.list.id, listed, servers })
     }
 
+    /// Phase 1: promises to take part in no lower ballot, unless a higher one was promised.
     fn prepare(&mut self, ballot: Ballot) -> Vec<Effect> {
         let who = self.me.clone();
         self.yield_to(ballot);
@@ -63,6 +65,8 @@ impl PaxosNode {
         if let Some(promised) = unbound.promised.filter(|promised| *promised > ballot) {
             return vec![Effect::Answer(NodeResponse::Refused { who: who.node, ballot, promised })];
         }
+
+        // The promise is saved before it is sent. A repeated request needs no second write.
         let mut effects = Vec::new();
         let accepted = unbound.accepted.clone();
         if unbound.promised != Some(ballot) {
@@ -73,6 +77,7 @@ impl PaxosNode {
         effects
     }
 
+    /// Phase 2: accepts a decision, unless a higher ballot was promised.
     fn accept(&mut self, ballot: Ballot, decision: &Decision) -> Vec<Effect> {
         let who = self.me.node;
         self.yield_to(ballot);
@@ -80,6 +85,8 @@ impl PaxosNode {
         if let Some(promised) = unbound.promised.filter(|promised| *promised > ballot) {
             return vec![Effect::Answer(NodeResponse::Refused { who, ballot, promised })];
         }
+
+        // A ballot has only one decision, so a repeated request needs no second write.
         let mut effects = Vec::new();
         if unbound.accepted.as_ref().is_none_or(|(accepted, _)| *accepted != ballot) {
             unbound.promised = Some(ballot);
@@ -94,7 +101,8 @@ impl PaxosNode {
     fn yield_to(&mut self, ballot: Ballot) {
         self.round = self.round.max(ballot.round);
         if ballot.by != self.me.node {
-            self.quiet_until = self.quiet_until.max(self.now + ATTEMPT_TICKS * self.stretch() / 2 + self.jitter(ATTEMPT_TICKS / 2));
+            let pause = ATTEMPT_TICKS * self.stretch() / 2 + self.jitter(ATTEMPT_TICKS / 2);
+            self.quiet_until = self.quiet_until.max(self.now + pause);
         }
     }
 }

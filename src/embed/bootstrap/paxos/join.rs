@@ -87,6 +87,7 @@ impl PaxosNode {
         for (entry, cluster) in by_entry.chain(self.clusters.stored.iter().map(|(entry, cluster)| (*entry, *cluster))) {
             clusters.entry(cluster).or_default().push(entry);
         }
+        // Announced clusters count only if no listed node belongs to a cluster; see the module's invariants.
         if clusters.is_empty() {
             clusters.extend(self.clusters.announced.keys().map(|cluster| (*cluster, Vec::new())));
         }
@@ -137,6 +138,7 @@ impl PaxosNode {
         if unbound.has_accepted(&known.decision) {
             return self.bind(known);
         }
+
         if self.clusters.by_entry.is_empty() {
             self.clusters.since = self.now;
         }
@@ -156,11 +158,16 @@ impl PaxosNode {
         if unbound.has_accepted(&known.decision) {
             return self.bind(known);
         }
+
         if self.clusters.is_empty() {
             self.clusters.since = self.now;
         }
         let announced = &mut self.clusters.announced;
-        if announced.get(&cluster).map_or(announced.len() < ANNOUNCED_MAX, |before| before.as_of < known.as_of) {
+        let should_store = match announced.get(&cluster) {
+            Some(before) => before.as_of < known.as_of,
+            None => announced.len() < ANNOUNCED_MAX,
+        };
+        if should_store {
             announced.insert(cluster, known);
         }
         self.proposal = None;
@@ -181,6 +188,7 @@ impl PaxosNode {
         if clusters.len() > 1 {
             return Vec::new();
         }
+
         let views = self.clusters.by_entry.values().chain(self.clusters.announced.values());
         let newest = views.filter(|known| clusters.contains_key(&known.decision.cluster)).max_by_key(|known| known.as_of).cloned();
         newest.map_or_else(Vec::new, |newest| self.bind(newest))

@@ -11,13 +11,13 @@ use crate::util::environment::{Fault, has_fault};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct OpenList {
-    /// The entries that need not answer, because they are further addresses of a machine that does.
+    /// The entries that need not answer, because they are further addresses of a machine that answers at another entry.
     pub optional: BTreeSet<usize>,
-    /// Whether three nodes or more make three servers, instead of the list's number.
+    /// Whether `KV_SERVERS` is `auto`: if three or more nodes are ready, the cluster gets three servers instead of the list's number.
     pub is_auto: bool,
 }
 
-/// Moves the values of a map by entry to the entries' new indexes.
+/// Updates a map that is keyed by the index of an entry. `moved` gives the new index for an old one, or `None` if the entry is gone.
 pub(super) fn reindex<T>(map: &mut BTreeMap<usize, T>, moved: &impl Fn(usize) -> Option<usize>) {
     *map = std::mem::take(map).into_iter().filter_map(|(at, value)| Some((moved(at)?, value))).collect();
 }
@@ -29,6 +29,7 @@ impl PaxosNode {
         if entries == self.list.entries {
             return;
         }
+
         let before = std::mem::replace(&mut self.list.entries, entries.clone());
         let moved = |at: usize| entries.iter().position(|entry| Some(entry) == before.get(at));
         self.own = self.own.and_then(moved);

@@ -39,7 +39,8 @@ impl PaxosNode {
     /// Forbids bootstrapping, so that the node can only join a cluster. If `only` is set, the node may join only that cluster.
     #[doc(hidden)]
     pub fn forbid_bootstrap(&mut self, only: Option<u128>) {
-        (self.policy.is_forbidden, self.policy.only) = (true, only);
+        self.policy.is_forbidden = true;
+        self.policy.only = only;
     }
 
     pub(crate) fn is_forbidden(&self) -> bool {
@@ -85,6 +86,7 @@ impl PaxosNode {
     pub(super) fn pick_founders(&self, mut candidates: Vec<(usize, &NodeInfo)>) -> Option<Vec<NodeInfo>> {
         let placement = |at: usize| self.policy.placements.get(&at).cloned().unwrap_or_default();
         candidates.retain(|(at, _)| self.is_eligible(*at));
+
         let mut founders = Vec::new();
         let mut placements = Vec::new();
         while founders.len() < self.servers() {
@@ -94,6 +96,7 @@ impl PaxosNode {
             founders.push(who.clone());
             placements.push(placement(at));
         }
+
         founders.sort();
         Some(founders)
     }

@@ -5,7 +5,7 @@
 //!                                                     `-- member 7 was removed meanwhile --> a client again
 //! ```
 //!
-//! Variants, messages and `kv-state.json` keep the first release's term, *enlist*.
+//! Variants, messages and `kv-state.json` keep the term of release 0.1.0, *enlist*.
 //!
 //! # Invariants
 //! - Promotion neither bootstraps nor joins a cluster. A node refuses promotion if it has no cluster or belongs to a different cluster.
@@ -37,6 +37,7 @@ impl PaxosNode {
             Role::Client if self.promotion().is_some() => NodeStanding::Enlisted,
             Role::Client => NodeStanding::Client,
         };
+        // Tickets are random, so this pure logic leaves it to the peer port to fill one in.
         let response = NodeResponse::Present { who: self.me.clone(), standing, known: known.clone(), ticket: 0 };
         vec![Effect::Answer(response)]
     }
@@ -46,13 +47,19 @@ impl PaxosNode {
         let who = self.me.node;
         let Some((role, ours)) = self.bound() else { return Vec::new() };
         let before = self.promotion();
-        if theirs.decision.cluster == ours.decision.cluster && before.is_some_and(|before| before.member == promotion.member) {
+        let is_same_cluster = theirs.decision.cluster == ours.decision.cluster;
+
+        // A repeated request: the promotion is already on disk.
+        if is_same_cluster && before.is_some_and(|before| before.member == promotion.member) {
             return vec![Effect::Answer(NodeResponse::Enlisted { who })];
         }
+
         let is_outdated = before.is_some_and(|before| before.since >= promotion.since);
-        if theirs.decision.cluster != ours.decision.cluster || role == Role::Server || is_outdated {
+        if !is_same_cluster || role == Role::Server || is_outdated {
+            // `Bound` is the refusal.
             return vec![Effect::Answer(NodeResponse::Bound { who, known: ours.clone() })];
         }
+
         let newer = if ours.as_of < theirs.as_of && !theirs.servers.is_empty() { theirs } else { ours };
         self.state = NodeState::Enlisted { known: newer.clone(), grant: promotion.clone() };
         vec![Effect::Save(self.state.clone()), Effect::Answer(NodeResponse::Enlisted { who })]

@@ -39,12 +39,14 @@ impl PaxosNode {
         if self.proposal.is_some() {
             return Vec::new();
         }
+
         let Some(rank) = self.rank() else {
             self.ready_since = None;
             return Vec::new();
         };
         let since = *self.ready_since.get_or_insert(self.now);
-        if self.now >= since + rank * RANK_TICKS * self.stretch() && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
+        let turn = since + rank * RANK_TICKS * self.stretch();
+        if self.now >= turn && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
     }
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
@@ -63,7 +65,11 @@ impl PaxosNode {
                 self.others().all(|at| self.is_optional(at) || matches!(status(&at), Some(EntryStatus::Ready(_) | EntryStatus::Twice)))
             }
         };
-        (is_complete && eligible >= self.servers()).then(|| ready.iter().filter(|at| **at < own).count() as u64)
+        if !is_complete || eligible < self.servers() {
+            return None;
+        }
+
+        Some(ready.iter().filter(|at| **at < own).count() as u64)
     }
 
     /// Returns the effects that resend the proposal's current request to the nodes that have not answered it.
@@ -109,11 +115,14 @@ impl PaxosNode {
         let ballot = Ballot { round, by: me.node };
         // The ballot is saved before any other node sees it, so that the ballot is never used again.
         unbound.promised = Some(ballot);
+
         let promises = BTreeMap::from([(own, (me, unbound.accepted.clone()))]);
         self.round = round;
         self.proposal = Some(ClusterProposal { ballot, began, phase: Phase::Prepare(promises) });
+
         let mut effects = vec![Effect::Save(self.state.clone())];
         effects.extend(self.unanswered());
+        // This node's own promise may already be a quorum.
         effects.extend(self.check_promises());
         effects
     }
@@ -128,8 +137,7 @@ impl PaxosNode {
     pub(super) fn promised(&mut self, at: usize, who: NodeInfo, ballot: Ballot, accepted: Accepted) -> Vec<Effect> {
         match &mut self.proposal {
             Some(ClusterProposal { ballot: ours, phase: Phase::Prepare(promises), .. }) if *ours == ballot => {
-                // The first response of an entry is kept, because if the node's disk was wiped since, the earlier response has more
-                // information.
+                // Keep an entry's first promise. If the node's disk has been wiped since, only that one reports what it had accepted.
                 promises.entry(at).or_insert((who, accepted));
                 self.check_promises()
             }
@@ -142,15 +150,20 @@ impl PaxosNode {
         let Some(ClusterProposal { ballot, phase: Phase::Prepare(promises), .. }) = &self.proposal else { return Vec::new() };
         let ballot = *ballot;
         let me = self.me.node;
-        if !self.is_quorum(&promises.iter().map(|(at, (who, _))| (*at, who.node)).collect()) {
+        let promisers: BTreeMap<usize, NodeId> = promises.iter().map(|(at, (who, _))| (*at, who.node)).collect();
+        if !self.is_quorum(&promisers) {
             return Vec::new();
         }
+
+        // The decision that was accepted under the highest ballot may already have been chosen, so it must be proposed again.
         let before = promises.values().filter_map(|(_, accepted)| accepted.as_ref()).max_by_key(|(ballot, _)| *ballot);
         let decision = before.map(|(_, decision)| decision.clone()).or_else(|| self.choose(ballot, promises));
         let (Some(decision), Some(own)) = (decision, self.own) else {
             self.give_up();
             return Vec::new();
         };
+
+        // This node is the first to accept its proposal.
         let Some(unbound) = self.unbound() else { return Vec::new() };
         if unbound.promised != Some(ballot) {
             // This node, in its role as acceptor, has since promised a higher ballot.
@@ -161,6 +174,7 @@ impl PaxosNode {
         if let Some(proposal) = &mut self.proposal {
             proposal.phase = Phase::Accept(decision, BTreeMap::from([(own, me)]));
         }
+
         let mut effects = vec![Effect::Save(self.state.clone())];
         effects.extend(self.unanswered());
         effects.extend(self.check_accepted());
@@ -175,6 +189,7 @@ impl PaxosNode {
             EntryStatus::Ready(who) if self.is_fresh(entry) && !promises.contains_key(at) => Some((*at, who)),
             _ => None,
         });
+
         let mut candidates: Vec<(usize, &NodeInfo)> = promises.iter().map(|(at, (who, _))| (*at, who)).chain(ready).collect();
         candidates.sort_by_key(|(at, _)| (!promises.contains_key(at), first(at), *at));
         Some(Decision { cluster: cluster_of(ballot), founders: self.pick_founders(candidates)? })
@@ -196,6 +211,7 @@ impl PaxosNode {
         if !self.is_quorum(accepted) {
             return Vec::new();
         }
+
         let decision = decision.clone();
         let mut effects = self.bind(decision.initial_view());
         effects.extend(self.others().map(|at| Effect::Ask { at, ask: NodeRequest::Decided { decision: decision.clone() } }));
