@@ -171,6 +171,7 @@ impl Member {
     ) -> Arc<Member> {
         let identity = network.transport.identity().clone();
         let ctx = MemberContext::new(network, options.clone(), machine.clone(), raft, wal, events.health.clone());
+
         let leader = LeaderClient::new(ctx.clone());
         let fitness = Fitness::new(ctx.clone(), background.clone(), leader.clone());
         let election = Election::new(ctx.clone(), fitness.clone());
@@ -190,8 +191,10 @@ impl Member {
             background,
             receiver: snapshot_receiver.clone(),
         };
+
         let (catch_ups, read_catch_ups) = CatchUpQueue::new(ctx.runtime.clone());
         ctx.spawn(read_catch_ups);
+
         let member = Arc::new(Member {
             identity,
             options,
@@ -225,6 +228,7 @@ impl Member {
             proposer,
             reads,
         });
+
         // This must run before the first request, because an in-process client does not wait for the tasks to start.
         member.corruption.follow_alarms();
         member.spawn_tasks(events.durable.subscribe());
@@ -244,6 +248,7 @@ impl Member {
         ctx.spawn(self.maintenance.clone().disarm_alarms());
         ctx.spawn(self.snapshot_receiver.clone().release_unused());
         ctx.spawn(self.snapshot_server.clone().release_unused());
+
         let fitness = self.fitness.clone();
         ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |applied| fitness.record_commit(applied)));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
@@ -252,6 +257,8 @@ impl Member {
         ctx.spawn(self.fitness.clone().monitor());
         ctx.spawn(self.maintenance.clone().poll_writer());
         ctx.spawn(log_retention::purge_log(ctx.clone(), self.pacer.background.clone(), durable));
+
+        // The remaining tasks depend on the configuration.
         if let Some(member_dir) = &self.options.member_dir
             && !self.store().history().backend().is_in_memory()
         {
@@ -279,28 +286,36 @@ impl Member {
         let mut removals = 0;
         loop {
             {
+                // The borrow locks the metrics, so it must end before the wait below.
                 let now = metrics.borrow_and_update();
                 if let Err(fatal) = &now.running_state {
                     let text = fatal.to_string();
                     drop(now);
                     return ctx.fail(ctx.wal.failed().unwrap_or(Error::Failed(text)));
                 }
+
                 if membership_at.as_ref() != Some(now.membership_config.log_id()) {
                     membership_at = Some(*now.membership_config.log_id());
                     ctx.network.follow(now.membership_config.membership());
-                    self.peer_store.iter().for_each(|store| store.save(&ctx.runtime, now.membership_config.membership(), ctx.id()));
+                    if let Some(store) = &self.peer_store {
+                        store.save(&ctx.runtime, now.membership_config.membership(), ctx.id());
+                    }
                 }
+
                 let count = lock(&self.machine.members).removals();
-                if std::mem::replace(&mut removals, count) != count {
+                if count != removals {
+                    removals = count;
                     // Notifies a removed member that is still connected.
                     ctx.network.transport.check_admissions();
                     if lock(&self.machine.members).is_removed(ctx.id()) {
                         self.refusals.stop_removed();
                     }
                 }
+
                 self.leadership.update(&now);
                 self.leases.update(&now);
             }
+
             self.corruption.follow_alarms();
             if metrics.changed().await.is_err() {
                 // A regular shutdown would have cancelled this task first.
@@ -469,6 +484,7 @@ impl WriterEvents for StorageEvents {
     }
 
     fn failed(&self, err: Error) {
+        // A damaged state that can be replaced is left to `repair`. Any other failure stops the member.
         if !matches!(err, Error::Corrupt { .. }) || !self.machine.is_replaceable() {
             Health::fail(&self.health, err);
         }

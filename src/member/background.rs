@@ -66,8 +66,8 @@ struct Control {
     requests: Mutex<Requests>,
     woken: Condvar,
     full: AtomicBool,
-    /// The [appended bytes](crate::storage::history::History::appended_bytes) that use up the room that was last measured, and whether
-    /// they were reached. Clients can write much more during one turn than a nearly full disk holds.
+    /// The value of the [appended bytes](crate::storage::history::History::appended_bytes) at which the room that was last measured is used
+    /// up, and whether it was reached. Writes check this themselves, because one turn is long enough for them to fill a nearly full disk.
     appended_max: AtomicU64,
     is_room_used_up: AtomicBool,
     /// Whether the last turn has left work that it could continue at once.
@@ -139,12 +139,14 @@ impl BackgroundWriter {
             #[cfg(feature = "simulation")]
             notified: tokio::sync::Notify::new(),
         });
+
         let worker = Worker::new(shared.clone(), Box::new(events), counters);
         #[cfg(feature = "simulation")]
         if crate::util::environment::is_simulated() {
             tokio::spawn(crate::util::environment::owned(worker.run_as_task()));
             return Ok(BackgroundWriter { shared, thread: Mutex::new(None) });
         }
+
         let thread = std::thread::Builder::new().name(format!("quorate-store-{name}")).spawn(move || worker.run());
         let thread = thread.map_err(|err| Error::io("start the background writer of", name, err))?;
         Ok(BackgroundWriter { shared, thread: Mutex::new(Some(thread)) })
@@ -177,6 +179,8 @@ impl BackgroundWriter {
         let admitted = controller.admit((self.shared.clock)(), bytes);
         let is_write_due = controller.debt(Debt::Unwritten) >= WRITE_BYTES;
         drop(controller);
+
+        // Start a write that is due now, instead of at the thread's next poll.
         if is_write_due && self.works_at().is_none() && !self.shared.full.load(Ordering::Relaxed) {
             self.poll();
         }
@@ -228,7 +232,8 @@ impl BackgroundWriter {
     /// The number of the current turn (one iteration of the thread's loop), or `None` between turns. Turns are bounded, so a long turn
     /// indicates a stalled disk.
     pub fn works_at(&self) -> Option<u64> {
-        Some(self.shared.turns.load(Ordering::Relaxed)).filter(|turns| turns % 2 == 1)
+        let turns = self.shared.turns.load(Ordering::Relaxed);
+        if turns % 2 == 1 { Some(turns) } else { None }
     }
 
     /// Whether the storage is being rewritten.

@@ -103,6 +103,7 @@ pub(super) fn answer_all<R: Send + 'static>(answers: impl IntoIterator<Item = (R
             None => by_thread.push((runtime.clone(), vec![(caller, reply)])),
         }
     }
+
     for (runtime, answers) in by_thread {
         runtime.spawn(async move { answers.into_iter().for_each(|(caller, reply)| caller.answer(reply)) });
     }
@@ -152,6 +153,8 @@ impl<T, R> Batcher<T, R> {
             waiting.push((request, caller));
             waiting.len() == 1
         };
+
+        // `next` waits for a notification only while the queue is empty.
         if is_first {
             self.pushed.notify_one();
         }
@@ -167,11 +170,14 @@ impl<T, R> Batcher<T, R> {
                 crate::util::sync::interleavings::switch();
                 self.pushed.notified().await;
             }
+
             let in_flight = tokio::select! {
                 biased;
                 permit = self.in_flight.clone().acquire_owned() => permit.ok()?,
                 Some(permit) = async { self.paced_slot(round_trip()).await } => permit,
             };
+
+            // The batch is empty if all of its callers have stopped waiting.
             let batch = self.take();
             if !batch.is_empty() {
                 *lock(&self.dispatched) = Instant::now();
@@ -185,9 +191,11 @@ impl<T, R> Batcher<T, R> {
         if round_trip < PACED_ROUND_TRIP_MIN {
             return None;
         }
+
         let pace = PACE_MIN.max(round_trip / PACED_PER_ROUND_TRIP_MAX);
         let share = (pace.div_duration_f64(2 * round_trip) * f64::from(PACED_PERMITS)) as u32;
         let permit = self.paced.clone().acquire_many_owned(share).await.ok()?;
+
         let due = *lock(&self.dispatched) + pace;
         // Skip the timer if the batch is already due, because it would still wait for the next millisecond.
         if Instant::now() < due {
@@ -209,9 +217,11 @@ impl<T, R> Batcher<T, R> {
                 }
                 len += 1;
             }
+
             let rest = waiting.split_off(len);
             std::mem::replace(&mut *waiting, rest)
         };
+
         batch.retain(|(_, caller)| !caller.is_gone());
         batch
     }

@@ -55,9 +55,11 @@ async fn read_in_turn(mut arrivals: UnboundedReceiver<PendingStep>, runtime: Han
         while let Ok(step) = arrivals.try_recv() {
             waiting.push(step);
         }
+
         let reads = waiting.next_turn().into_iter().map(|step| environment::spawn_blocking(&runtime, move || step.read()));
         // Slower reads continue in the background.
         let _ = tokio::time::timeout(TURN_MAX, join_all(reads)).await;
+
         // Lets this thread run its other tasks and poll its sockets.
         tokio::task::yield_now().await;
     }
@@ -85,8 +87,11 @@ impl WaitingSteps {
             && let Some((number, step)) = self.by_arrival.pop_first()
         {
             self.by_due_revision.remove(&(step.due_revision, number));
-            turn.extend((!step.is_abandoned()).then_some(step));
+            if !step.is_abandoned() {
+                turn.push(step);
+            }
         }
+
         while let Some(&(_, number)) = self.by_due_revision.first()
             && self.by_arrival.get(&number).is_some_and(PendingStep::is_overdue)
         {

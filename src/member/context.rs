@@ -173,10 +173,13 @@ impl MemberContext {
         let quarantined = AtomicBool::new(false);
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
+
+        // A new receiver counts the current value as seen, but the storage may have failed already.
         let mut ended = health.subscribe();
         if !matches!(*ended.borrow(), Health::Running) {
             ended.mark_changed();
         }
+
         Arc::new(MemberContext {
             identity,
             options,
@@ -269,13 +272,13 @@ impl MemberContext {
         done.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a blocking task ended early: {err}")) })
     }
 
-    // ---- Checks
-
     /// Reads or writes a file of the `member` directory, on a thread that may block. Returns `None` for an in-memory member.
     pub async fn with_dir<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> Result<T> + Send + 'static) -> Result<Option<T>> {
         let Some(dir) = self.options.member_dir.clone() else { return Ok(None) };
         self.blocking(move || work(&dir).map(Some)).await?
     }
+
+    // ---- Checks
 
     pub fn check_running(&self) -> Result<()> {
         if matches!(self.ended.has_changed(), Ok(false)) {
@@ -305,17 +308,19 @@ impl MemberContext {
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 
-    /// Begins or ceases to shed this member's clients. Meanwhile watches and keep-alive streams end, and writes, renewals and linearizable
-    /// reads are rejected. Otherwise a client could keep its place in the queue of a lock, and never learn that its turn has come.
+    /// Starts or stops shedding this member's clients. While it sheds them, watches and keep-alive streams end, and writes, renewals and
+    /// linearizable reads are rejected. Otherwise a client could keep its place in a lock's queue, and never learn that it has the lock.
     pub fn set_shedding(&self, is_shedding: bool) {
         if self.is_shedding.swap(is_shedding, Ordering::Relaxed) == is_shedding {
             return;
         }
+
         if is_shedding {
             tracing::warn!("this member has fallen behind: it ends its clients' streams, and serves only serializable reads");
         } else {
             tracing::info!("this member serves its clients again");
         }
+
         self.machine.hub.set_error(self.check_not_shedding().err());
         self.shedding.send_replace(is_shedding);
     }
@@ -355,6 +360,7 @@ impl MemberContext {
             let _entered = environment::connection_runtime().is_none().then(|| self.runtime.enter());
             tokio::time::sleep(limit)
         };
+
         // Boxed to keep enclosing futures small enough for the allocator's fast bins; a future that is moved takes twice its size.
         let given_up = Box::pin(async {
             tokio::select! {
@@ -363,6 +369,7 @@ impl MemberContext {
                 () = timer() => Error::Timeout,
             }
         });
+
         tokio::select! {
             biased;
             value = future => Ok(value),
@@ -401,18 +408,23 @@ impl MemberContext {
     /// terms.
     pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
         let commit = async {
-            // This is safe because the leader named in the vote wrote this entry, and Raft commits only as far as the local log is known to
-            // match that leader's log.
+            // Passing the commit on is safe if the current leader wrote the entry, because Raft commits only as far as the local log is
+            // known to match that leader's log.
+            let is_from_leader =
+                |vote: &Vote| vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id();
             if let Some(vote) = self.vote()
-                && (vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id())
+                && is_from_leader(&vote)
                 && committed.index < self.wal.log_state().next() + REPORTED_AHEAD_MAX
                 && self.reported_commit.fetch_max(committed.index, Ordering::Relaxed) < committed.index
             {
                 let notice = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: Some(committed) };
                 let _ = Box::pin(self.raft.append_entries(notice)).await;
             }
+
+            // Only the apply ends the wait.
             std::future::pending().await
         };
+
         tokio::select! {
             biased;
             applied = self.applied_upto(committed.index, deadline) => applied,
@@ -426,6 +438,7 @@ impl MemberContext {
         if applied() {
             return Ok(());
         }
+
         let mut metrics = self.raft.metrics();
         let reached = async {
             while !applied() {
@@ -433,6 +446,7 @@ impl MemberContext {
             }
             Ok(())
         };
+
         self.by(deadline, reached).await?
     }
 }

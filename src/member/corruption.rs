@@ -94,6 +94,7 @@ fn evaluate(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u32>) -> Verdict {
     if holders.len() <= 1 {
         return Verdict::Equal;
     }
+
     let missing = voters.iter().filter(|id| !hashes.contains_key(id)).count();
     match holders.into_iter().max_by_key(|(_, count)| *count) {
         Some((right, count)) if count * 2 > voters.len() => {
@@ -165,14 +166,9 @@ impl CorruptionChecker {
         let store = self.ctx.store();
         let mut hashing = self.ctx.blocking(move || store.begin_hash(revision)).await??;
         loop {
+            let step = self.ctx.blocking(move || (hashing.step(HASH_STEP_BYTES), hashing));
             let more;
-            (hashing, more) = self
-                .ctx
-                .blocking(move || {
-                    let more = hashing.step(HASH_STEP_BYTES);
-                    (hashing, more)
-                })
-                .await?;
+            (more, hashing) = step.await?;
             if !more? {
                 return Ok(hashing.finish());
             }
@@ -189,6 +185,7 @@ impl CorruptionChecker {
         if !self.ctx.leadership.has_peers() {
             return Ok(());
         }
+
         let store = self.ctx.store();
         let began = Instant::now();
         let own = match self.ctx.within(INITIAL_TIMEOUT, self.hash(store.revision())).await {
@@ -201,6 +198,7 @@ impl CorruptionChecker {
             Ok(Err(Error::Corrupt { .. })) => return Ok(()),
             own => own??,
         };
+
         let Comparison { verdict, hashes, .. } = self.compare(own, false, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
         let revision = own.hashed;
         match verdict {
@@ -219,6 +217,8 @@ impl CorruptionChecker {
             }
             Verdict::Wrong(_) | Verdict::Undecided | Verdict::NoMajority => {}
         }
+
+        // No majority confirms this member's state.
         self.ctx.counters().corruption_mismatches.inc();
         let others: Vec<u64> = hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
         let what = format!(
@@ -246,8 +246,10 @@ impl CorruptionChecker {
         loop {
             self.next_turn(self.ctx.options.corrupt_check_time).await;
             if term != self.ctx.leadership.term() {
-                (term, undecided) = (self.ctx.leadership.term(), None);
+                term = self.ctx.leadership.term();
+                undecided = None;
             }
+
             // A mismatch is checked again, with all hashes recomputed.
             for is_second in [false, true] {
                 match self.hash(self.ctx.store().revision()).await {
@@ -277,8 +279,11 @@ impl CorruptionChecker {
         loop {
             self.next_turn(self.ctx.options.compact_hash_check_time).await;
             if term != self.ctx.leadership.term() {
-                (done, term, undecided) = (0, self.ctx.leadership.term(), None);
+                term = self.ctx.leadership.term();
+                done = 0;
+                undecided = None;
             }
+
             // Check the newest hash first, and stop at the first hash that all members have, because a divergence persists in later hashes.
             let found = self.ctx.store().compaction_hashes();
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
@@ -302,13 +307,17 @@ impl CorruptionChecker {
         if verdict == Verdict::Equal {
             return if is_complete { Outcome::Equal } else { Outcome::Unfinished };
         }
+
         let all: Vec<String> = hashes.iter().map(|(id, hash)| format!("{id:x}: {hash:08x}")).collect();
         tracing::error!(revision = own.hashed, compacted = own.compacted, hashes = all.join(", "), "found hash mismatch");
+
+        // The missing voters may yet decide which hash is correct, so wait for them before an alarm stops all writes.
         if verdict != Verdict::Undecided {
             *undecided = None;
         } else if undecided.get_or_insert_with(Instant::now).elapsed() < UNDECIDED_TIMEOUT {
             return Outcome::Unfinished;
         }
+
         if is_second {
             self.ctx.counters().corruption_mismatches.inc();
             let is_raised = match verdict {
@@ -358,6 +367,7 @@ impl CorruptionChecker {
             };
             (id, hash)
         });
+
         let mut hashes = BTreeMap::from([(self.ctx.id(), own.hash)]);
         let mut is_complete = true;
         for (id, hash) in futures_util::future::join_all(asked).await {
@@ -374,6 +384,7 @@ impl CorruptionChecker {
                 }
             }
         }
+
         Comparison { verdict: evaluate(&membership.voter_ids().collect(), &hashes), hashes, is_complete }
     }
 
@@ -381,6 +392,7 @@ impl CorruptionChecker {
     pub async fn serve(&self, request: HashRequest) -> Result<HashResponse> {
         self.ctx.check_running()?;
         let skipped = |reason: String| Ok(HashResponse { skipped: reason, ..HashResponse::default() });
+
         let revision = request.revision;
         let began = Instant::now();
         while self.ctx.store().revision() < revision {
@@ -392,6 +404,7 @@ impl CorruptionChecker {
         if self.ctx.machine.is_halted() {
             return skipped("it is replacing its state".into());
         }
+
         let hash = if request.of_compaction {
             match self.ctx.store().compaction_hashes().into_iter().find(|hash| hash.hashed == revision) {
                 Some(hash) => hash,

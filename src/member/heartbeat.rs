@@ -40,6 +40,7 @@ async fn send_to_voters(ctx: &MemberContext) {
         let last = Instant::now();
         let round = async {
             let _ = ctx.raft.get_read_linearizer(LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(2 * every)).await;
+            // Only the tick starts the next round, however early this one ends.
             pending().await
         };
         tokio::select! {
@@ -47,6 +48,7 @@ async fn send_to_voters(ctx: &MemberContext) {
             () = round => {}
             () = ctx.next_tick(every) => {}
         }
+
         // As in etcd, a heartbeat counts as failed if it is late by more than one heartbeat interval.
         if last.elapsed() > 2 * every {
             ctx.counters().heartbeat_send_failures.add(ctx.leadership.peer_count() as u64);

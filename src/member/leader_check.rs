@@ -68,6 +68,7 @@ impl LeaderCheck {
             let entry = self.ctx.machine.exposed()?;
             let witness = witness.filter(|witness| witness.term == vote.leader_id.term).map(|witness| witness.member);
             let confirmed = witness.into_iter().chain([self.ctx.id()]).collect();
+
             tokio::select! {
                 biased;
                 is_confirmed = self.ask_quorum(vote, membership.membership(), confirmed) => is_confirmed.then_some(entry),
@@ -85,6 +86,7 @@ impl LeaderCheck {
             {
                 let now = metrics.borrow_and_update();
                 let vote = Vote::new_committed(now.current_term, self.ctx.id());
+                // The metrics may lag behind a vote for another member, so the stored vote is checked too.
                 if now.state != ServerState::Leader || self.ctx.vote()?.leader_id != vote.leader_id {
                     return None;
                 }
@@ -102,6 +104,8 @@ impl LeaderCheck {
         if is_quorum(&confirmed, voter_sets) {
             return true;
         }
+
+        // With a recent ranking, first ask only the fastest voters that complete a quorum.
         let ask = |id: u64| self.ask(id, membership, vote).map(move |reply| (id, reply));
         let began = Instant::now();
         let fastest = lock(&self.fastest).clone().filter(|fastest| began < fastest.measured + self.ctx.options.heartbeat);
@@ -114,11 +118,13 @@ impl LeaderCheck {
                     Some((id, Some(true))) => drop(confirmed.insert(id)),
                     Some((_, Some(false))) => return false,
                     Some((_, None)) => break,
+                    // All of them have accepted, and they were chosen to complete a quorum.
                     None => return true,
                 }
             }
         }
-        // Ask all other voters, and rank them by the order of their replies.
+
+        // Ask all other voters, and rank them by the order of their replies. Late calls from above stay in flight, and still count.
         let asked = Instant::now();
         let mut members = Vec::new();
         let is_new = |id: &u64| !confirmed.contains(id) && !first.iter().flatten().any(|first| first == id);
@@ -133,10 +139,12 @@ impl LeaderCheck {
                 Some((_, Some(false))) | None => return false,
             }
         }
+
         *lock(&self.fastest) = Some(Fastest { members: members.into(), round_trip: asked.elapsed(), measured: Instant::now() });
         true
     }
 
+    /// Whether a member accepts this leader's vote; `None` if the call fails.
     async fn ask(&self, id: u64, membership: &Membership, vote: Vote) -> Option<bool> {
         self.ctx.network.client(id, membership.get_node(&id)?).accepts(vote).await
     }

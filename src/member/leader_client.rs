@@ -35,7 +35,7 @@ pub(super) struct CallActivity {
 
 #[derive(Default)]
 struct Calls {
-    /// Counts the times that the calls were [forgotten](LeaderClient::forget_calls).
+    /// Incremented when the calls are [forgotten](LeaderClient::forget_calls), so that those in flight are ignored when they end.
     generation: u64,
     in_flight: usize,
     ended: CallActivity,
@@ -91,6 +91,7 @@ impl LeaderClient {
             // A membership change may wait for seconds by design.
             _ => return None,
         };
+
         let mut counts = lock(calls);
         counts.in_flight += 1;
         Some(RecordedCall { calls, generation: counts.generation, is_answered: false })
@@ -112,6 +113,7 @@ impl LeaderClient {
                 () = self.ctx.leadership.until_deposed(link.id()) => return Sent::Refused,
             };
             let Ok(Ok(route)) = route else { return Sent::Refused };
+
             match route.call(R::METHOD, request, limit).await {
                 Ok(response) => Sent::Done(response),
                 Err(CallError::Unserved(_)) => Sent::Refused,
@@ -121,6 +123,7 @@ impl LeaderClient {
                 }
             }
         };
+
         let recorded = self.record(R::METHOD);
         // Enter the server's runtime, because the future uses timers and the caller may be on another executor.
         let sent = TokioContext::new(sending, self.ctx.runtime.clone()).await;

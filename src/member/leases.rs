@@ -96,11 +96,15 @@ impl LeaseKeeper {
     /// Promotes the lessor while this member leads, and demotes it otherwise.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         let before = self.term.load(Ordering::Relaxed);
+        // A new leader starts the clocks only once it has applied an entry of its term, and so knows all leases.
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
         let term = if leads { now.current_term } else { 0 };
+
         // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then.
         let confirmed =
             if leads && !self.ctx.leadership.is_sole_voter() { now.last_quorum_acked.map(|sent| sent.into_inner()) } else { None };
+
+        // A long gap between two acknowledgements is an outage, during which clients could not renew their leases.
         let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
         if term != before {
             self.restart_clocks(term);
@@ -154,6 +158,7 @@ impl LeaseKeeper {
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
         self.ctx.check_not_shedding()?;
+
         let asked = Instant::now();
         let deadline = self.ctx.deadline();
         let mut backoff = LEADER_BACKOFF;
@@ -236,6 +241,7 @@ impl LeaseKeeper {
             if let Some(remaining) = self.remaining_here(id, asked) {
                 return Ok(remaining);
             }
+
             let limit = deadline.saturating_duration_since(Instant::now());
             let request = TimeToLiveRequest { id };
             let sending = self.leader.send(request, limit);
@@ -264,9 +270,12 @@ impl LeaseKeeper {
         if self.ctx.is_state_unreliable() || !self.confirm(asked).await {
             return Ok(RenewResponse { not_leader: true, ..RenewResponse::default() });
         }
+
+        // A renewal that is retried alone may wait, for example until its checkpoint is cleared. Those of a batch never wait.
         if request.ids.is_empty() {
             return Ok(RenewResponse { ttl: self.renew(request.id).await?, ..RenewResponse::default() });
         }
+
         let ttls = request.ids.iter().map(|id| match self.try_renew(*id, asked) {
             Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => ttl,
             Err(ApplyError::LeaseNotFound) => 0,
@@ -322,6 +331,7 @@ impl LeaseKeeper {
             } else if tokio::time::timeout(wait, machine.leases_changed.notified()).await.is_ok() {
                 continue;
             }
+
             if self.ctx.is_state_unreliable() {
                 // This member's leases may be corrupt too.
                 tokio::time::sleep(QUARANTINE_POLL_INTERVAL).await;
@@ -332,6 +342,7 @@ impl LeaseKeeper {
                 tokio::time::sleep(EXPIRED_RETRY).await;
                 continue;
             }
+
             let (expired, stored, term) = {
                 let mut lessor = lock(&machine.lessor);
                 let now = machine.expiry_time();
@@ -339,6 +350,7 @@ impl LeaseKeeper {
                 let expired = lessor.expired(now, REVOKE_MAX);
                 let checkpoints = lessor.checkpoints_due(now).into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
                 let checkpoints: Vec<_> = checkpoints.collect();
+
                 // The checkpoints are queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the
                 // queue is full, the checkpoints are due again after another interval.
                 let op = (!checkpoints.is_empty()).then_some(Op::LeaseCheckpoints(LeaseCheckpoints { term, checkpoints }));
@@ -351,6 +363,7 @@ impl LeaseKeeper {
             {
                 tracing::warn!(error = %err, "failed to checkpoint the remaining time of leases");
             }
+
             // The expiries are proposed together, so that they share one entry and one sync. They apply only in this term: a leader of
             // another term may have renewed the leases, and a queued command may end up in a later term in which this member leads again.
             let revoked = expired.into_iter().map(|id| {

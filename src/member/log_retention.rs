@@ -50,11 +50,14 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         if is_detached || is_damaged {
             index = ctx.machine.purgeable().log_id.map_or(0, |id| id.index);
         }
+
         let is_disk_full = background.is_full() || ctx.wal.space_low();
         let is_polling = is_disk_full || is_detached || is_damaged || ctx.machine.transfers.need_log();
         if index > 0 {
-            purge(&ctx, index, if is_disk_full { 0 } else { retained_bytes_max(&background) }).await;
+            let retained_bytes = if is_disk_full { 0 } else { retained_bytes_max(&background) };
+            purge(&ctx, index, retained_bytes).await;
         }
+
         if is_disk_full {
             ctx.wal.drop_spares();
         }
@@ -62,6 +65,7 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         if let Some(bytes) = ctx.wal.urgently_needed_bytes() {
             background.make_room_for_log(bytes);
         }
+
         tokio::select! {
             biased;
             changed = durable.changed() => if changed.is_err() { return },
@@ -71,7 +75,9 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
     }
 }
 
+/// Purges the entries up to `durable` that no other member needs, and those that exceed `retained_bytes` even if one does.
 async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
+    // openraft purges only up to its last snapshot, so the durable state is first registered as one.
     let known = || ctx.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
     if known() < durable {
         tracing::debug!(index = durable, "the state is durable, the log below it may be purged");
@@ -83,14 +89,18 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
         let _ = wait.metrics(|now| now.snapshot.is_some_and(|id| id.index >= durable), "openraft knows the durable state").await;
     }
     let durable = durable.min(known());
+
     let over_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = over_limit.saturating_sub(1).min(durable);
     let upto = unneeded(ctx, durable).max(forced);
+
     if upto > ctx.wal.log_state().purged.map_or(0, |id| id.index)
         && let Err(err) = ctx.raft.trigger().purge_log(upto).await
     {
         return tracing::warn!(error = %err, "failed to purge the Raft log");
     }
+
+    // Replication that still needs these entries would postpone the purge.
     ctx.network.abandon_entries(forced);
 }
 
@@ -102,11 +112,15 @@ fn unneeded(ctx: &MemberContext, durable: u64) -> u64 {
     if !ctx.leadership.has_peers() {
         return durable;
     }
+
     let purged = ctx.wal.log_state().purged.map_or(0, |id| id.index);
     let metrics = ctx.raft.metrics();
     let now = metrics.borrow_watched();
+
     // openraft postpones a purge as a whole while any follower is being sent a part of it, so the purge must stop at the slowest follower.
     let followers = now.membership_config.membership().nodes().map(|(id, _)| *id).filter(|id| *id != ctx.id());
     let positions = followers.filter(|id| ctx.leadership.contact(&now, *id).recent).map(|id| matched(&now, id));
-    positions.filter(|matched| *matched >= purged).fold(durable.saturating_sub(ctx.options.catchup_entries), u64::min)
+    // A follower that needs purged entries gets a snapshot anyway.
+    let within_log = positions.filter(|matched| *matched >= purged);
+    within_log.fold(durable.saturating_sub(ctx.options.catchup_entries), u64::min)
 }

@@ -29,7 +29,8 @@ impl LoginPacer {
     pub async fn turn(&self, revision: impl Fn() -> i64) {
         let turn = async {
             let mut last = self.last.lock().await;
-            if std::mem::replace(&mut *last, revision()) != *last {
+            let previous = std::mem::replace(&mut *last, revision());
+            if previous != *last {
                 tokio::time::sleep(PAUSE).await;
             }
         };

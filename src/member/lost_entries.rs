@@ -69,6 +69,7 @@ impl LostEntries {
         if self.is_missing(durable) {
             return;
         }
+
         *lock(&self.required) = None;
         tracing::info!("this member has caught up with the entries that it had lost");
         if let Err(err) = self.store(None).await {

@@ -63,16 +63,20 @@ impl Maintenance {
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
             return Err(ApplyError::NoSpace.into());
         }
+
         let Some(quota) = self.ctx.options.quota_bytes else { return Ok(None) };
         let in_use = self.ctx.store().history().live_bytes();
         if in_use + cost <= quota {
             return Ok(None);
         }
+
+        // The bytes in use may include data that a running compaction is about to remove.
         match self.background.check_quota(cost) {
             Quota::Available => return Ok(None),
             Quota::Pending => return Err(ApplyError::TooManyRequests.into()),
             Quota::Exceeded => {}
         }
+
         tracing::warn!(quota, "the space quota is exceeded: raising the NOSPACE alarm");
         Ok(Some(Box::pin(async move {
             self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
@@ -102,6 +106,7 @@ impl Maintenance {
             if !self.ctx.leadership.is_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
                 continue;
             }
+
             // Disarm the alarms of all members, because they store the same data, and a removed member cannot disarm its own alarm.
             for member_id in self.ctx.machine.freed_by_quota() {
                 let disarmed = self.propose_alarm(member_id, AlarmAction::Deactivate, None).await;
@@ -121,6 +126,7 @@ impl Maintenance {
         let CompactionRequest { physical, revision, .. } = request;
         let outcome = self.proposer.propose(Op::Compaction(request)).await;
         self.background.wake();
+
         if physical && matches!(outcome, Ok(_) | Err(Error::Apply(ApplyError::Compacted))) {
             // As in etcd, also wait for an earlier compaction that covers this one.
             let mut done = self.background.compacted();
@@ -145,6 +151,8 @@ impl Maintenance {
             AutoCompaction::Revision(_) => Duration::from_secs(300),
             AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600)) / 10).max(Duration::from_millis(100)),
         };
+
+        // In periodic mode, the revision at each earlier round, oldest first.
         let mut seen: VecDeque<(Instant, i64)> = VecDeque::new();
         loop {
             let now = Instant::now();
@@ -153,10 +161,12 @@ impl Maintenance {
                 AutoCompaction::Revision(keep) => newest.saturating_sub(keep),
                 AutoCompaction::Periodic(period) => {
                     seen.push_back((now, newest));
+                    // Compact to the newest sample that is at least one period old.
                     let old = seen.iter().take_while(|(at, _)| now.duration_since(*at) >= period).count();
                     seen.drain(..old).next_back().map_or(0, |(_, revision)| revision)
                 }
             };
+
             if revision > 0 && revision > self.ctx.store().revisions().1 && self.ctx.leadership.is_leader() {
                 match self.compact(CompactionRequest { revision, physical: false }).await {
                     Ok(_) => tracing::info!(revision, "auto-compaction is done"),

@@ -170,10 +170,12 @@ impl ClusterMembership {
     async fn change(&self, change: Change) -> Result<u64> {
         self.ctx.check_running()?;
         self.ctx.leadership.check_voter()?;
+
         // Extend the deadline when adding servers, because the leader first waits to hear from the other members.
         let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
         let deadline = self.ctx.deadline() + timeouts * self.ctx.options.election_timeout;
         let mut backoff = LEADER_BACKOFF;
+
         // Adding servers has its own checks.
         let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::Enlist(_));
         let mut has_leader = self.ctx.leadership.has_leader();
@@ -185,6 +187,7 @@ impl ClusterMembership {
             if left.is_zero() {
                 return Err(Error::Timeout);
             }
+
             let request = ChangeRequest { change: Some(change.clone()) };
             let response = if self.ctx.leadership.is_leader() {
                 self.serve_change(request).await?
@@ -196,6 +199,7 @@ impl ClusterMembership {
                     Sent::Unknown => ChangeResponse::default(),
                 }
             };
+
             match response.outcome {
                 Some(Outcome::Done(id)) => {
                     // A removed member is not sent the entry that removes it.
@@ -223,6 +227,7 @@ impl ClusterMembership {
     pub async fn serve_change(&self, request: ChangeRequest) -> Result<ChangeResponse> {
         let change = request.change.ok_or_else(|| Error::Failed("the membership change request contains no change".into()))?;
         self.ctx.check_running()?;
+
         let sent = if self.ctx.leadership.is_leader() {
             // Adding servers relies on this leader's contact with the members.
             let term = matches!(change, Change::Enlist(_)).then(|| self.ctx.leadership.term());
@@ -230,8 +235,10 @@ impl ClusterMembership {
         } else {
             Ok(Sent::Refused)
         };
+
         let (index, outcome) = match sent {
             Ok(Sent::Done((index, id))) => (index, Outcome::Done(id)),
+            // `change_as_leader` returns `Timeout` only if it has appended nothing, so the sender may retry.
             Ok(Sent::Refused) | Err(Error::Timeout) => (0, Outcome::NotLeader(Nothing {})),
             Ok(Sent::Unknown) | Err(Error::Stopped) => (0, Outcome::Unknown(Nothing {})),
             Err(Error::Apply(refused)) => (0, Outcome::Refused(refused.to_string())),
@@ -251,6 +258,7 @@ impl ClusterMembership {
         {
             return Ok(Sent::Refused);
         }
+
         let deadline = self.ctx.deadline();
         let _one = self.ctx.by(deadline, self.one_change.lock()).await?;
         let began = Instant::now();
@@ -258,6 +266,7 @@ impl ClusterMembership {
             if Instant::now() >= deadline {
                 return Err(Error::Timeout);
             }
+
             let view = self.view();
             // Checked after taking the view, so that the view is known to be from this member's time as the leader.
             if !leads() {
@@ -267,6 +276,7 @@ impl ClusterMembership {
                 self.ctx.pause(LEADER_RETRY).await?;
                 continue;
             };
+
             let mut new_id = || match change {
                 Change::Add(add) => self.added_id(&view, &add.peer_urls),
                 _ => self.unused_id(&view),
@@ -288,6 +298,7 @@ impl ClusterMembership {
                 }
                 planned => planned?,
             };
+
             match self.ctx.by(deadline, self.append(plan, view.at)).await {
                 Ok(appended) => match appended? {
                     Appended::Done(index) => {
@@ -342,6 +353,7 @@ impl ClusterMembership {
                 Box::pin(raft.change_membership_if(ChangeMembers::SetNodes([(id, member)].into()), true, is_current)).await
             }
         };
+
         use ChangeMembershipError::{InProgress, UncommittedLeaderLog};
         match result {
             Ok(response) => Ok(Appended::Done(response.log_id.index)),
@@ -371,6 +383,7 @@ impl ClusterMembership {
         if !is_settled || !voters.contains(&self.ctx.id()) {
             return None;
         }
+
         let known = lock(&self.ctx.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
             let status = MemberStatus {
@@ -381,6 +394,7 @@ impl ClusterMembership {
             };
             (id, status)
         });
+
         Some(MembershipView {
             at: *now.membership_config.log_id(),
             leader: self.ctx.id(),

@@ -39,7 +39,9 @@ impl NodeControls {
 
     /// Rejects client writes with the given reason. `None` allows writes again.
     pub fn set_read_only(&self, reason: Option<&str>) {
-        reason.inspect(|reason| (*reason).clone_into(&mut lock(&self.read_only_reason)));
+        if let Some(reason) = reason {
+            reason.clone_into(&mut lock(&self.read_only_reason));
+        }
         self.is_read_only.store(reason.is_some(), Ordering::Release);
     }
 

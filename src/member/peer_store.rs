@@ -42,8 +42,10 @@ impl PeerStore {
         if membership.get_node(&own).is_none() {
             return;
         }
+
         let others = membership.nodes().filter(|(id, _)| **id != own);
         *lock(&self.newest) = others.map(|(&id, member)| (id, member.peer_urls.clone())).collect();
+
         let store = self.clone();
         drop(environment::spawn_blocking(runtime, move || store.write()));
     }

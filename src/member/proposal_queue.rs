@@ -80,7 +80,7 @@ impl ProposalQueue {
         Ok(self.commands.push(command, bytes, Some(reserved))?)
     }
 
-    /// The error for commands that need space, if they would be stored in a member's reserve.
+    /// The error for commands that need space, if storing them would use up a member's reserved space.
     fn space_refusal(&self) -> Option<ApplyError> {
         let is_quorum_full = self.fitness.is_quorum_full();
         if (is_quorum_full || self.fitness.is_disk_full()) && self.has_successor() {
@@ -121,8 +121,8 @@ impl ProposalQueue {
     fn is_disk_backlogged(&self, bytes: usize, pending: usize) -> bool {
         let store = self.ctx.store();
         let history = store.history();
-        let is_state_full = if self.is_handover_expected.load(Ordering::Relaxed) { history.is_far_behind() } else { history.is_behind() };
-        is_state_full || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES || self.ctx.wal.room_for(bytes, pending) == Room::Pending
+        let is_state_behind = if self.is_handover_expected.load(Ordering::Relaxed) { history.is_far_behind() } else { history.is_behind() };
+        is_state_behind || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES || self.ctx.wal.room_for(bytes, pending) == Room::Pending
     }
 
     /// Waits until the storage has caught up and the queue has room.
@@ -137,6 +137,7 @@ impl ProposalQueue {
                     self.pacer.background.wake();
                     self.ctx.pause(BACKLOG_POLL_INTERVAL).await?;
                 }
+
                 let reserved = self.commands.reserve(bytes).await.map_err(|_| Error::Stopped)?;
                 // A backlog may have built up while waiting for capacity.
                 if !self.is_disk_backlogged(bytes, self.commands.bytes().saturating_sub(bytes)) {
@@ -144,6 +145,7 @@ impl ProposalQueue {
                 }
             }
         });
+
         match reserved.await {
             Err(Error::Timeout) => Err(ApplyError::TooManyRequests.into()),
             reserved => reserved?,
@@ -173,7 +175,8 @@ impl ProposalQueue {
 
             // Check as late as possible, because the queue holds more than a nearly full disk does.
             if let Some(refusal) = self.space_refusal() {
-                answer_all(batch.extract_if(.., |(command, _)| needs_space(command)).map(|(_, caller)| (caller, Err(refusal))));
+                let refused = batch.extract_if(.., |(command, _)| needs_space(command));
+                answer_all(refused.map(|(_, caller)| (caller, Err(refusal))));
                 if batch.is_empty() {
                     continue;
                 }
@@ -192,10 +195,12 @@ impl ProposalQueue {
                 };
                 answer_all(callers.into_iter().map(|caller| (caller, Err(failed))));
             }));
+
             if let Err(err) = self.ctx.raft.client_write_ff(Proposal::new(commands), Some(answer)).await {
                 self.ctx.fail(Error::failed(err));
                 return;
             }
+
             // Commits need not wait for this member's disk, so its log queue could overflow, which would stop the member.
             while self.ctx.leadership.is_leader() && self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES {
                 if self.ctx.pause(BACKLOG_POLL_INTERVAL).await.is_err() {

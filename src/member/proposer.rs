@@ -109,8 +109,10 @@ impl Proposer {
     fn begin_command(&self, command: Command) -> Result<Pending<'_>> {
         self.ctx.check_running()?;
         self.check_size(&command)?;
+
         let bytes = command.encoded_len();
         let deadline = self.ctx.deadline();
+
         if !self.ctx.leadership.is_sole_voter() {
             return Ok(Pending::Slow(Box::pin(self.propose_to_leader(command, deadline))));
         }
@@ -130,6 +132,7 @@ impl Proposer {
             Pending::Queued(wait, deadline) => self.queue.outcome(wait, deadline).await,
             Pending::Slow(rest) => rest.await,
         };
+
         if matches!(outcome, Err(Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) {
             self.ctx.counters().proposals_failed.inc();
         }
@@ -174,6 +177,7 @@ impl Proposer {
                 reserved => reserved?.map_err(|_| Error::Stopped)?,
             },
         };
+
         // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of.
         let answer = response_bytes(&command, self.ctx.options.max_request_bytes);
         let size = bytes.max(answer / (RESPONSE_BYTES / COMMANDS.batch_size));
@@ -195,6 +199,7 @@ impl Proposer {
         let leader = self.ctx.leadership.leader();
         let request = ProposeRequest { commands };
         let limit = self.ctx.request_timeout();
+
         let mut sending = std::pin::pin!(self.leader.send(request, limit));
         let sent = tokio::select! {
             biased;
@@ -205,6 +210,8 @@ impl Proposer {
                 sending.await
             }
         };
+
+        // `otherwise` answers each caller for which the leader has sent no outcome.
         let (replies, otherwise) = match sent {
             Sent::Done(answer)
                 if answer.outcomes.len() == callers.len()
@@ -215,6 +222,7 @@ impl Proposer {
             Sent::Refused => (Vec::new(), Reply::NotLeader(Nothing {})),
             Sent::Done(_) | Sent::Unknown => (Vec::new(), Reply::Unknown(Nothing {})),
         };
+
         let mut replies = replies.into_iter();
         let mut next = || replies.next().and_then(|proposed| proposed.outcome).unwrap_or_else(|| otherwise.clone());
         answer_all(callers.into_iter().map(|caller| (caller, next())));
@@ -231,17 +239,22 @@ impl Proposer {
         }
         self.ctx.check_running()?;
         let deadline = self.ctx.deadline();
+
         let mut queued = Vec::with_capacity(request.commands.len());
         let mut has_room = true;
         for command in request.commands {
-            queued.push(match self.check_forwarded(&command) {
+            let enqueued = match self.check_forwarded(&command) {
                 Err(refused) => Err(refused.into()),
                 Ok(()) if has_room => self.queue.enqueue(command, deadline).await,
                 // No time is left to wait: the other outcomes must be reported before the deadline.
                 Ok(()) => self.queue.try_enqueue(command),
-            });
-            has_room = has_room && !matches!(queued.last(), Some(Err(Error::Apply(ApplyError::TooManyRequests))));
+            };
+            if matches!(enqueued, Err(Error::Apply(ApplyError::TooManyRequests))) {
+                has_room = false;
+            }
+            queued.push(enqueued);
         }
+
         let mut outcomes = Vec::with_capacity(queued.len());
         let mut bytes = 0;
         for queued in queued {
@@ -256,14 +269,17 @@ impl Proposer {
                 Err(Error::Apply(refused)) => Reply::Refused(refused.to_string()),
                 Err(err) => return Err(err),
             };
+
             let mut outcome = Proposed { outcome: Some(reply) };
-            // Cannot happen with values within the request size limit.
+            // The response must fit into one message. It always does if the values are within the request size limit.
             if bytes + outcome.encoded_len() > MESSAGE_BYTES_MAX - MESSAGE_BYTES_MAX / 8 {
                 outcome.outcome = Some(Reply::Unknown(Nothing {}));
             }
             bytes += outcome.encoded_len();
             outcomes.push(outcome);
         }
+
+        // The sender applies the log up to this entry before it answers its clients.
         let (term, index) = self.ctx.machine.applied_log_id().map_or((0, 0), |id| (*id.leader_id, id.index));
         Ok(ProposeResponse { index, term, outcomes })
     }

@@ -18,8 +18,8 @@ use crate::proto::peer::{AppendRequest, AppendResponse, TransferLeaderRequest, T
 use crate::raft::{decode_payload, log_id_from_proto, rpc, vote_from_proto};
 use crate::storage::wal::Room;
 
-/// The bytes of puts that a full member accepts although the others could do without it. When all disks fill up at once, it would otherwise
-/// miss the compaction because of the last few puts.
+/// A member with a full disk still accepts this many bytes of puts, even if the others could commit without it. When all disks fill up at
+/// once, refusing the last few puts would keep it from receiving the compaction that follows them.
 const LATE_PUT_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct RaftService {
@@ -75,15 +75,19 @@ impl RaftService {
     /// Waits until the request's entries are due, and the log has room for them.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
+
         // Without streams a heartbeat is an empty append. It may overtake waiting entries, unless it refers to one of them.
         let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
         let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
+
+        // A backlogged member does not wait here, because it rejects the entries below.
         if len > 0 && self.fitness.backlog().is_none() {
             self.pacer.pace(len, true).await?;
         }
         if len > 0 {
             self.protect_reserve(request)?;
         }
+
         while !request.entries.is_empty() {
             if let Some(problem) = self.fitness.backlog() {
                 return Err(Error::Refused { code: Code::ResourceExhausted as i32, message: problem.description().into() });
@@ -94,6 +98,7 @@ impl RaftService {
                 Room::Exhausted => return Err(ApplyError::NoSpace.into()),
             }
         }
+
         self.appending_bytes.fetch_add(len, Ordering::Relaxed);
         Ok(Appending(&self.appending_bytes, len))
     }
@@ -137,15 +142,19 @@ impl RaftService {
         if !request.entries.is_empty() {
             return self.append(request).await;
         }
+
         let vote = request.vote.map(vote_from_proto);
         let previous = request.previous.map(log_id_from_proto);
         // A read confirmation only checks the vote, so it can be answered without going through Raft's event loop.
-        if previous.is_none() && request.committed.is_none() && vote.is_some() && vote == self.ctx.vote() {
+        let is_confirmation = previous.is_none() && request.committed.is_none();
+        if is_confirmation && vote.is_some() && vote == self.ctx.vote() {
             self.ctx.leadership.hear_leader();
             return Ok(rpc::append_answer(Ok(None)));
         }
+
         self.record_commit(&request);
         let answer = self.pass_to_raft(request).await?;
+        // A conflict at an acknowledged entry means that this member has lost it.
         if let (Some(Outcome::Conflict(_)), Some(acknowledged)) = (&answer.outcome, previous) {
             self.fitness.lost_entries.record(acknowledged).await?;
         }
@@ -158,9 +167,11 @@ impl RaftService {
         if request.to == self.ctx.id() && !problem.may_lead() {
             return Ok(TransferLeaderResponse { refused: problem.description().into() });
         }
+
         self.ctx.leadership.record_handover();
         let vote = vote_from_proto(request.vote.unwrap_or_default());
         let request = openraft::raft::TransferLeaderRequest::new(vote, request.to, request.last.map(log_id_from_proto));
+
         // Use a timeout, because the successor waits until it has the leader's whole log, which may never arrive.
         let answer = self.ctx.within(self.fitness.election_timeout(), self.ctx.raft.handle_transfer_leader(request)).await?;
         let answer = answer.map_err(Error::failed)?;

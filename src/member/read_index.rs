@@ -59,6 +59,7 @@ impl ReadIndex {
         if self.ctx.leadership.is_sole_voter() {
             return Ok(());
         }
+
         self.ctx.check_not_shedding()?;
         if environment::has_fault(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
             return Ok(());
@@ -99,13 +100,18 @@ impl ReadIndex {
             if self.ctx.pause(LEADER_RETRY).await.is_err() {
                 return;
             }
+
+            // The next attempt starts after these reads have arrived, so it can confirm them too.
             reads.append(&mut self.reads.take());
             reads.retain(|(_, caller)| !caller.is_gone());
             if reads.is_empty() {
                 return;
             }
         };
+
+        // The next batch can be confirmed while this one waits for the apply.
         drop(in_flight);
+
         let all_gone = async {
             for (_, caller) in &mut reads {
                 caller.until_gone().await;
@@ -126,6 +132,7 @@ impl ReadIndex {
         if self.ctx.leadership.is_leader() {
             return self.check.read_entry(None).await;
         }
+
         // The leader may take two election timeouts to confirm. Allow extra time for its response to cross a slow link.
         let limit = 4 * self.ctx.options.election_timeout;
         let request = ReadIndexRequest { member: self.ctx.id(), term: self.ctx.vote().map_or(0, |vote| vote.leader_id.term) };

@@ -1,7 +1,7 @@
 //! Decides whether this member stops when a peer refuses it: as removed, as having another data directory, or as a copy.
 //!
 //! The refusing peer may be the one that is wrong. If a backup is restored on two of three machines, and the third returns with its old
-//! directory, then it has the same cluster id as the others, and another history. So a refusal stops a member only if:
+//! directory, then it has the same cluster id as the others, but a different history. So a refusal stops a member only in these cases:
 //!
 //! | refusal | stops this member if |
 //! |---|---|
@@ -89,14 +89,17 @@ impl Refusals {
         });
     }
 
-    /// Records a refusal, and returns whether this member has nothing to contribute to a majority.
+    /// Records a refusal. Returns whether it must stop this member: the member holds no data, is not in its own membership, or the voters
+    /// that do not refuse it are no quorum.
     fn is_decisive(&self, by: u64) -> bool {
         let ctx = &self.ctx;
         let stored = ctx.raft.metrics().borrow_watched().membership_config.clone();
         let membership = stored.membership();
+
         let mut refusers = lock(&self.refusers);
         refusers.retain(|id| ctx.network.transport.get(*id).is_some_and(|link| !link.is_connected()));
         refusers.insert(by);
+
         let others = membership.voter_ids().filter(|id| !refusers.contains(id)).collect();
         let is_empty = ctx.machine.applied_log_id().is_none_or(|id| *id.leader_id == 0);
         is_empty || membership.get_node(&ctx.id()).is_none() || !is_quorum(&others, membership.get_joint_config())

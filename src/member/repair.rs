@@ -82,7 +82,7 @@ fn fits(state_bytes: u64, free_bytes: u64) -> bool {
     free_bytes >= required_bytes(state_bytes) - OVERHEAD_BYTES / 2
 }
 
-/// Takes the members in turn, because one may fail for a reason that it does not report.
+/// Picks the next source after each failure, because a member may fail for a reason that it does not report.
 fn in_turn(mut sources: Vec<Source>, failures: usize) -> Option<Source> {
     let at = failures.checked_rem(sources.len())?;
     Some(sources.swap_remove(at))
@@ -114,13 +114,14 @@ impl StateRepair {
             }
             self.ctx.next_tick(POLL_INTERVAL).await;
 
-            let smaller = in_turn(self.sources_to_discard_for().await, failures);
-            stuck_since = smaller.as_ref().map(|_| stuck_since.unwrap_or_else(Instant::now));
+            // The time runs only while there is a source for which the state may be discarded.
+            let discard_for = in_turn(self.sources_to_discard_for().await, failures);
+            stuck_since = if discard_for.is_some() { Some(stuck_since.unwrap_or_else(Instant::now)) } else { None };
             if Instant::now() < retry_at {
                 continue;
             }
             if self.ctx.leadership.is_leader() {
-                // Without a successor it would lead for ever, and never be repaired.
+                // A halted leader without a successor would otherwise lead forever, and never be repaired.
                 if machine.is_halted() && !self.has_source() {
                     self.step_down().await;
                 }
@@ -128,12 +129,13 @@ impl StateRepair {
             }
 
             let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
-            let outcome = match smaller {
+            let outcome = match discard_for {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // A snapshot from the leader repairs the state as well.
                 None if is_unusable && !self.receiver.is_offered() => self.repair(in_turn(self.sources(), failures), &member_dir).await,
                 _ => continue,
             };
+
             match outcome {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
@@ -165,6 +167,7 @@ impl StateRepair {
             };
             is_sound.then(|| Source { client: self.ctx.network.client(id, member), condition })
         });
+
         let mut sources: Vec<_> = sources.collect();
         sources.sort_by_key(|source| source.client.id() == self.ctx.leadership.leader());
         sources
@@ -202,7 +205,9 @@ impl StateRepair {
             // A state that was just fetched must never qualify, however full the disk stays.
             let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
             let is_necessary = if is_blocked { !fits(state_bytes, space.free_bytes) } else { is_larger };
-            is_necessary && space.free_bytes.saturating_add(space.reserve_bytes + own_bytes) >= required_bytes(state_bytes)
+
+            let available_bytes = space.free_bytes.saturating_add(space.reserve_bytes + own_bytes);
+            is_necessary && available_bytes >= required_bytes(state_bytes)
         });
         helps.await.unwrap_or(false)
     }
@@ -212,6 +217,7 @@ impl StateRepair {
         let least = self.ctx.machine.required_index();
         self.wait_for_commit(source, least).await;
         source.client.verify_snapshot(least).await?;
+
         // The trial may have taken minutes.
         if !self.may_discard_for(source).await || self.ctx.leadership.is_leader() {
             return Err(FetchError::Remote("the members' conditions have changed".into()));
@@ -265,7 +271,7 @@ impl StateRepair {
         let machine = &self.ctx.machine;
         let _fetching = self.receiver.fetching.lock().await;
         self.check_room(source).await?;
-        // The pause ends the clients' watches, so it must not be in vain.
+        // Pausing ends the clients' watches, so first make sure that the source can supply its state.
         if !machine.is_paused() {
             source.client.verify_snapshot(0).await?;
         }
@@ -273,17 +279,22 @@ impl StateRepair {
         self.pause();
         let least = machine.required_index();
         self.wait_for_commit(source, least).await;
+
         let (file, last) = source.client.fetch_snapshot(member_dir, least, &|| false).await?;
         let prepared = self.receiver.prepare(file.path().to_owned(), last).await;
+        // Remove the file whether or not the state could be built.
         self.ctx.blocking(move || drop(file)).await?;
         let prepared = prepared?;
 
-        // This member may have won an election that began before the pause.
         let store = prepared.store().clone();
-        if self.ctx.leadership.is_leader() || !machine.install(prepared, false).await.inspect_err(|err| self.ctx.fail(err.clone()))? {
+        // This member may have won an election that began before the pause.
+        let may_install = !self.ctx.leadership.is_leader();
+        let is_installed = may_install && machine.install(prepared, false).await.inspect_err(|err| self.ctx.fail(err.clone()))?;
+        if !is_installed {
             machine.retire(store);
             return Ok(());
         }
+
         self.background.poll();
         self.ctx.counters().state_rebuilds.inc();
         tracing::info!(from = %format_args!("{:x}", source.client.id()), entry = last.index, "the state was replaced with another member's");
@@ -298,6 +309,7 @@ impl StateRepair {
             0 => store.history().live_bytes(),
             bytes => bytes,
         };
+
         let backend = store.history().backend().clone();
         let check = move || {
             if fits(state_bytes, backend.space().free_bytes) {
@@ -331,6 +343,7 @@ impl StateRepair {
         while machine.is_paused() && !machine.is_halted() && !machine.resume() {
             self.background.poll();
             let store = self.ctx.store();
+            // Let the background writer catch up first. If it cannot write, return, so that `run` can replace the state.
             if store.history().is_far_behind() {
                 if self.background.is_full() || store.history().damage().first().is_some() {
                     break;
@@ -339,7 +352,8 @@ impl StateRepair {
                 continue;
             }
 
-            let [next, end] = [machine.applied_log_id(), machine.raft_position().log_id].map(|id| id.map_or(0, |id| id.index + 1));
+            let next = machine.applied_log_id().map_or(0, |id| id.index + 1);
+            let end = machine.raft_position().log_id.map_or(0, |id| id.index + 1);
             if next >= end {
                 // The state waits for an entry that Raft has not handed over yet.
                 break;

@@ -98,6 +98,7 @@ impl Member {
         }
         txn::check_txn(&request, self.options.max_txn_ops)?;
         self.ctx.check_writable()?;
+
         if txn::has_walks(&request) {
             // Counting keys is expensive, so check permissions first.
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
@@ -106,12 +107,14 @@ impl Member {
                 request = self.blocking(move || txn::check_walks(&request, &store).map(|()| request)).await??;
             }
         }
+
         let cost = txn_cost(&request);
         if cost > 0
             && let Some(exceeded) = self.maintenance.check_space(cost)?
         {
             exceeded.await?;
         }
+
         response!(self, Txn, self.propose_reading(caller, Op::Txn(request)).await?)
     }
 
@@ -128,10 +131,14 @@ impl Member {
     async fn propose_claimed(&self, caller: Caller, op: Op) -> Result<Reply> {
         self.ctx.leadership.check_voter()?;
         caller.check_token()?;
+
+        // The id 0 means that no response is claimed.
         let id = environment::random().max(1);
         let claim = self.store().claims.claim(id);
         let caller = (caller != Caller::default()).then_some(caller);
+
         match self.proposer.propose_command(Command { id, caller, op: Some(op), ..Command::default() }).await {
+            // The leader has not reported the outcome, but this member may have applied the command.
             Err(unknown @ (Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) => match claim.take() {
                 Some(Response::ResponseTxn(response)) => Ok(Reply::Txn(response)),
                 Some(Response::ResponseDeleteRange(response)) => Ok(Reply::DeleteRange(response)),
@@ -149,7 +156,9 @@ impl Member {
             self.reads.barrier().await?;
         }
         self.ctx.check_running()?;
+
         self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor)))?;
+
         let long = match read_txn::start(&self.store(), request) {
             Started::Done(evaluated) => return self.finish_read_only_txn(caller, request, evaluated),
             Started::Long(long) => long,
@@ -177,10 +186,13 @@ impl Member {
             exceeded.await?;
         }
         self.leases.check_room()?;
+
         if request.id == 0 {
             request.id = self.leases.unused_id();
         }
+
         self.ctx.leadership.check_voter()?;
+        // The minimum TTL is a local setting, so it is resolved here and not during apply.
         request.ttl = lock(&self.machine.lessor).raised_ttl(request.ttl);
         let command = Command { id: TTL_IS_FINAL, op: Some(Op::LeaseGrant(request)), ..Command::default() };
         response!(self, LeaseGrant, self.proposer.propose_command(command).await?)
@@ -201,6 +213,7 @@ impl Member {
             let alarms = alarm.map(|alarm| self.machine.list_alarms(alarm)).unwrap_or_default();
             return Ok(AlarmResponse { header: Some(self.header_now()), alarms });
         }
+
         alarm.map_err(|_| ApplyError::InvalidAlarm)?;
         response!(self, Alarm, self.proposer.propose(Op::Alarm(request)).await?)
     }
@@ -220,9 +233,11 @@ impl Member {
         } else {
             self.reads.barrier().await?;
         }
+
         // Checked again after the read, because permissions may have changed meanwhile.
         let check = || self.machine.check_access(|auth| auth.check_range(caller, &request.key, &request.range_end));
         check()?;
+
         // The slow read is not awaited inside the match, or the future would also need space for a `RangeAnswer`.
         let slow_read = match self.read_range(request)? {
             Ok(answer) => {
@@ -244,6 +259,7 @@ impl Member {
         } else {
             self.reads.member_barrier().await?;
         }
+
         let request = RangeRequest { key: Bytes::from_static(b"health"), limit: 1, ..RangeRequest::default() };
         match self.read_range(&request)? {
             Ok(_) => Ok(()),
@@ -258,6 +274,7 @@ impl Member {
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
             return Ok(Ok(RangeAnswer { result, pin: None, keys_only: false, header: self.header(revision), held: None }));
         }
+
         let pin = store.pin(request.revision)?;
         let keys_only = request.keys_only;
         // For a read of the latest state, the header has the revision that was read, so a watch from the next revision misses nothing.
@@ -266,10 +283,12 @@ impl Member {
             let header = self.header(newest.unwrap_or(result.at));
             RangeAnswer { result, pin: Some(pin.revocable()), keys_only, header, held }
         };
+
         let scan = match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
             Ok(result) => return Ok(Ok(answer(result?, pin, None))),
             Err(scan) => scan,
         };
+
         Ok(Err(Box::pin(async move {
             let held = self.held_answers.clone().try_acquire_owned().ok();
             let scan = if held.is_some() { scan } else { scan.holding(HOLD_BYTES_MIN) };
@@ -282,6 +301,7 @@ impl Member {
         if let Some(known) = self.store().known_hash(revision) {
             return Ok(known);
         }
+
         let began = self.machine.now();
         let hash = self.corruption.hash(revision).await;
         self.counters().hash_rev.observe(self.machine.now().saturating_sub(began));
@@ -293,12 +313,14 @@ impl Member {
     pub async fn start_backup(&self, newest: bool) -> Result<SnapshotStart> {
         self.ctx.check_not_quarantined()?;
         self.ctx.check_running()?;
-        // Send the client to another member. Without one, the cache may still hold the damaged data.
+
+        // If the state is damaged, send the client to another member. If there is none, try anyway: the cache may hold an intact copy.
         if let Some(damage) = self.store().history().damage().first()
             && self.repair.has_source()
         {
             return Err(damage);
         }
+
         if newest && !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         }

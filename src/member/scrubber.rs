@@ -69,13 +69,15 @@ impl Scrubber {
 
     /// Begins a pass once per `interval`.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
-        // A damaged identity no longer tells its format. In doubt, earlier releases must refuse the directory.
+        // If the identity is damaged, its format is unknown. Assume the newer one, so that earlier releases refuse the directory.
         let was_upgraded = !matches!(self.ctx.with_dir(dir::is_upgraded).await, Ok(Some(false)));
+
         let mut last_pass: Option<Instant> = None;
         loop {
             sleep(interval.min(RECHECK_INTERVAL)).await;
-            let is_due = last_pass.is_none_or(|began| began.elapsed() >= interval) || self.ctx.store().history().damage().first().is_some();
-            if !is_due || self.ctx.machine.is_paused() {
+            let is_due = last_pass.is_none_or(|began| began.elapsed() >= interval);
+            let is_wanted = is_due || self.ctx.store().history().damage().first().is_some();
+            if !is_wanted || self.ctx.machine.is_paused() {
                 continue;
             }
 
@@ -95,6 +97,7 @@ impl Scrubber {
     }
 
     async fn pass(&self, was_upgraded: bool) -> Result<()> {
+        // This result is returned last, so that a failure here does not keep the data from being verified.
         let verified = self.scrub_small_files(was_upgraded).await;
         // The state precedes the log, because the log must not be purged early in favour of a damaged state.
         self.scrub_state().await?;
@@ -109,6 +112,7 @@ impl Scrubber {
         let wal = self.ctx.wal.dir();
         let peer_store = self.peer_store.clone();
         let directories = self.directories.clone();
+
         let scrubbed = self.ctx.with_dir(move |member| {
             // The files of a disk that was mounted late differ from this member's without being damaged.
             directories.iter().try_for_each(|(handle, path)| check_in_place(handle, path))?;
@@ -128,6 +132,7 @@ impl Scrubber {
         let findings = self.ctx.store().history().damage().count();
         let mut cursor = ScrubCursor::default();
         cursor.reads_cache = self.ctx.store().history().damage().first().is_some();
+
         let scrubbed = store.clone();
         let step = move |cursor: &mut ScrubCursor| {
             let store = scrubbed.upgrade().ok_or(Error::Stopped)?;
@@ -143,6 +148,7 @@ impl Scrubber {
             }
             rewritten?;
         }
+
         store.upgrade().ok_or(Error::Stopped)?.history().damage().clear(findings);
         Ok(())
     }
@@ -158,14 +164,15 @@ impl Scrubber {
         mut cursor: C,
         step: impl Fn(&mut C) -> Result<(bool, u64)> + Clone + Send + 'static,
     ) -> Result<C> {
-        let mut paid = 0;
+        let mut counted = 0;
         loop {
             let step = step.clone();
             let outcome;
             (outcome, cursor) = self.ctx.blocking(move || (step(&mut cursor), cursor)).await?;
             let (more, total) = outcome?;
 
-            let bytes = total - std::mem::replace(&mut paid, total);
+            let bytes = total - counted;
+            counted = total;
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
             sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await;
             if !more {

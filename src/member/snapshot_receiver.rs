@@ -108,6 +108,8 @@ impl SnapshotReceiver {
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { have: 0, refused: reason });
+
+        // Recorded even if the chunk is refused, so that `repair` waits for the leader's snapshot instead of fetching one.
         *lock(&self.offered) = Some(Instant::now());
         if self.fetching.try_lock().is_err() {
             return refused(Problem::Rebuilding.description().into());
@@ -115,6 +117,7 @@ impl SnapshotReceiver {
         if let Some(problem @ (Problem::LogStalled | Problem::StateStalled)) = self.fitness.serious_problem() {
             return refused(problem.description().into());
         }
+
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
         // A halted state is not written, so the room on its disk is not measured.
@@ -126,6 +129,8 @@ impl SnapshotReceiver {
             }
             return refused("its disk is full".into());
         }
+
+        // A new id starts a new snapshot.
         if slot.as_ref().is_none_or(|incoming| incoming.id != request.id) {
             match &*slot {
                 _ if is_installing => return refused("another snapshot is being installed".into()),
@@ -139,8 +144,11 @@ impl SnapshotReceiver {
             let old = slot.take();
             *slot = Some(self.begin(&request, old).await?);
         }
+
         let Some(incoming) = slot.as_mut() else { return refused("there is no snapshot".into()) };
         incoming.last_chunk = Instant::now();
+
+        // Only the next chunk is stored. Any other request just learns how many bytes have arrived.
         let have = |have| Ok(PutSnapshotResponse { have, refused: String::new() });
         let file = match &incoming.progress {
             Progress::Receiving { file, .. } if request.offset == incoming.have && !request.bytes.is_empty() => file.clone(),
@@ -150,6 +158,7 @@ impl SnapshotReceiver {
             tracing::warn!(offset = request.offset, "a snapshot chunk arrived damaged; requesting it again");
             return have(incoming.have);
         }
+
         let len = request.bytes.len() as u64;
         // If the call is cancelled during this write, the same chunk is sent again and overwrites itself.
         let written = self.ctx.blocking(move || file.write(request.offset, &request.bytes));
@@ -159,6 +168,7 @@ impl SnapshotReceiver {
             self.ctx.blocking(move || drop(failed)).await?;
             return Err(err);
         }
+
         incoming.have += len;
         self.ctx.counters().snapshot_received_bytes.add(len);
         have(incoming.have)
@@ -173,6 +183,7 @@ impl SnapshotReceiver {
             dir.map_or_else(SnapshotFile::in_memory, |dir| SnapshotFile::create(&dir, id))
         });
         let file = Arc::new(file.await??);
+
         let transfer = self.ctx.counters().peers.get(self.ctx.leadership.leader()).map(|leader| leader.begin_receiving());
         tracing::info!(id = %format_args!("{:x}", request.id), term = request.term, "receiving a snapshot from the leader");
         let progress = Progress::Receiving { file, transfer };
@@ -183,6 +194,8 @@ impl SnapshotReceiver {
     pub async fn install(self: &Arc<Self>, request: InstallSnapshotRequest) -> Result<InstallSnapshotResponse> {
         self.ctx.check_running()?;
         let answer = |outcome| Ok(InstallSnapshotResponse { outcome: Some(outcome) });
+
+        // The first request starts the installation in a task, and each request waits briefly for its outcome.
         let mut done = {
             let mut slot = self.incoming.lock().await;
             let Some(incoming) = slot.as_mut().filter(|incoming| incoming.id == request.id) else {
@@ -200,6 +213,7 @@ impl SnapshotReceiver {
                     if let Some(transfer) = transfer.take() {
                         transfer.done();
                     }
+
                     let (report, done) = watch::channel(None);
                     let receiver = self.clone();
                     let file = file.clone();
@@ -217,6 +231,7 @@ impl SnapshotReceiver {
                 }
             }
         };
+
         // If the member stops meanwhile there will be no outcome.
         let _ = tokio::time::timeout(INSTALL_WAIT, done.wait_for(Option::is_some)).await;
         let outcome = done.borrow().clone();
@@ -234,12 +249,14 @@ impl SnapshotReceiver {
         let prepared = self.prepare(file.path().to_owned(), last).await?;
         let store = prepared.store().clone();
         let snapshot = openraft::storage::Snapshot { meta: prepared.meta(), snapshot: SnapshotHandle::Incoming(Box::new(prepared)) };
+
         // First send a heartbeat that commits the snapshot's last entry if the log has it: the log is then applied, and the snapshot is
         // ignored, so that the member keeps its store and its clients' tokens.
         let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
         // Ignore the result, because the next call also reports a rejected vote or a stopped Raft.
         let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
+
         if machine.current.is(&store) {
             tracing::info!(entry = last.index, took = ?machine.now().saturating_sub(began), "installed a snapshot");
         } else {
@@ -255,11 +272,13 @@ impl SnapshotReceiver {
         let machine = self.ctx.machine.clone();
         let cluster = self.ctx.identity.cluster_id;
         let mut builder = self.ctx.blocking(move || StateBuilder::begin(&path, &machine, cluster, last)).await??;
+
         let mut more = true;
         while more {
             // A failed builder is dropped inside the closure, along with its files.
             (builder, more) = self.ctx.blocking(move || builder.step().map(|more| (builder, more))).await??;
         }
+
         let machine = self.ctx.machine.clone();
         let options = self.ctx.options.history.clone();
         self.ctx.blocking(move || builder.finish(&machine, options)).await?
@@ -273,11 +292,13 @@ impl SnapshotReceiver {
                 self.ctx.leadership.peers().await;
             }
             self.ctx.next_tick(RELEASE_INTERVAL).await;
+
             let unused = self.ctx.machine.take_unused();
             if self.ctx.machine.has_retired() && self.fitness.is_disk_full() {
                 let machine = self.ctx.machine.clone();
                 let _ = self.ctx.blocking(move || machine.close_retired()).await;
             }
+
             let is_idle = |incoming: &mut IncomingSnapshot| {
                 matches!(incoming.progress, Progress::Receiving { .. }) && incoming.last_chunk.elapsed() >= IDLE_TIMEOUT
             };
@@ -285,6 +306,7 @@ impl SnapshotReceiver {
             if let Some(idle) = &idle {
                 tracing::info!(id = %format_args!("{:x}", idle.id), have = idle.have, "a snapshot transfer timed out: removing its file");
             }
+
             if idle.is_some() || !unused.is_empty() {
                 // Anything that cannot be removed now is removed at the next startup.
                 let _ = self.ctx.blocking(move || drop((unused, idle))).await;

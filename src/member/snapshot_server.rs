@@ -64,12 +64,16 @@ impl SnapshotServer {
         if self.ctx.is_quarantined() {
             return refused("its own state is known to be corrupt");
         }
+
         let Ok(mut slot) = self.served.try_lock() else { return refused("it is busy producing a snapshot chunk") };
+
+        // The first request of a new fetch replaces the served snapshot, unless that is still in use.
         if request.offset == 0 && slot.as_ref().is_none_or(|served| served.id != request.id) {
             let is_running = |served: &ServedSnapshot| !served.snapshot.end && !served.snapshot.is_given_up();
             if slot.as_ref().is_some_and(|served| is_running(served) && served.last_request.elapsed() < IDLE_TIMEOUT) {
                 return refused("another snapshot is being fetched from it");
             }
+
             *slot = None;
             let start = self.begin().await?;
             let Some(last) = start.position.log_id else { return refused("it has no state yet") };
@@ -77,10 +81,12 @@ impl SnapshotServer {
             tracing::info!(id = %format_args!("{:x}", request.id), entry = last.index, "serving a snapshot to a member that has lost its state");
             *slot = Some(ServedSnapshot { id: request.id, snapshot, last_request: Instant::now() });
         }
+
         let Some(ServedSnapshot { snapshot, last_request, .. }) = slot.as_mut().filter(|served| served.id == request.id) else {
             return refused("there is no such snapshot any more");
         };
         let round_trip = std::mem::replace(last_request, Instant::now()).elapsed();
+
         // The latest chunk may have been lost in transit, in which case it is sent again.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
@@ -89,12 +95,14 @@ impl SnapshotServer {
             if snapshot.is_given_up() {
                 return refused("the snapshot was abandoned");
             }
+
             snapshot.advance_after(round_trip).await?;
             self.ctx.counters().snapshot_sent_bytes.add(snapshot.piece.len() as u64);
             if snapshot.end {
                 self.ctx.counters().snapshots_sent.inc();
             }
         }
+
         Ok(GetSnapshotResponse {
             bytes: snapshot.piece.clone(),
             crc32c: crc32c::crc32c(&snapshot.piece),

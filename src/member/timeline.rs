@@ -1,7 +1,7 @@
 //! Gives the cluster's [timeline](crate::raft::timeline) its id, before its first backup.
 //!
 //! # Invariants
-//! - A backup never fails for want of an id, because it may be needed most when the cluster cannot commit.
+//! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.
 //! - No id is proposed while a member is seen to run an earlier release, which would miss it. A silent member is not waited for.
 //! - An id that a peer has is adopted, not replaced.
 
@@ -49,15 +49,19 @@ impl Member {
             return Ok(());
         };
 
-        // This member may have run an earlier release when the timeline forked or was named. A peer may lag behind a fork.
-        if let (None, Some(forked)) = (own.parent, others.iter().find(|other| other.parent.is_some())) {
+        // This member has missed a fork if it ran an earlier release at the time. It then adopts the timeline of a peer.
+        if own.parent.is_none()
+            && let Some(forked) = others.iter().find(|other| other.parent.is_some())
+        {
             own = forked.clone();
         }
+        // Ignore peers that have not applied the fork yet.
         others.retain(|other| other.parent == own.parent);
 
         // Only a member that was restored beside the backup store knows which backups the restore has replaced.
         own.predecessors.extend(others.iter().flat_map(|other| &other.predecessors));
 
+        // Adopt the id of a peer if one has it, and choose a new one otherwise.
         others.retain(|other| other.id != 0);
         let named = others.pop().unwrap_or_else(|| {
             let index = self.machine.applied_log_id().map_or(0, |id| id.index);
@@ -75,6 +79,7 @@ impl Member {
             let client = self.ctx.network.client(*id, &known.member);
             async move { client.call(MembersRequest::default(), PEER_TIMEOUT).await.ok() }
         });
-        join_all(requests).await.into_iter().flatten().map(|response| response.timeline).collect()
+        let responses = join_all(requests).await.into_iter().flatten();
+        responses.map(|response| response.timeline).collect()
     }
 }

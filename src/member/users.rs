@@ -85,10 +85,12 @@ impl Users {
         if !is_enabled {
             return Ok(Caller::default());
         }
+
         let Some(token) = token else {
             let name = if self.ctx.options.users.by_certificate { certificate } else { None };
             return Ok(name.map_or_else(Caller::default, |name| Caller::user(name, revision)));
         };
+
         let Ok(token) = std::str::from_utf8(token) else { return Err(Unidentified::InvalidToken) };
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
         match &*self.ctx.options.users.tokens {
@@ -153,6 +155,7 @@ impl Users {
             }
             (auth.revision(), user.password.clone())
         };
+
         if !self.passwords.verify(password.as_bytes(), &hash).await? {
             tracing::warn!(user = name, "a login was refused: the password is wrong");
             return Err(ApplyError::AuthFailed.into());
@@ -167,9 +170,11 @@ impl Users {
     pub async fn log_in(&self, request: AuthenticateRequest) -> Result<String> {
         let AuthenticateRequest { name, password } = request;
         self.reads.barrier().await?;
+
         // Only callers with the right password enter the pacer. The second check below hits the cache.
         self.check_password(&name, &password).await?;
         self.pacer.turn(|| self.ctx.store().revision()).await;
+
         loop {
             let revision = self.check_password(&name, &password).await?;
             // Retry if the users changed meanwhile, because the password may differ now, and a signed token would be stale. Rechecking hits
@@ -177,6 +182,7 @@ impl Users {
             if read(&self.ctx.machine.auth).revision() != revision {
                 continue;
             }
+
             match &*self.ctx.options.users.tokens {
                 // Signing can take milliseconds, too long for this thread.
                 TokenProvider::Jwt(jwt) => {
@@ -187,6 +193,7 @@ impl Users {
                 TokenProvider::Nothing => return Err(ApplyError::AuthFailed.into()),
                 TokenProvider::Simple { .. } => {}
             }
+
             let letters = tokens::random_letters(environment::random);
             let hash = tokens::hash(&letters);
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
@@ -239,6 +246,8 @@ impl Users {
             return Err(Error::Refused { code: Code::FailedPrecondition as i32, message });
         }
         self.check_members().await?;
+
+        // Replace the password with its hash, so that it never reaches the log.
         match &mut change {
             Change::UserAdd(request) => {
                 let password = std::mem::take(&mut request.password);
@@ -250,6 +259,7 @@ impl Users {
             Change::UserChangePassword(request) => {
                 let password = std::mem::take(&mut request.password);
                 request.hashed_password = if password.is_empty() {
+                    // Without a password, the request carries its hash in base64.
                     let hash = BASE64_STANDARD.decode(&request.hashed_password).ok().and_then(|hash| String::from_utf8(hash).ok());
                     match (hash, read(&self.ctx.machine.auth).user(&request.name)) {
                         (Some(hash), _) => hash,
@@ -263,6 +273,7 @@ impl Users {
             }
             _ => {}
         }
+
         self.proposer.propose_users(caller, Command::AuthChange(AuthChange { change: Some(change) })).await
     }
 

@@ -152,15 +152,19 @@ impl Controller {
     }
 
     pub fn observe(&mut self, now: Observation) {
-        if now.requested > self.compactions.back().map_or(self.observed.compacted, |(revision, _)| *revision) {
+        let newest_known = self.compactions.back().map_or(self.observed.compacted, |(revision, _)| *revision);
+        if now.requested > newest_known {
             match self.compactions.get_mut(COMPACTIONS_MAX - 1) {
                 Some((revision, _)) => *revision = now.requested,
                 None => self.compactions.push_back((now.requested, now.appended)),
             }
         }
+
         while let Some((_, appended)) = self.compactions.pop_front_if(|(revision, _)| *revision <= now.compacted) {
-            self.kept = now.in_use.saturating_sub(now.appended.saturating_sub(appended));
+            let written_since = now.appended.saturating_sub(appended);
+            self.kept = now.in_use.saturating_sub(written_since);
         }
+
         if now.is_blocked {
             self.blocked_until = now.appended;
         }
@@ -216,23 +220,29 @@ impl Controller {
     /// The bytes a second that writers are limited to, if any.
     pub fn write_rate(&self) -> Option<f64> {
         let pressure = self.pressure();
-        (pressure > RATE_PRESSURES.0).then(|| RATES.0 * (RATES.1 / RATES.0).powf(position(pressure, RATE_PRESSURES)))
+        // The rate falls exponentially between the two pressures.
+        let (fastest, slowest) = RATES;
+        (pressure > RATE_PRESSURES.0).then(|| fastest * (slowest / fastest).powf(position(pressure, RATE_PRESSURES)))
     }
 
     /// Admits a write of `bytes`, or returns the time that it has to wait at the present rate.
     pub fn admit(&mut self, now: Duration, bytes: u64) -> Result<(), Duration> {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.paid_at, now));
         self.delayed += elapsed.min(std::mem::take(&mut self.delay));
+
         let Some(rate) = self.write_rate() else {
             self.owed = 0.0;
             return Ok(());
         };
+
+        // A leaky bucket: the owed bytes drain at the rate, and a write waits until those of its predecessors have drained.
         self.owed = (self.owed - rate * elapsed.as_secs_f64()).max(0.0);
         let delay = Duration::from_secs_f64(self.owed / rate);
         if delay >= DELAY_MIN {
             self.delay = delay;
             return Err(delay);
         }
+
         self.owed += bytes.min(CHARGE_BYTES_MAX) as f64;
         Ok(())
     }
@@ -242,8 +252,8 @@ impl Controller {
         self.delayed
     }
 
-    /// Judges a request that would bring the bytes in use to `needed`. While a compaction is unfinished, it is unknown how much of them
-    /// counts, so the request is admitted unless the previous compaction has kept too much.
+    /// Checks a request that would bring the bytes in use to `needed`. During a compaction it is unknown how many of them will remain, so
+    /// the request is admitted, unless the previous compaction has kept more than the quota or the overdraft is used up.
     pub fn check_quota(&self, needed: u64, is_compacting: bool) -> Quota {
         match self.quota {
             Some(quota) if needed > quota && !is_compacting => Quota::Exceeded,

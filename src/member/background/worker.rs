@@ -206,6 +206,8 @@ impl Worker {
         if !requests.stop && !requests.wake && !requests.poll && requests.defragment.is_empty() && !wait.is_zero() {
             requests = self.shared.woken.wait_timeout(requests, wait).unwrap_or_else(std::sync::PoisonError::into_inner).0;
         }
+
+        // A request to stop stays set, so that `defragment` accepts no further callers.
         let rest = Requests { stop: requests.stop, ..Requests::default() };
         std::mem::replace(&mut *requests, rest)
     }
@@ -216,6 +218,7 @@ impl Worker {
         if stop && self.shared.skip_last_write.load(Ordering::Relaxed) {
             return None;
         }
+
         self.switch_store();
         let rewrite_requested = !defragment.is_empty();
         self.waiting.extend(defragment);
@@ -243,9 +246,11 @@ impl Worker {
         self.is_reclaiming = self.attempt(|worker| worker.reclaim(step_bytes));
         busy |= self.is_reclaiming;
         busy |= self.attempt(|worker| worker.rewrite(step_bytes));
+
         self.shared.is_busy.store(busy, Ordering::Relaxed);
         self.report();
         yield_if_throttled();
+
         Some(if busy || (!self.failed && self.is_write_due(false)) {
             Duration::ZERO
         } else if self.shared.full.load(Ordering::Relaxed) {
@@ -296,9 +301,11 @@ impl Worker {
             return;
         }
         tracing::debug!("the background writer is switching to the new store");
+
         self.end_rewrite(&Err(Error::Failed("a snapshot from the leader has replaced the storage".into())));
         self.store = self.shared.current.get();
         self.backend = self.store.history().backend().clone();
+
         self.shared.controller().reset();
         self.dirty = false;
         self.is_refused = false;
@@ -313,6 +320,7 @@ impl Worker {
         let history = self.store.history();
         let space = self.backend.space();
         let is_full = self.report_room(&space);
+
         let requested = self.store.revisions().1;
         self.unwritten &= history.pending_dead_records() > 0 || self.is_refused;
         // A compaction is complete only when all its dead-record marks are written.
@@ -326,6 +334,7 @@ impl Worker {
             compacted,
             is_blocked: self.store.is_compaction_blocked(),
         };
+
         let mut controller = self.shared.controller();
         controller.observe(observation);
         // On a full disk nothing is written, so the controller sees no debt.
@@ -334,6 +343,7 @@ impl Worker {
         if must_abort_reads && self.store.revoke_pins(requested) {
             tracing::warn!(revision = requested, "space is running out: aborting the snapshots and ranges that block a compaction");
         }
+
         if self.shared.compacted.send_if_modified(|before| std::mem::replace(before, compacted) != compacted) {
             let now = self.now();
             self.shared.compactions.observe(now.saturating_sub(self.compaction_began.take().unwrap_or(now)));
@@ -355,10 +365,10 @@ impl Worker {
         is_full
     }
 
-    /// Has the storage reserve space for deleting all keys. The space for a deleted key stays reserved until its tombstone is written.
+    /// Sizes the storage's reserve for deleting all keys. The space for a deleted key stays reserved until its tombstone is written.
     fn size_reserve(&mut self) {
         let for_live_keys = self.store.deletion_bytes();
-        // No tombstone costs more, relative to its size in memory, than the shortest.
+        // The worst case is that all unwritten bytes are tombstones of the shortest key, which cost the most for their size in memory.
         let tombstones_max = self.store.history().unwritten_bytes().div_ceil(RECORD_OVERHEAD);
         let most = if self.is_refused { u64::MAX } else { for_live_keys + tombstones_max * deletion_cost(0) };
         self.deletion_bytes = self.deletion_bytes.clamp(for_live_keys, most);
@@ -395,10 +405,12 @@ impl Worker {
             // The failed handle refuses further writes; a reopened handle may find space.
             self.backend.reopen()?;
         }
+
         // Write only once per turn. Later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
         let has_written = self.store.history().write_out()?;
         self.dirty |= has_written || self.is_refused;
         self.is_refused = false;
+
         let syncs = sync && self.dirty;
         let applied = if syncs { self.store.history().sync()? } else { None };
         if sync {
@@ -406,6 +418,7 @@ impl Worker {
             self.synced = self.now();
             self.synced_bytes = self.store.history().stats().written_bytes;
         }
+
         // Do not let the log be purged if a restart would not find the state.
         if sync && !is_last {
             self.backend.check_files()?;
@@ -413,6 +426,7 @@ impl Worker {
         if let Some(applied) = applied {
             self.events.durable(applied);
         }
+
         if has_written || syncs {
             self.counters.backend_commit.observe(self.now().saturating_sub(began));
         }
@@ -425,6 +439,7 @@ impl Worker {
             tracing::info!(error = %err, "the storage failed after it was given up");
             return;
         }
+
         if err.is_disk_full() {
             self.is_refused = true;
             self.set_full(true, &err);
@@ -434,6 +449,7 @@ impl Worker {
             tracing::error!(error = %err, "the storage has failed");
             self.events.failed(err.clone());
         }
+
         // The backend aborts a rewrite in progress, either now or before the next write. The rewrite may have filled the disk.
         if self.rewrite_began.is_some() {
             self.paused_until = self.now() + REWRITE_PAUSE;
@@ -451,6 +467,7 @@ impl Worker {
         while steps < COMPACT_STEPS && self.now().saturating_sub(began) < ROUND_TIME {
             let step_began = self.now();
             let Some(removed) = self.store.compact_step()? else { return Ok(false) };
+
             self.compaction_began.get_or_insert(step_began);
             self.shared.compaction_steps.observe(self.now().saturating_sub(step_began));
             self.counters.compacted_keys.add(removed as u64);
@@ -501,9 +518,11 @@ impl Worker {
         if self.is_refused || (self.rewrite_began.is_none() && self.waiting.is_empty() && !self.needs_rewrite()) {
             return Ok(false);
         }
+
         let started = if self.rewrite_began.is_none() { self.backend.start_rewrite() } else { Ok(()) };
         let began = *self.rewrite_began.get_or_insert((self.shared.clock)());
         self.shared.rewriting.store(true, Ordering::Relaxed);
+
         match started.and_then(|()| self.backend.rewrite_step(step_bytes)) {
             Ok(true) => return Ok(true),
             Ok(false) => {

@@ -61,18 +61,22 @@ impl ClusterMembership {
         if request.users_follow {
             self.ctx.with_dir(dir::upgrade).await?;
         }
+
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let is_disk_full = self.fitness.is_disk_full();
         let condition = Some(self.ctx.network.transport.encoded_condition());
+
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
-            // A joining process refuses to be a voter, which may have run before. An added voter may count before its first start.
+            // A process without data refuses to join as a member that votes, because that member may have run before. An added voter
+            // may vote before its first start, so it is listed as voting only once it has published itself.
             let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
         });
+
         let dir::Identity { cluster_id, member_id, .. } = self.ctx.identity;
         let unix_ms = wall_clock_ms();
         Ok(MembersResponse {
@@ -102,6 +106,7 @@ impl ClusterMembership {
             let answer = client.call(MembersRequest::default(), limit).await;
             answer.map(|answer| ServerAnswer { round_trip: Some(began.elapsed()), applied: answer.applied, problem: None })
         };
+
         let answer = tokio::time::timeout(limit, ask).await.map_err(|_| format!("no answer within {limit:?}"))?;
         answer.map_err(|status| status.message().to_owned())
     }
@@ -111,11 +116,13 @@ impl ClusterMembership {
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;
+
         // If the marker cannot be read, publish `false`. The other members then ask this member directly whether it supports users.
         let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
         let name = self.ctx.identity.name.clone();
         let incarnation = self.ctx.identity.incarnation;
         let own = MemberAttributes { id, name, client_urls, incarnation, knows_users };
+
         let mut metrics = self.ctx.raft.metrics();
         let mut is_proposed = false;
         loop {
@@ -128,12 +135,15 @@ impl ClusterMembership {
                 }
                 continue;
             }
+
             // A leader that runs an earlier release drops the `knows_users` field. The other members then ask this member directly.
-            let is_published = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
-            if lock(&machine.members).attributes(id).is_some_and(|known| *known == own || (is_proposed && is_published(known))) {
+            let matches_otherwise = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
+            let is_published = |known: &MemberAttributes| *known == own || (is_proposed && matches_otherwise(known));
+            if lock(&machine.members).attributes(id).is_some_and(is_published) {
                 tracing::info!(name = own.name, client_urls = ?own.client_urls, "published local member to cluster");
                 return;
             }
+
             let command = Command { id: 0, op: Some(Op::MemberAttributes(own.clone())), ..Command::default() };
             match self.proposer.propose_command(command).await {
                 Ok(_) => is_proposed = true,

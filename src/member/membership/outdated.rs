@@ -1,4 +1,4 @@
-//! Recognises the data of a sole voter whose cluster has gone on with other voters, as after the rollback of a machine.
+//! Detects outdated data of a sole voter: the cluster has since gained other voters, but the machine was rolled back.
 //!
 //! Any other voter with old data needs a peer to be elected, and catches up from it. A sole voter would elect itself, and start a second
 //! history. So it must be stopped before Raft runs, on evidence from outside its log.
@@ -26,6 +26,7 @@ impl OtherVotersAt {
         if self.0 <= index || !membership.voter_ids().eq([id]) || has_fault(Fault::OutdatedDataServed) {
             return Ok(());
         }
+
         Err(Error::Failed(format!(
             "member {id:x} was the only server, but {OUTDATED}, which has other servers: the machine may have been rolled back. Start the \
              other servers; if they are lost, restore a backup, or the output of `quorate inspect --save`"

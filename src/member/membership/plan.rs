@@ -113,9 +113,11 @@ impl MembershipView {
                 if self.has_peer_url(&add.peer_urls, id) {
                     return Err(ApplyError::PeerUrlExists.into());
                 }
-                if add.learner && self.members.len() - self.count_voters(|_| true) >= self.max_learners {
+                let learners = self.members.len() - self.count_voters(|_| true);
+                if add.learner && learners >= self.max_learners {
                     return Err(ApplyError::TooManyLearners.into());
                 }
+
                 let member = Member { peer_urls: add.peer_urls.clone(), voter_to_be: !add.learner, ..Member::default() };
                 self.check_size(id, &member)?;
                 let votes = !add.learner && self.has_room_for_voter();
@@ -137,6 +139,7 @@ impl MembershipView {
                 if strict {
                     self.check_quorum_without(*id)?;
                 }
+
                 let plan = self.with(|voters, members| {
                     voters.remove(id);
                     members.remove(id);
@@ -148,6 +151,7 @@ impl MembershipView {
                 if !self.allows_shared_urls && self.has_peer_url(&update.peer_urls, update.id) {
                     return Err(ApplyError::PeerUrlExists.into());
                 }
+
                 member.peer_urls = update.peer_urls.clone();
                 self.check_size(update.id, &member)?;
                 Ok((update.id, Plan::Update(update.id, member)))
@@ -162,6 +166,7 @@ impl MembershipView {
                 if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
                     return Err(ApplyError::LearnerNotReady.into());
                 }
+
                 // The promoted member counts as started.
                 let needed = quorum(1 + self.count_voters(|_| true));
                 if strict && 1 + self.count_voters(|member| member.started) < needed {
@@ -170,6 +175,7 @@ impl MembershipView {
                 if strict && 1 + self.count_voters(|member| member.active) < needed {
                     return Err(ApplyError::UnhealthyCluster.into());
                 }
+
                 Ok((*id, self.with(|voters, _| voters.extend([*id]))?))
             }
             Change::Enlist(servers) => self.plan_servers(servers, new_id),
@@ -193,6 +199,7 @@ impl MembershipView {
         if voters == 1 {
             return if learner || started == 1 { Ok(()) } else { Err(ApplyError::NotEnoughStarted) };
         }
+
         if !learner && started < quorum(voters + 1) {
             return Err(ApplyError::NotEnoughStarted);
         }
@@ -202,8 +209,8 @@ impl MembershipView {
         Ok(())
     }
 
-    /// Checks that the current voters keep a quorum without `id`. A member that was added as a voter but is not promoted yet does not
-    /// count.
+    /// Checks that the current voters keep a quorum without `id`. Unlike in [`check_remove`](Self::check_remove), a member that was added
+    /// as a voter but is not promoted yet does not count.
     fn check_quorum_without(&self, id: u64) -> Result<(), ApplyError> {
         let mut voters = self.voters();
         if voters.remove(&id) && voters.iter().filter(|voter| self.is_active(**voter)).count() < quorum(voters.len()) {
@@ -212,17 +219,19 @@ impl MembershipView {
         Ok(())
     }
 
-    /// Checks that the cluster keeps its quorum without `id`.
+    /// etcd's check that the cluster keeps its quorum without `id`, on the member list that clients see.
     fn check_remove(&self, id: u64) -> Result<(), ApplyError> {
         let member = self.members.get(&id);
         if member.is_some_and(|member| !member.voter) {
             return Ok(());
         }
+
         let voters = self.count_voters(|_| true) - usize::from(member.is_some());
         let started = self.count_voters(|member| member.started) - usize::from(member.is_some_and(|member| member.started));
         if started < quorum(voters) {
             return Err(ApplyError::NotEnoughStarted);
         }
+
         // A member that is down is not part of the live quorum.
         if id != self.leader && !self.is_active(id) {
             return Ok(());

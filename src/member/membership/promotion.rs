@@ -47,6 +47,7 @@
 //! - There are one, three or five voters, both before and after a change. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed together with the rest of its group, which cannot be promoted
 //!   without it. Progress means that its log grows, that it is up and has the whole log, or that it accepts or installs a snapshot.
+//!   After three failed transfers to it, the steps of a snapshot no longer count, because each transfer starts from the first chunk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -124,7 +125,11 @@ pub(super) fn is_changing(membership: &Membership) -> bool {
 /// The successor of a joint membership: its last set votes, and voters that are only in another set are removed. Returns `None` if the
 /// membership is not joint.
 fn without_joint(membership: &Membership) -> Option<Membership> {
-    let (last, before) = membership.get_joint_config().split_last().filter(|(_, before)| !before.is_empty())?;
+    let (last, before) = membership.get_joint_config().split_last()?;
+    if before.is_empty() {
+        return None;
+    }
+
     let stays = |id: &u64| last.contains(id) || !before.iter().any(|set| set.contains(id));
     let members: BTreeMap<u64, Member> = membership.nodes().filter(|(id, _)| stays(id)).map(|(&id, member)| (id, member.clone())).collect();
     Membership::new(vec![last.clone()], members).ok()
@@ -148,6 +153,7 @@ impl MembershipView {
         if new.is_empty() || new.iter().any(|server| server.node.len() != NODE_BYTES) {
             return Err(Error::Failed("the request to add servers lists no servers, or has a malformed node id".into()));
         }
+
         if let Some((&id, _)) = added_servers(&self.membership).first_key_value() {
             let what = format!("{} is being promoted, and does not vote yet; wait until it does, or remove it", self.name(id));
             return Err(ineligible(reason::BUSY, what));
@@ -158,12 +164,13 @@ impl MembershipView {
         let mut group = 0;
         for Enlisted { peer_urls, node } in new {
             let urls = checked_urls(peer_urls)?;
+
             // A node that was rolled back to a client may take the place of its own dead member.
-            if let Some((&id, _)) =
-                members.iter().find(|(id, member)| member.node == *node && (!replaces.contains(id) || self.is_active(**id)))
-            {
+            let is_same_node = |(id, member): &(&u64, &Member)| member.node == *node && (!replaces.contains(id) || self.is_active(**id));
+            if let Some((&id, _)) = members.iter().find(is_same_node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
             }
+
             // The address of a dead server may have been reused by another node, or by the same machine with a new disk.
             let is_dead = |id: &u64| replaces.contains(id) || self.members.contains_key(id) && !self.is_active(*id);
             let is_there = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
@@ -171,6 +178,7 @@ impl MembershipView {
                 let what = format!("{} is the address of {}; remove that member first", urls.join(", "), self.name(id));
                 return Err(ineligible(reason::ADDRESS_TAKEN, what));
             }
+
             let id = new_id();
             group = if group == 0 { id } else { group };
             let member = Member { peer_urls: urls, node: node.clone(), enlisted: group, replaces: replaces.clone(), ..Member::default() };
@@ -195,6 +203,7 @@ impl MembershipView {
             let what = format!("there are {} servers, and there would be {after}; a cluster has one, three or five", voters.len());
             return Err(ineligible(reason::SERVER_COUNT, what));
         }
+
         let active = self.count_active(&stay);
         let needed = quorum(voters.len());
         // When a single server moves to another node, no servers stay.
@@ -240,16 +249,19 @@ impl MembershipView {
         Some(Membership::new(vec![voters, goal], self.nodes()).map_or(Step::Wait, Step::Promote))
     }
 
-    /// A member that was added as a voter and is ready for promotion. If it raises the quorum, it must be up, and either have the log or be
-    /// followed by a second one that is up, because the two together let the cluster survive one more failure. The latter needs all
-    /// voters to be up.
+    /// A member that was added as a voter and is ready for promotion.
+    ///
+    /// If its vote raises the quorum, it must be up and have the log. It need not have the log if all voters and a second such member are
+    /// up, because the two together let the cluster survive one more failure.
     fn ready_voter(&self) -> Option<u64> {
         let voters = self.voters();
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
         let (up, down): (Vec<u64>, Vec<u64>) = learners.map(|(&id, _)| id).partition(|id| self.is_active(*id));
+
         if self.has_room_for_voter() {
             return up.first().or(down.first()).copied();
         }
+
         // With a voter down, the first of the two would be needed for every commit before it has the log.
         let second = if self.count_active(&voters) == voters.len() { up.get(1) } else { None };
         up.iter().find(|id| self.is_in_sync(**id)).or(second).copied()
@@ -276,6 +288,7 @@ impl StallTimers {
             }
             seen.insert(id, (progress, since));
         }
+
         self.0 = seen;
         stalled
     }
@@ -291,6 +304,7 @@ impl ClusterMembership {
                 return Ok(false);
             }
             self.ctx.pause(self.ctx.options.election_timeout).await?;
+
             let is_up = |id: &u64| self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), *id).recent;
             // The change will be rejected anyway.
             if !servers.even_alive && servers.replaces.iter().any(is_up) {
@@ -310,6 +324,7 @@ impl ClusterMembership {
                 self.ctx.leadership.leads().await;
                 continue;
             }
+
             let _one = self.one_change.lock().await;
             if let Err(err) = self.promotion_step(&mut stalled).await {
                 tracing::warn!(error = %err, "failed to promote learners; will retry");
@@ -320,12 +335,15 @@ impl ClusterMembership {
     async fn promotion_step(&self, stalled: &mut StallTimers) -> Result<()> {
         self.leave_joint().await?;
         let Some(view) = self.view() else { return Ok(()) };
+
         if let Some(id) = view.ready_voter() {
-            if self.append_within_timeout(view.with(|voters, _| voters.extend([id]))?, view.at).await? {
+            let plan = view.with(|voters, _| voters.extend([id]))?;
+            if self.append_within_timeout(plan, view.at).await? {
                 tracing::info!(member = %format_args!("{id:x}"), "an added member is now a voter");
             }
             return Ok(());
         }
+
         let Some(step) = view.added_servers_step() else { return Ok(()) };
         let added: Vec<u64> = added_servers(&view.membership).into_keys().collect();
         let stalled = self.find_stalled(stalled, &view, &added);
@@ -341,7 +359,9 @@ impl ClusterMembership {
                 return Ok(());
             }
         };
-        if self.append_within_timeout(view.with(|_, members| members.retain(|id, _| !added.contains(id)))?, view.at).await? {
+
+        let plan = view.with(|_, members| members.retain(|id, _| !added.contains(id)))?;
+        if self.append_within_timeout(plan, view.at).await? {
             tracing::warn!(
                 members = hex_list(&added),
                 reason,
@@ -396,6 +416,7 @@ impl ClusterMembership {
             (*now.membership_config.log_id(), without_joint(now.membership_config.membership()))
         };
         let Some(next) = next else { return Ok(()) };
+
         let voters: Vec<u64> = next.voter_ids().collect();
         if self.append_within_timeout(Plan::Replace(next), at).await? {
             tracing::info!(voters = hex_list(&voters), "the membership change is complete");

@@ -30,7 +30,9 @@ impl ClusterMembership {
     pub(super) async fn check_quorum_is_up(&self) -> Result<()> {
         let own = self.ctx.id();
         let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
-        let others = membership.nodes().filter(|(id, _)| **id != own && membership.voter_ids().any(|voter| voter == **id));
+        let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
+
+        let others = membership.nodes().filter(|(id, _)| **id != own && is_voter(**id));
         let answers = others.map(|(&id, member)| {
             let client = self.ctx.network.client(id, member);
             let request = MembersRequest { newest: false, ..MembersRequest::default() };
@@ -38,11 +40,13 @@ impl ClusterMembership {
         });
         // Enter the server's runtime, because the calls use timers and the caller may be on another executor.
         let answers = TokioContext::new(join_all(answers), self.ctx.runtime.clone()).await;
+
         let up: BTreeSet<u64> = answers.into_iter().flatten().chain([own]).collect();
         if is_quorum(&up, membership.get_joint_config()) {
             return Ok(());
         }
-        let absent = membership.nodes().filter(|(id, _)| !up.contains(*id) && membership.voter_ids().any(|voter| voter == **id));
+
+        let absent = membership.nodes().filter(|(id, _)| !up.contains(*id) && is_voter(**id));
         let absent = absent.map(|(id, member)| format!("{id:x} at {}", member.peer_urls.join(","))).collect::<Vec<_>>().join("; ");
         let refusal = ApplyError::UnhealthyCluster;
         // The details go to the log, because etcd's clients match the exact error text.
