@@ -365,6 +365,7 @@ async fn run(
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
+
     let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await?;
     let stop = CancellationToken::new();
     let listeners = match opened.listen(&config, node.as_ref(), origin, &stop).await {
@@ -374,6 +375,7 @@ async fn run(
             return Err(err);
         }
     };
+
     let running = Arc::new(Running {
         member: opened.member.clone(),
         api: listeners.api.clone(),
@@ -388,6 +390,7 @@ async fn run(
         // The caller has cancelled the start, so nothing else would ever stop the member.
         stop.cancel();
     }
+
     // Scripts wait for this line and then write, which needs a leader, or query the learner status, which a joining member gets from the
     // leader.
     let is_ready = || listeners.status.observe().obstacle(Check::Ready).is_none();
@@ -413,6 +416,7 @@ async fn run(
             listeners.status.observe();
         }
     };
+
     let mut health = opened.member.health();
     tokio::select! {
         () = stop.cancelled() => {}
@@ -425,6 +429,8 @@ async fn run(
         Health::Failed(err) => Err(err.clone()),
         _ => Ok(()),
     };
+
+    // Shut down. With a deadline, each step gets only the time that is left, and `cut` lists the steps that were cut short.
     let deadline = *lock(&running.deadline);
     let left = |most: Duration| deadline.map_or(most, |deadline| deadline.saturating_duration_since(Instant::now()).min(most));
     if failed.is_ok() {
@@ -442,6 +448,7 @@ async fn run(
     if matches!(failed, Err(Error::Removed)) {
         opened.record_removal();
     }
+
     let closed = opened.close().await;
     drop(threads);
     Ok((failed.and(closed), cut))

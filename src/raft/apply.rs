@@ -56,9 +56,9 @@ use super::{
 /// The command id that marks an alarm as raised by the space quota rather than by a client.
 pub(crate) const BY_QUOTA: u64 = 1;
 
-/// The command id of a lease grant whose proposer has already raised the TTL to the minimum TTL. Releases up to b69908e do not set this id,
-/// and each of their members raises the TTL to its own minimum during apply. Their grants are still applied that way, so that their logs
-/// replay unchanged.
+/// The command id of a lease grant whose proposer has already raised the TTL to the minimum TTL. Releases 0.1.0 and 0.1.1 do not set this
+/// id, and each of their members raises the TTL to its own minimum during apply. Their grants are still applied that way, so that their
+/// logs replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
 /// The command id of a Txn or DeleteRange from etcd's log. Such a command must not be rejected for exceeding a limit, because another
@@ -78,6 +78,7 @@ impl StateMachine {
     pub(crate) fn apply_entry(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         self.expose(entry.log_id);
         let began = self.now();
+
         let mut outcomes = Vec::new();
         let mut commands = 0;
         match &entry.payload {
@@ -85,6 +86,7 @@ impl StateMachine {
             EntryPayload::Normal(proposal) => {
                 commands = proposal.commands().len();
                 outcomes.reserve(if wants_outcomes { commands } else { 0 });
+
                 let mut tally = Tally::default();
                 // Count the bytes even if the outcomes are not wanted, so that the outcomes are the same on every member and in every
                 // replay.
@@ -96,8 +98,12 @@ impl StateMachine {
                     } else {
                         self.apply(command, *entry.log_id.leader_id, &mut tally)?
                     };
+
                     response_bytes += outcome.as_ref().map_or(0, pairs_bytes);
-                    if let (1.., Ok(reply)) = (command.id, &outcome) {
+                    // A command with an id may have been proposed by this member, which then waits for the response.
+                    if command.id != 0
+                        && let Ok(reply) = &outcome
+                    {
                         self.store().claims.offer(command.id, || claimable(reply));
                     }
                     if wants_outcomes {
@@ -108,9 +114,12 @@ impl StateMachine {
             }
             EntryPayload::Membership(membership) => self.apply_membership(entry.log_id, membership),
         }
+
+        // The position is committed together with the entry's changes, so that a restart resumes at the next entry.
         let applied = internal::Applied { log_id: Some(log_id_to_proto(entry.log_id)), revision: self.store().revision() };
         self.store().history().commit(applied.encode_to_vec().into());
         lock(&self.applied).log_id = Some(entry.log_id);
+
         let took = self.now().saturating_sub(began);
         if took > self.slow {
             self.counters.slow_apply.inc();
@@ -170,6 +179,7 @@ impl StateMachine {
         if let Err(refused) = self.check_permission(command) {
             return Ok(Err(refused));
         }
+
         let applied = match &command.op {
             Some(command::Op::Put(request)) => self.write(tally, |writer, leases| txn::put(writer, request, leases)).map(Reply::Put),
             Some(command::Op::DeleteRange(request)) if command.id == FROM_ETCD => {
@@ -218,6 +228,8 @@ impl StateMachine {
                 _ => return Err(Error::Failed("the log holds a command that this release does not know".into())),
             },
         };
+
+        // An `ApplyError` is the command's outcome on every member. Any other error is a fault of this member.
         match applied {
             Ok(reply) => Ok(Ok(reply)),
             Err(Error::Apply(refused)) => Ok(Err(refused)),

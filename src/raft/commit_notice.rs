@@ -40,6 +40,7 @@ pub(super) fn coalesce(requests: impl Stream<Item = Request> + Unpin) -> impl St
     // The time of the first notice since the last entries.
     let mut noticed: Option<Instant> = None;
     let mut steady: u32 = 0;
+
     stream::poll_fn(move |cx| {
         while let Poll::Ready(next) = requests.poll_next_unpin(cx) {
             let Some(request) = next else { return Poll::Ready(held.take()) };
@@ -47,9 +48,12 @@ pub(super) fn coalesce(requests: impl Stream<Item = Request> + Unpin) -> impl St
                 if let Some(noticed) = noticed.take() {
                     steady = if held.is_some() || noticed.elapsed() < DELAY { steady.saturating_add(1) } else { 0 };
                 }
-                (held, timer) = (None, None);
+                // These entries carry the commit index, so they replace a held notice.
+                held = None;
+                timer = None;
                 return Poll::Ready(Some(request));
             }
+
             let due = *noticed.get_or_insert_with(Instant::now) + DELAY;
             if steady < STEADY_NOTICES {
                 return Poll::Ready(Some(request));
@@ -57,8 +61,11 @@ pub(super) fn coalesce(requests: impl Stream<Item = Request> + Unpin) -> impl St
             held = Some(request);
             timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
         }
+
+        // No entries have followed in time, so the writes are no longer steady.
         if timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
-            (timer, steady) = (None, 0);
+            timer = None;
+            steady = 0;
             return Poll::Ready(held.take());
         }
         Poll::Pending

@@ -451,6 +451,7 @@ impl LoadedState {
             }
             position.log_id = applied.log_id.map(log_id_from_proto);
         }
+
         let mut alarms = Alarms::default();
         let mut auth = AuthStore::default();
         let mut members = Members::default();
@@ -473,11 +474,13 @@ impl LoadedState {
                     internal::LogId::decode(value).map_err(|err| damaged(format!("failed to decode the installed position: {err}")))?;
                 installed = Some(log_id_from_proto(id));
             } else {
+                // Each component reports whether the name is its own. A name that none of them knows is ignored.
                 let loaded = alarms.load(&name, &value).and_then(|known| Ok(known || auth.load(&name, &value)?));
                 let loaded = loaded.and_then(|known| Ok(known || members.load(&name, &value)?));
                 loaded.map_err(|what| damaged(format!("{}: {what}", name.escape_ascii())))?;
             }
         }
+
         auth.loaded();
         lessor.restore(leases);
         for (lease, key) in attached {

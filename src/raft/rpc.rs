@@ -155,10 +155,13 @@ impl MemberClient {
         if let (Some(machine), Some(committed)) = (&self.network.machine, request.committed) {
             machine.expose(log_id_from_proto(committed));
         }
+
         let previous = request.previous.map(log_id_from_proto);
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
         let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);
-        let response = route.call(method, request, if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() });
+        let limit = if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() };
+        let response = route.call(method, request, limit);
+
         Box::pin(async move {
             let id = client.id();
             let term = vote.map_or(0, |vote| vote.term);
@@ -167,6 +170,7 @@ impl MemberClient {
                 response = response => response.map_err(Status::from),
                 status = client.network.until_abandoned(previous), if method == Method::Append => Err(status),
             };
+
             let result = match (response.map_err(|status| unreachable(id, &status))?.outcome, previous) {
                 (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(AppendError::HigherVote(vote_from_proto(vote)))),
                 (Some(Outcome::Success(_)), _) => Ok(last),
@@ -176,6 +180,7 @@ impl MemberClient {
             };
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
+
             // If a heartbeat caused the conflict, the member already knows that it lacks the entry which that heartbeat named.
             let is_unreported = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
             if result.is_err()

@@ -100,7 +100,10 @@ impl OutgoingSnapshot {
         let made =
             environment::spawn_blocking(&tokio::runtime::Handle::current(), move || writer.piece(bytes).map(|piece| (writer, piece)));
         let (writer, piece) = made.await.map_err(|err| Error::Failed(format!("failed to produce a snapshot chunk: {err}")))??;
-        (self.offset, self.piece, self.end) = (self.next_offset(), piece, writer.is_finished());
+
+        self.offset = self.next_offset();
+        self.piece = piece;
+        self.end = writer.is_finished();
         self.writer = (!self.end).then_some(writer);
         Ok(())
     }

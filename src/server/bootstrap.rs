@@ -199,6 +199,7 @@ pub(super) async fn join_promoted(
                 Err(status) => failures.push(status.message().to_owned()),
             }
         }
+
         if given_up() {
             let why = failures.join("; ");
             return Err(Error::Unavailable(format!("this promoted node failed to reach any member of its cluster: {why}")));
@@ -250,9 +251,11 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
             config.initial_cluster
         )))
     };
+
     if configured.len() != reply.members.len() {
         return wrong(format!("member count is unequal: {} here, {} there", configured.len(), reply.members.len()));
     }
+
     // A host name may resolve to any address. So match members with identical URLs first, and then those with the same name.
     let similarity = |member: &ListedMember, (name, configured): &(String, Vec<Url>)| {
         let urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
@@ -260,6 +263,7 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
     };
     let mut members: Vec<&ListedMember> = reply.members.iter().collect();
     members.sort_by_cached_key(|member| std::cmp::Reverse(configured.iter().filter_map(|entry| similarity(member, entry)).max()));
+
     let mut ours = None;
     let mut unused = Vec::from_iter(configured);
     for member in members {
@@ -272,6 +276,7 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
             }
         }
     }
+
     match ours {
         Some(member) => joined(config, reply, member),
         None => wrong(format!("no member has the URLs of {:?}", config.name)),
@@ -303,6 +308,7 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
     let own = bootstrap_identity(config, &peer_urls, ids)?;
     let other = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
     let answers: Vec<_> = members_at_each(initial_peer_urls(config, &own.name), connector).collect().await;
+
     let mut identity = &own;
     let mut has_leader = false;
     for reply in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
@@ -314,7 +320,10 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
             None if !reply.members.is_empty() => return Err(bootstrapped(ours.member_id)),
             // Prefer the response of a member that has a leader. A member without one may have been started by the first release and never
             // have had a quorum.
-            _ if !has_leader => (identity, has_leader) = (ours, reply.newest),
+            _ if !has_leader => {
+                identity = ours;
+                has_leader = reply.newest;
+            }
             _ => {}
         }
     }

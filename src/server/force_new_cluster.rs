@@ -37,12 +37,14 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         tracing::warn!("force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag");
         return Ok(false);
     }
+
     let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
     if membership.nodes().all(|(id, _)| *id == identity.member_id) {
         // The member is alone, or is starting for the first time. Members that join later are kept.
         dir.set_forced(true)?;
         return Ok(false);
     }
+
     let own = membership.get_node(&identity.member_id).cloned().ok_or(Error::Removed)?;
     let others: Vec<u64> = membership.nodes().map(|(&id, _)| id).filter(|id| *id != identity.member_id).collect();
     let voters: Vec<u64> = membership.voter_ids().collect();
@@ -50,15 +52,19 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     let mut answers = members_at_each(urls, connector);
     let mut up = Vec::new();
     while let Some((url, answer)) = answers.next().await {
-        up.extend(answer.ok().filter(|reply| reply.cluster_id == identity.cluster_id).map(|_| url));
+        if answer.is_ok_and(|reply| reply.cluster_id == identity.cluster_id) {
+            up.push(url);
+        }
     }
-    if (up.len() + usize::from(voters.contains(&identity.member_id))) * 2 > voters.len() {
+    let votes = up.len() + usize::from(voters.contains(&identity.member_id));
+    if votes * 2 > voters.len() {
         let what = format!(
             "force-new-cluster is set, but the members at {} are up and form a majority together with this one: start without the flag",
             up.join(", ")
         );
         return Err(Error::Config(what));
     }
+
     // Set the id first: if startup is interrupted now, the next start resumes here.
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;

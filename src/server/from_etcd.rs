@@ -58,6 +58,7 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
     etcd.check_member()?;
     tracing::info!(version = ?etcd.version, "found etcd's data directory");
     etcd.notes.iter().for_each(|note| tracing::warn!("{note}"));
+
     tls.open_generated(config)?;
     let mut waiting = Waiting::start(config, tls, &etcd).await?;
     let converted = async {
@@ -71,6 +72,7 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
             let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
             wait_for_peers(&etcd, &waiting, &connector, given_up).await?;
         }
+
         const CONVERTING: &str = "converting etcd's data directory";
         tracing::info!(cluster = format!("{:x}", etcd.cluster_id), member = format!("{:x}", etcd.member_id), "{CONVERTING}");
         waiting.set_reason(&Reason { label: "converting", text: CONVERTING.into() });
@@ -79,6 +81,8 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
         let name = etcd.name().unwrap_or(&config.name).to_owned();
         tokio::task::spawn_blocking(move || etcd.convert(&path, wal_dir.as_deref(), &name, None)).await.map_err(Error::failed)?
     };
+
+    // The temporary listeners are closed whether or not the conversion succeeds.
     let converted = converted.await;
     waiting.stop().await;
     let converted = converted?;
@@ -109,6 +113,7 @@ async fn wait_for_peers(
             (id, found.into_iter().max().unwrap_or(Peer::Unreachable), member)
         });
         let peers = join_all(probes).await;
+
         let urls_of = |kind| {
             let urls = peers.iter().filter(|(_, peer, _)| *peer == kind).flat_map(|(.., member)| &member.peer_urls);
             urls.map(String::as_str).collect::<Vec<_>>().join(", ")
@@ -130,6 +135,7 @@ async fn wait_for_peers(
         } else {
             Reason { label: "no_majority", text: format!("{so_far}: start it at {}", urls_of(Peer::Unreachable)) }
         };
+
         if waiting.set_reason(&reason) || logged_at.elapsed() >= LOG_INTERVAL {
             let reason = reason.text;
             tracing::warn!(reason, "waiting to convert etcd's data directory; it is unchanged, and etcd can still be started on it");

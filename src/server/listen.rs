@@ -73,10 +73,11 @@ impl OpenMember {
         if node.is_some() {
             self.member.controls().set_embedded();
         }
+
         let offers_tls = node.is_some_and(|node| node.tls.is_some());
         let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
-        let (for_clients, for_peers) =
-            if node.is_some() { ("KV_CLIENT_PORT", "KV_PEER_PORT") } else { ("listen-client-urls", "listen-peer-urls") };
+        let for_clients = if node.is_some() { "KV_CLIENT_PORT" } else { "listen-client-urls" };
+        let for_peers = if node.is_some() { "KV_PEER_PORT" } else { "listen-peer-urls" };
         let (clients, peers, hooks) = match origin {
             #[cfg(feature = "testing")]
             Origin::Memory(memory) => (Vec::new(), vec![Listener::shared(&memory.peer_listener, None)?], Some(memory.hooks.clone())),
@@ -89,6 +90,8 @@ impl OpenMember {
         let interceptor = hooks.map(|hooks| hooks.attach(&self.member));
         let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
         let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
+
+        // A configured port may be 0, so the addresses and the advertised URLs take their ports from the listeners.
         let peer_addrs = addrs_of(&config.listen_peer_urls, &peers);
         let client_addrs = addrs_of(&config.listen_client_urls, &clients);
         let bound = config.listen_client_urls.iter().zip(&clients);
@@ -98,6 +101,7 @@ impl OpenMember {
             client_urls: config.advertised_client_urls(&bound).iter().map(Url::to_string).collect(),
             watch_progress_interval: config.watch_progress_notify_interval,
         };
+
         let client_urls = info.client_urls.clone();
         let snapshots = Arc::new(Semaphore::new(SNAPSHOTS_MAX));
         let api = Api {
@@ -107,6 +111,7 @@ impl OpenMember {
             snapshots,
             interceptor: interceptor.clone(),
         };
+
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let limits = match origin {
             #[cfg(feature = "testing")]
@@ -118,6 +123,7 @@ impl OpenMember {
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         let peer_limits = Limits::new(options.clone());
         let metrics_limits = Limits::for_monitoring(options);
+
         let metrics = self.metrics.clone();
         metrics.set_source(Some(gauges(
             self.member.clone(),
@@ -125,6 +131,7 @@ impl OpenMember {
             self.compacted_at.clone(),
         )));
         metrics.set_write_source(write_gauges(&self.member));
+
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
         let grpc = Arc::new(concurrency::add_methods(grpc, &api).interceptor(interceptor));
@@ -140,6 +147,7 @@ impl OpenMember {
             .transpose()?;
         #[cfg(not(feature = "gateway"))]
         let gateway = None;
+
         let status = MemberStatus::new(api.clone(), metrics.clone(), node.map(|node| node.notes.clone()));
         let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
         let client_http = App {
@@ -148,13 +156,11 @@ impl OpenMember {
             ..App::default()
         };
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
-        let client = App {
-            grpc: Some(grpc),
-            http: client_http.http.clone().filter(|_| config.listen_client_http_urls.is_empty()),
-            ..App::default()
-        };
+        let shared_http = if config.listen_client_http_urls.is_empty() { client_http.http.clone() } else { None };
+        let client = App { grpc: Some(grpc), http: shared_http, ..App::default() };
         let plain =
             App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))), ..App::default() };
+
         let router =
             Arc::new(api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics));
         let sealed_only =
@@ -167,6 +173,7 @@ impl OpenMember {
             delegate: None,
         };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
+
         // Check before serving any client: this member's state may be corrupt.
         if config.initial_corrupt_check
             && let Err(err) = self.member.corruption.check_initially().await
@@ -176,6 +183,7 @@ impl OpenMember {
             metrics.set_source(None);
             return Err(err);
         }
+
         #[cfg(feature = "testing")]
         let client_port = match origin {
             Origin::Memory(super::MemoryMember { client_port, .. }) => {
@@ -194,6 +202,7 @@ impl OpenMember {
         // Do not serve metrics on the connection threads, because a scraper's connection would permanently take the slot meant for the
         // first client.
         serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
+
         self.member.publish(client_urls);
         Ok(Listeners {
             api,

@@ -100,10 +100,12 @@ impl OpenMember {
         if let Origin::Memory(memory) = origin {
             return memory.open(config).await;
         }
+
         // Load these first, because an error in the configuration must not leave anything behind.
         let uses_files = node_tls.is_none();
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
+
         let path = config.effective_data_dir();
         finish_interrupted(&path)?;
         check_not_interrupted(&path)?;
@@ -115,6 +117,7 @@ impl OpenMember {
         if uses_files {
             tls.open_generated(config)?;
         }
+
         let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
         let mut discovered = None;
         if dir.identity().is_none() {
@@ -131,6 +134,7 @@ impl OpenMember {
                 origin => Self::identify_node(config, origin, &connector, given_up).await?,
             })?;
         }
+
         let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
         if identity.incarnation == 0 {
             // The directory is new, or was created by a release without incarnations.
@@ -148,6 +152,7 @@ impl OpenMember {
         let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
         let wal = Arc::new(wal);
         recovery::check_log_exists(&dir, &recovered.state).map_err(|err| recovery::explain_lost_log(err, &peers, &identity))?;
+
         let history = history_options(config, &wal);
         let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
         let counters = metrics.counters.clone();
@@ -168,10 +173,12 @@ impl OpenMember {
                 opener.open().await.map_err(OpenError::into_error)?
             }
         };
+
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
         // If the disk is full, the next start claims the log instead.
-        dir.claim_log().or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })?;
+        ignore_full_disk(dir.claim_log())?;
+
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
         if matches!(origin, Origin::Configured) && !config.force_new_cluster {
             super::misplaced::check(config, &identity, &membership, &opener.connector).await?;
@@ -180,8 +187,9 @@ impl OpenMember {
             tracing::info!(old = identity.name, new = config.name, "renaming the member");
             identity.name.clone_from(&config.name);
             // If the disk is full, the next start stores the name instead.
-            dir.set_name(&config.name).or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })?;
+            ignore_full_disk(dir.set_name(&config.name))?;
         }
+
         if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &opener.connector).await? {
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {
@@ -191,6 +199,7 @@ impl OpenMember {
             // The first start was interrupted, and the cluster has yet to be bootstrapped.
             discovered = discover(config, given_up).await?;
         }
+
         let member_dir = Some(dir.member().to_owned());
         let dir = Some(dir);
         let config = discovered.as_ref().unwrap_or(config);
@@ -285,9 +294,11 @@ impl OpenMember {
             ChannelConnector { filter: peer_filter, ..ChannelConnector::for_peers(tls.connector.clone(), config.member_address()) };
         let transport = Transport::new(identity.clone(), counters, connector, election_timeout);
         let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
+
         let log_store = LogStore::new(wal.clone(), machine.clone());
         let raft_config = Arc::new(crate::raft::config::config(identity.cluster_id)?);
         let applier = Applier { machine: machine.clone() };
+        // openraft's futures are boxed, because they are nested deeply, and count towards the compiler's recursion limit in a host.
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
@@ -295,6 +306,7 @@ impl OpenMember {
             let members = initial_membership(config, &identity)?;
             Box::pin(raft.initialize(members)).await.map_err(Error::failed)?;
         }
+
         let options = MemberOptions {
             quota_bytes: config.quota(),
             max_request_bytes: config.max_request_bytes,
@@ -319,6 +331,7 @@ impl OpenMember {
                 by_certificate: config.client_transport_security.logs_in_by_certificate(),
             },
         };
+
         let member = Member::start(options, machine, raft, wal.clone(), background.clone(), &events, network);
         transport.start(StreamHandler::new(&member));
         let opened = OpenMember { member, background, wal, metrics, compacted_at, tls, dir };
@@ -363,11 +376,13 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
     let is_alone = members.len() == 1;
     if let [(id, name, _)] = &mut members[..] {
         // Use the directory's identity: an interrupted first start may be repeated with other settings.
-        (*id, *name) = (identity.member_id, identity.name.clone());
+        *id = identity.member_id;
+        name.clone_from(&identity.name);
     } else if !members.iter().any(|(id, ..)| *id == identity.member_id) {
         let what = format!("initial-cluster and its token do not yield this data directory's member id, {:x}", identity.member_id);
         return Err(Error::Config(what));
     }
+
     let members = members.into_iter().map(|(id, name, urls)| {
         // All initial members must propose identical bytes, and none of them knows the others' client URLs.
         let client_urls = if is_alone { &config.advertise_client_urls[..] } else { &[] };
@@ -379,6 +394,11 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
         return Err(Error::Config("the names and URLs of the members in initial-cluster are too long: use shorter ones".into()));
     }
     Ok(members)
+}
+
+/// Ignores the failure of a write that can wait until the disk has room again.
+fn ignore_full_disk(written: Result<()>) -> Result<()> {
+    written.or_else(|err| if err.is_disk_full() { Ok(()) } else { Err(err) })
 }
 
 /// A monotonic clock that starts at zero.

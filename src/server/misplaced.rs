@@ -44,11 +44,13 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let own_urls: Vec<String> = config.advertised_peer_urls(&config.listen_peer_urls).iter().map(Url::to_string).collect();
     let is_here = |urls: &[String]| urls.iter().any(|url| own_urls.contains(url));
     let has_moved = !is_here(&stored.peer_urls) && !config.listen_peer_urls.iter().any(|url| stored.peer_urls.contains(&url.to_string()));
+
     let refused = |but: String| {
         let dir = config.effective_data_dir();
         let whose = format!("member {member_id:x} ({name:?}) of cluster {cluster_id:x}");
         Err(Error::Config(format!("the data directory {} belongs to {whose}, but {but}", dir.display())))
     };
+
     let others = || membership.nodes().filter(|(id, _)| *id != member_id);
     if has_moved
         && *name != config.name
@@ -78,10 +80,12 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
             answer => foreign.extend(answer),
         }
     }
+
     let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
-    let taken = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
-    let awaiting = foreign.iter().find(|(reply, _)| has_moved && reply.members.iter().any(|member| is_here(&member.peer_urls)));
-    if let Some((reply, url)) = awaiting.or(foreign.first().filter(|_| taken * 2 > voters.len())) {
+    let foreign_voters = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
+    let of_majority = if foreign_voters * 2 > voters.len() { foreign.first() } else { None };
+    let expecting_us = foreign.iter().find(|(reply, _)| has_moved && reply.members.iter().any(|member| is_here(&member.peer_urls)));
+    if let Some((reply, url)) = expecting_us.or(of_majority) {
         // Start scripts search the log for etcd's error text.
         tracing::warn!(error = "cluster ID mismatch", peer = url, "a peer belongs to another cluster");
         return refused(format!(
@@ -89,6 +93,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
             reply.cluster_id
         ));
     }
+
     if foreign.len() < asked {
         tracing::info!(asked, answered = foreign.len(), "starting without verifying the data directory: peers do not answer");
     }

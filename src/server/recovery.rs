@@ -119,18 +119,21 @@ pub(super) async fn replace_state(
         OpenError::State(err) => return Err(err),
         OpenError::Other(err) => return Err(explain_lost_log(err, peers, identity)),
     };
+
     let log = opener.wal.log_state();
     if log.vote.is_none() || log.last.is_none() {
         let what = "it is empty, and the state is damaged, too".to_owned();
         tracing::error!(error = %err, "the state cannot be opened");
         return Err(explain_lost_log(Error::Corrupt { path: dir.wal().to_owned(), offset: None, what }, peers, identity));
     }
+
     if had_state {
         tracing::error!(error = %err, "the state is damaged; rebuilding it");
     } else {
         tracing::warn!("the member has no state, and its log is too short to rebuild it; fetching it from another member");
     }
     opener.counters.state_rebuilds.inc();
+
     let Some(purged) = log.purged else {
         tracing::info!("the log is complete: rebuilding the state from it alone");
         return set_aside(dir, had_state);
@@ -179,6 +182,7 @@ async fn fetch(
                 Err(FetchError::Remote(why)) => failures.push(format!("{id:x}: {why}")),
             }
         }
+
         if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
             tracing::warn!(
                 tried = failures.join("; "),
@@ -187,6 +191,7 @@ async fn fetch(
             );
             logged = Some(Instant::now());
         }
+
         // Check for cancellation after an attempt, so that the error can include the reasons why the attempt failed.
         if given_up() {
             return Err(Error::Unavailable(format!("failed to fetch the state from any member: {}", failures.join("; "))));

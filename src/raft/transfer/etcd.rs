@@ -261,7 +261,8 @@ fn metadata_buckets(
             value["isLearner"] = true.into();
         }
         if !member.name.is_empty() {
-            (value["name"], value["clientURLs"]) = (json!(member.name), json!(member.client_urls));
+            value["name"] = json!(member.name);
+            value["clientURLs"] = json!(member.client_urls);
         }
         (format!("{:x}", member.id).into_bytes(), value.to_string().into_bytes())
     });

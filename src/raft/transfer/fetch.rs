@@ -69,6 +69,7 @@ impl MemberClient {
             if given_up() {
                 return Err(Error::Stopped.into());
             }
+
             let request = GetSnapshotRequest { id, offset };
             let response = self.call(request, CHUNK_TIMEOUT).await;
             let (why, is_final) = match response {
@@ -80,6 +81,7 @@ impl MemberClient {
                         let why = format!("the peer's snapshot ends at index {}; index {least} is required", last.index);
                         return Err(FetchError::Remote(why));
                     }
+
                     if offset == 0 {
                         tracing::info!(from = %format_args!("{:x}", self.id()), entry = last.index, "fetching the state of another member");
                     }
@@ -88,8 +90,10 @@ impl MemberClient {
                         let written = environment::spawn_blocking(&Handle::current(), move || file.write(offset, &bytes));
                         written.await.map_err(Error::failed)??;
                     }
+
                     self.network.transport.counters().snapshot_received_bytes.add(chunk.bytes.len() as u64);
-                    (offset, failures) = (offset + chunk.bytes.len() as u64, 0);
+                    offset += chunk.bytes.len() as u64;
+                    failures = 0;
                     if chunk.end {
                         return Ok(last);
                     }
@@ -99,6 +103,7 @@ impl MemberClient {
                 // A member that is down is retried only after all others have been tried.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
+
             failures += 1;
             if is_final || failures > ATTEMPTS {
                 return Err(FetchError::Remote(why));

@@ -144,6 +144,7 @@ impl MemberClient {
     async fn pipeline_chunks(&self, upload: &mut Upload<'_>) -> Result<(), Failure> {
         let connected = timeout(CHUNK_TIMEOUT, self.link.connect(Method::PutSnapshot.lane())).await;
         let route = connected.unwrap_or_else(|_| Err(Status::unavailable("no connection"))).map_err(Failure::Temporary)?;
+
         // The member accepts chunks only in order.
         let window_max = if route.keeps_order() { WINDOW_BYTES / CHUNK_BYTES } else { 1 };
         let mut window = 1;
@@ -155,6 +156,7 @@ impl MemberClient {
                 let range = chunk.offset..chunk.offset + chunk.bytes.len() as u64;
                 in_flight.push_back((range, Instant::now(), route.call(Method::PutSnapshot, chunk, CHUNK_TIMEOUT)));
             }
+
             let Some((range, sent, reply)) = in_flight.pop_front() else { return Ok(()) };
             let PutSnapshotResponse { have, refused } = reply.await.map_err(|err| Failure::Temporary(err.into()))?;
             if !refused.is_empty() {
@@ -169,6 +171,7 @@ impl MemberClient {
                     range.start
                 ))));
             }
+
             upload.unacknowledged.pop_front();
             upload.progressed = Instant::now();
             self.record_progress();

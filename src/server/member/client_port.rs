@@ -64,7 +64,10 @@ impl ClientPort {
 
     /// Closes the port and its connections as a crash would, unless they are [kept](Self::keep).
     pub async fn close(&self) {
-        let open = lock(&self.open).take_if(|_| !self.is_kept.load(Ordering::Relaxed));
+        let open = {
+            let mut open = lock(&self.open);
+            if self.is_kept.load(Ordering::Relaxed) { None } else { open.take() }
+        };
         if let Some(open) = open {
             open.serving.abort().await;
         }
