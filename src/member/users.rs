@@ -7,17 +7,14 @@
 //!
 //! # Invariants
 //! - A password is hashed and verified here, on dedicated threads, and leaves this member only as a hash.
-//! - The first change to users is rejected until all members support users: a member that runs an earlier release would stop when it
-//!   applies that entry.
+//! - The first change to users is rejected until all members support users: see [`compat`].
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use futures_util::future::try_join_all;
-use openraft::async_runtime::watch::WatchReceiver;
 use tonic::Code;
 
 use super::Proposer;
@@ -28,19 +25,16 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
-use crate::proto::internal::{AuthChange, Login, Member};
-use crate::proto::peer::MembersRequest;
+use crate::proto::internal::{AuthChange, Login};
 use crate::state::auth::Caller;
 use crate::state::auth::TokenProvider;
 use crate::state::auth::password::PasswordPool;
 use crate::state::auth::store::{AuthStore, has_no_password};
 use crate::state::auth::tokens::{self, ParsedToken};
-use crate::storage::dir;
 use crate::util::environment;
-use crate::util::sync::{lock, read};
+use crate::util::sync::read;
 
-/// How long a member may take to report whether it supports users.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+mod compat;
 
 /// Why a caller could not be identified.
 pub(crate) enum Unidentified {
@@ -280,41 +274,5 @@ impl Users {
     async fn hash(&self, password: &str) -> Result<String> {
         let hash = self.passwords.hash(password.as_bytes(), self.ctx.options.users.bcrypt_cost).await?;
         String::from_utf8(hash).map_err(|err| Error::Failed(format!("the password hash is not valid UTF-8: {err}")))
-    }
-
-    /// Before the first change, checks that all other members support users, and has every member mark its data directory so that earlier
-    /// releases reject the directory. Members that have declared support in the log need not be up. Members that have never started need
-    /// not be up either, because they would fail soon after starting if they ran an earlier release.
-    async fn check_members(&self) -> Result<()> {
-        if !read(&self.ctx.machine.auth).is_unused() {
-            return Ok(());
-        }
-        let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
-        let unsure: Vec<u64> = {
-            let known = lock(&self.ctx.machine.members);
-            let others = membership.nodes().map(|(&id, _)| id).filter(|id| *id != self.ctx.id());
-            others.filter(|id| known.attributes(*id).is_some_and(|published| !published.knows_users)).collect()
-        };
-        let members = unsure.iter().filter_map(|id| Some((*id, membership.get_node(id)?)));
-        try_join_all(members.map(|(id, member)| self.check_member(id, member))).await?;
-        self.ctx.with_dir(dir::upgrade).await.map(drop)
-    }
-
-    async fn check_member(&self, id: u64, member: &Member) -> Result<()> {
-        let client = self.ctx.network.client(id, member);
-        let request = MembersRequest { users_follow: true, ..MembersRequest::default() };
-        let answer = client.call(request, MEMBER_TIMEOUT).await;
-        let why = match answer {
-            Ok(answer) if answer.knows_users => return Ok(()),
-            Ok(_) => "runs a release without users and roles: upgrade it first".to_owned(),
-            Err(status) => {
-                format!(
-                    "does not say whether its release has users and roles; all members must support them before the first is created: {}",
-                    status.message()
-                )
-            }
-        };
-        let message = format!("etcdserver: member {id:x} ({:?}) {why}", member.name);
-        Err(Error::Refused { code: Code::FailedPrecondition as i32, message })
     }
 }
