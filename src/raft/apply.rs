@@ -100,7 +100,7 @@ impl StateMachine {
                     };
 
                     response_bytes += outcome.as_ref().map_or(0, pairs_bytes);
-                    // A command with an id may have been proposed by this member, which then waits for the response.
+                    // If this member has proposed the command, it may have claimed the response under the command's id.
                     if command.id != 0
                         && let Ok(reply) = &outcome
                     {
