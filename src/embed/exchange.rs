@@ -21,9 +21,9 @@ use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{Run, previous_url};
 use crate::embed::cluster::member::other_voters;
 use crate::embed::cluster::rediscovery;
-use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::proto::node::{Extension, Report};
 
+mod compat;
 pub(super) mod copies;
 mod foreign;
 pub(super) mod start_check;
@@ -137,11 +137,7 @@ pub(super) async fn observe(
         return Sender::Duplicate(holder);
     }
 
-    // Older releases send no report. Their nodes announce themselves only if they accept a promotion or are servers.
-    let unreported = || Report { leader_priority: DEFAULT_PRIORITY, accepts_promotion: view.is_none(), ..Report::default() };
-    let report =
-        report.cloned().or_else(|| Some(node.roster.get(who.node)?.report).filter(|before| before.version.is_empty() && view.is_some()));
-    let report = report.unwrap_or_else(unreported);
+    let report = report.cloned().unwrap_or_else(|| compat::assumed_report(node, who, view));
     merge_older_clusters(node, &report).await;
     let server_target = if node.role() == Role::Server { report.server_target } else { None };
     node.roster.note(who.clone(), report);

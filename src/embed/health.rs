@@ -51,6 +51,8 @@ use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
 use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
 
+mod compat;
+
 /// The state of a node.
 pub(super) struct Report {
     name: String,
@@ -189,16 +191,10 @@ impl Report {
             insert("servers", self.peers.borrow().iter().map(Peer::to_json).collect());
             insert("backups", backups.map(|backups| backups.to_json()).into());
             insert("replacement", self.replacement.to_json());
-            // Each value also appears under its name from the first release.
-            for key in ["promoted", "enlisted"] {
-                insert(key, promoted.as_ref().is_some_and(|promoted| *promoted.borrow()).into());
-            }
-            for key in ["bootstrap", "founding"] {
-                insert(key, self.waiting_for().into());
-            }
-            for key in ["foreign_clusters", "strangers"] {
-                insert(key, self.foreign_clusters.borrow().iter().map(ForeignCluster::to_json).collect());
-            }
+            insert("promoted", promoted.as_ref().is_some_and(|promoted| *promoted.borrow()).into());
+            insert("bootstrap", self.waiting_for().into());
+            insert("foreign_clusters", self.foreign_clusters.borrow().iter().map(ForeignCluster::to_json).collect());
+            compat::add_former_keys(health);
         }
         health
     }

@@ -71,14 +71,16 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot};
 
+#[allow(deprecated)]
+pub use self::compat::change_servers;
 use super::admin::Admin;
 pub use super::bootstrap::paxos::MembershipChange;
-use super::config::EmbedConfig;
 use crate::embed::cluster::context::NodeContext;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::reason;
 
 pub(super) mod commands;
+mod compat;
 mod credentials;
 pub(super) mod promote;
 mod record_change;
@@ -120,13 +122,4 @@ async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Res
     let known = node.known().ok_or(Error::Stopped)?;
     let servers = known.servers.into_iter().map(|server| server.peer_url).collect();
     Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await
-}
-
-/// Changes the servers without running a node.
-///
-/// # Errors
-/// As [`Node::grow`](super::Node::grow).
-#[deprecated(note = "use Admin::new(config)?.change(change)")]
-pub async fn change_servers(config: &EmbedConfig, change: &MembershipChange) -> Result<()> {
-    Admin::new(config)?.change(change).await
 }

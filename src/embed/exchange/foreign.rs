@@ -2,19 +2,13 @@
 
 use tokio::time::Instant;
 
+use super::compat;
 use crate::embed::bootstrap::paxos::{ClusterView, Role};
 use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::record::unite;
 use crate::proto::node::Report;
-
-/// The assessment of a server of release 0.1.3 that has no quorum.
-const RELEASED_NO_QUORUM: &str = "this server reaches no quorum";
-
-fn has_quorum(server: &Report) -> bool {
-    server.has_quorum.unwrap_or_else(|| server.assessment.as_ref().is_some_and(|assessment| assessment.pending != RELEASED_NO_QUORUM))
-}
 
 /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
 /// older cluster with the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
@@ -29,7 +23,8 @@ pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster
         return;
     }
 
-    if !has_quorum(theirs) {
+    let has_quorum = theirs.has_quorum.unwrap_or_else(|| compat::has_quorum(theirs));
+    if !has_quorum {
         node.claims.renew(Instant::now(), cluster);
         apply_claims(node).await;
     } else if !node.record.get(|own| own.older_clusters.contains(&wire::id(cluster))) {

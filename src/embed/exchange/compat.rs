@@ -1,0 +1,26 @@
+//! Stands in for the reports that releases 0.1.0 and 0.1.1 do not send, and for a field that the reports of 0.1.2 and 0.1.3 lack.
+
+use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::placement::DEFAULT_PRIORITY;
+use crate::proto::node::Report;
+
+/// The assessment of a server of release 0.1.3 that has no quorum.
+const RELEASED_NO_QUORUM: &str = "this server reaches no quorum";
+
+/// The report to record for a node of 0.1.0 or 0.1.1. Its `version` is empty.
+///
+/// Such a node announces itself only if it accepts a promotion or is a server. Its responses, which have a `view`, do not tell that, so
+/// they keep the report from its last announcement.
+pub(super) fn assumed_report(node: &NodeContext, who: &NodeInfo, view: Option<&ClusterView>) -> Report {
+    match node.roster.get(who.node) {
+        Some(before) if before.report.version.is_empty() && view.is_some() => before.report,
+        _ => Report { leader_priority: DEFAULT_PRIORITY, accepts_promotion: view.is_none(), ..Report::default() },
+    }
+}
+
+/// Whether a server whose report lacks `has_quorum` has a quorum. 0.1.3 tells by its assessment; 0.1.2 sends none, and counts as having no
+/// quorum.
+pub(super) fn has_quorum(server: &Report) -> bool {
+    server.assessment.as_ref().is_some_and(|assessment| assessment.pending != RELEASED_NO_QUORUM)
+}
