@@ -256,6 +256,7 @@ impl NodeBackups {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use chrono::Timelike;
@@ -274,6 +275,14 @@ mod tests {
             }
         };
         assert!(tokio::time::timeout(TIMEOUT, waiting).await.is_ok(), "{description}: timed out after {TIMEOUT:?}");
+    }
+
+    /// Starts a server without listeners, with its data below `home`.
+    async fn start_server(home: &Path) -> Server {
+        let mut config = Config { data_dir: Some(home.join("data")), ..Config::default() };
+        config.listen_client_urls.clear();
+        config.listen_peer_urls.clear();
+        Server::start(config).await.unwrap()
     }
 
     fn at(day: u64, minute: u64) -> SystemTime {
@@ -327,10 +336,7 @@ mod tests {
     #[tokio::test]
     async fn followers_and_clients_miss_backups_only_in_a_shared_store() {
         let home = tempfile::tempdir().unwrap();
-        let mut config = Config { data_dir: Some(home.path().join("data")), ..Config::default() };
-        config.listen_client_urls.clear();
-        config.listen_peer_urls.clear();
-        let server = Server::start(config).await.unwrap();
+        let server = start_server(home.path()).await;
         server.client().put("a", "1").await.unwrap();
         let start = |dir: &str, schedule: &str, leads: Option<bool>| {
             let mut wanted = BackupConfig::new(home.path().join(dir));
@@ -365,10 +371,7 @@ mod tests {
     #[tokio::test]
     async fn failed_backup_is_retried_before_the_next_scheduled_time() {
         let home = tempfile::tempdir().unwrap();
-        let mut config = Config { data_dir: Some(home.path().join("data")), ..Config::default() };
-        config.listen_client_urls.clear();
-        config.listen_peer_urls.clear();
-        let server = Server::start(config).await.unwrap();
+        let server = start_server(home.path()).await;
         // A file prevents the directory from being created.
         let obstacle = home.path().join("obstacle");
         std::fs::write(&obstacle, "").unwrap();
@@ -392,10 +395,7 @@ mod tests {
     #[tokio::test]
     async fn leader_makes_scheduled_backups() {
         let home = tempfile::tempdir().unwrap();
-        let mut config = Config { data_dir: Some(home.path().join("data")), ..Config::default() };
-        config.listen_client_urls.clear();
-        config.listen_peer_urls.clear();
-        let server = Server::start(config).await.unwrap();
+        let server = start_server(home.path()).await;
         server.client().put("a", "1").await.unwrap();
         // A file prevents the directory from being created.
         let away = home.path().join("away");

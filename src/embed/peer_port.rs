@@ -125,7 +125,7 @@ async fn serve_poll(
         Sender::Duplicate(holder) => return response.holder = holder,
         Sender::Other => return,
     }
-    let servers = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
+    let servers = node.roster.recent_servers();
     response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
 
     // Only a server speaks for the cluster.

@@ -79,6 +79,11 @@ impl Roster {
         lock(&self.0).get(&node).cloned()
     }
 
+    /// The servers that are up, ordered by id.
+    pub fn recent_servers(&self) -> Vec<Contact> {
+        self.select(|contact| contact.report.member != 0 && contact.is_recent())
+    }
+
     /// The nodes that satisfy a condition, ordered by id.
     pub fn select(&self, condition: impl Fn(&Contact) -> bool) -> Vec<Contact> {
         lock(&self.0).values().filter(|contact| condition(contact)).cloned().collect()

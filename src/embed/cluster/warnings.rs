@@ -45,7 +45,7 @@ pub(in crate::embed) fn check_redundancy(node: &NodeContext) -> Result<(), Strin
 
 /// The servers whose clocks differ from this node's by more than `limit`, each with the seconds by which it is ahead.
 pub(in crate::embed) fn clock_offsets(node: &NodeContext, limit: Duration) -> Vec<(String, f64)> {
-    let servers = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter();
+    let servers = node.roster.recent_servers().into_iter();
     let offsets = servers.map(|server| (server.who.name, server.clock_offset_ms as f64 / 1000.0));
     offsets.filter(|(_, seconds)| seconds.abs() > limit.as_secs_f64()).collect()
 }

@@ -117,7 +117,7 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
         return Ok(());
     }
 
-    let staying = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent());
+    let staying = node.roster.recent_servers();
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
     clients.retain(|client| !client.report.is_ineligible);

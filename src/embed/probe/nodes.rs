@@ -324,7 +324,7 @@ impl NodeProber {
             return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, search_backoff, slowdown };
         }
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
-        let heard = node.roster.select(|contact| contact.report.member != 0 && contact.is_recent()).into_iter().map(|contact| contact.who);
+        let heard = node.roster.recent_servers().into_iter().map(|contact| contact.who);
         let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(node.join_urls()).collect();
         ProbeSchedule { followed: None, is_leaderless, frequent, ..ProbeSchedule::default() }
     }
