@@ -48,7 +48,7 @@ pub(in crate::embed) fn announcement(node: &NodeContext, known: &ClusterView) ->
     (NodeRequest::Present { from: Some((known.decision.cluster, node.me().clone())) }, extension)
 }
 
-/// Processes the response to an [`announcement`](Self::announcement).
+/// Processes the response to an [`announcement`].
 pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, extension, clock_offset_ms }: &Reply) {
     let NodeResponse::Present { who, known, .. } = response else { return };
     if who.node == node.me().node {
@@ -72,6 +72,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if node.certificates.is_some() && extension.authority_time_ms != 0 {
         node.log_failure("store the cluster record", node.record.follow_clock(extension.authority_time_ms, node.role()).await);
     }
+
     if let Some(record) = &extension.record {
         let merged = node.record.update(|own| {
             // This client may have learned of a newer CA that never reached the other servers. The CAs of a server that has a leader
@@ -160,7 +161,8 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
     let own = Run { who: node.me(), session: node.driver.session };
     let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
 
-    // A view that has a sole server elsewhere is that of a copy, which has grown a cluster of its own, unless this server has just moved.
+    // If the view lists this sole server at another address, a copy has grown a cluster of its own from there. The exception is a server
+    // that has just moved, and has left no twin behind.
     if is_sole && let Some(url) = previous_url(None, view, own.who) {
         let has_moved = previous_url(None, ours, own.who).is_some();
         if !has_moved || twin_at(node, url, own).await.is_some() {

@@ -63,7 +63,7 @@ pub(crate) mod simulated;
 /// than the maximum.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// How long a node whose member was removed, or is outdated, waits to learn the consequences from another server.
+/// How long a node waits to hear from another server whether it has to depart, and why, after its member was removed or found outdated.
 const VERDICT_WAIT: Duration = Duration::from_millis(2500);
 
 /// How long a client's start waits for its certificate, without which the servers refuse its first calls.
@@ -88,6 +88,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
     let (outputs, requests) = Outputs::new(&config, control.is_supervised);
     let start_timeout = config.start_timeout;
     let late = control.stop.child_token();
+
     let mut supervisor = Supervisor {
         detects_address: config.advertise_ip.is_none() && config.advertise_name.is_none(),
         config,
@@ -104,6 +105,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
         is_drained: Arc::default(),
         limit: ShutdownLimit::default(),
     };
+
     // The start is cancelled instead of dropped, because its resources must be closed in order.
     let timer = async {
         if !control.is_supervised {
@@ -119,6 +121,7 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
         never = membership::serve_host(|| outputs.report.facts().node.upgrade(), requests) => match never {},
         never = timer => match never {},
     };
+
     outputs.close();
     supervisor.close_endpoint().await;
     if let Some(port) = supervisor.health_port {
@@ -144,10 +147,12 @@ struct Supervisor<'a> {
     /// Cancelled when the start has to stop waiting for other nodes.
     late: CancellationToken,
     security: Security,
+    /// Whether the node's address is detected instead of configured.
     detects_address: bool,
     /// Whether the node has followed a change of its address.
     has_moved: bool,
-    /// Whether the node has just started, or has just lost its directory or its server's data.
+    /// Whether to check for a [`Succession`] after the next join. Set at the start, and when the node has lost its directory or its
+    /// server's data.
     may_succeed: bool,
     health_port: Option<Serving>,
     /// The local endpoint, and the key that it presents.
@@ -164,16 +169,9 @@ impl Supervisor<'_> {
         let warning = backend_switch::check(&self.config);
         self.outputs.report.set(|facts| facts.backend_switch = warning);
         if self.config.backend == Backend::Etcd {
-            let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-            self.outputs.connect(&self.config, &self.security, None)?;
-            self.outputs.open_mirror(&self.config).await?;
-            self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
-            self.open_endpoint().await?;
-            self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
-            self.control.stop.cancelled().await;
-            self.limit.deadline = *lock(&self.control.deadline);
-            return Ok(());
+            return self.run_with_etcd().await;
         }
+
         let mut backoff = RETRY_BACKOFF;
         let failure = loop {
             match self.run_role().await {
@@ -181,6 +179,7 @@ impl Supervisor<'_> {
                 Ok(RoleEnd::Changed | RoleEnd::Stopped) => return Ok(()),
                 Ok(RoleEnd::Failed(err))
                 | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. })) => break err,
+                // Only a supervised node retries, and only once its start is complete. Until then the host waits for the error.
                 Err(err) if self.started.is_some() || !self.control.is_supervised => break err,
                 Err(_) if self.control.stop.is_cancelled() => return Ok(()),
                 Err(err) => {
@@ -192,6 +191,7 @@ impl Supervisor<'_> {
                 }
             }
         };
+
         if self.started.is_none() && !self.control.stop.is_cancelled() {
             // The host keeps running, and decides what to do.
             self.outputs.fail(&failure);
@@ -199,6 +199,20 @@ impl Supervisor<'_> {
             self.control.stop.cancelled().await;
         }
         Err(failure)
+    }
+
+    /// Runs the node as a client of an external etcd, until the host stops it.
+    async fn run_with_etcd(&mut self) -> Result<()> {
+        let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        self.outputs.connect(&self.config, &self.security, None)?;
+        self.outputs.open_mirror(&self.config).await?;
+        self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
+        self.open_endpoint().await?;
+        self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
+
+        self.control.stop.cancelled().await;
+        self.limit.deadline = *lock(&self.control.deadline);
+        Ok(())
     }
 
     /// Opens the local endpoint, unless it is open or the node has no mirror. A node that has started over gets a new one, for its new key.
@@ -227,6 +241,7 @@ impl Supervisor<'_> {
         if !self.control.is_supervised && self.started.is_none() {
             return RoleEnd::Failed(Error::Failed(format!("the address of this machine has changed to {ip}: start the node again")));
         }
+
         tracing::warn!(before = ?self.config.advertise_ip, now = %ip, "the address of this machine has changed: restarting the node");
         self.config.advertise_ip = Some(ip);
         self.has_moved = true;
@@ -262,6 +277,7 @@ impl Supervisor<'_> {
         } else {
             self.outputs.withdraw_server();
         }
+
         match (end, parts.close(&mut self.limit).await) {
             (Ok(RoleEnd::Stopped), Err(err)) => Ok(RoleEnd::Failed(err)),
             (Ok(end), Err(err)) => {
@@ -276,13 +292,19 @@ impl Supervisor<'_> {
         let outputs = self.outputs;
         let node = parts.node.clone();
         let config = self.config.clone();
-        outputs.report.set(|facts| (facts.progress, facts.node) = (Some(node.driver.progress()), Arc::downgrade(&node)));
+        outputs.report.set(|facts| {
+            facts.progress = Some(node.driver.progress());
+            facts.node = Arc::downgrade(&node);
+        });
         let report = Arc::downgrade(&outputs.report);
         node.status.get_or_init(|| report);
+
+        // The ports open before the join: the health port reports on the wait, and the bootstrap needs the peer port.
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
         }
         parts.open_port(&config).await?;
+
         let moved = tokio::select! {
             biased;
             joined = parts.join(&config, &self.late, wall_clock_ms) => joined.map(|()| None)?,
@@ -298,12 +320,14 @@ impl Supervisor<'_> {
         if keep_finished_move(&mut self.config, &mut self.security, node.known().as_ref()) {
             return Ok(RoleEnd::Changed);
         }
+
         if self.control.is_supervised && std::mem::take(&mut self.may_succeed) {
             let succession = Succession::due(&node, &config);
             outputs.report.set(|facts| facts.succession = succession);
         }
         outputs.connect(&config, &self.security, Some(&node))?;
         outputs.open_mirror(&config).await?;
+
         let prober = NodeProber::default();
         // These tasks already run while the server starts, because the server may need the CA from another server.
         let background = async {
@@ -324,41 +348,20 @@ impl Supervisor<'_> {
         let mut backoff = RETRY_BACKOFF;
         let mut failure = self.start_server(parts).await.err();
         loop {
-            if failure.as_ref().is_some_and(is_outdated) {
-                outputs.withdraw_server();
-                parts.close_server(&self.config).await?;
-                self.wait_for_verdict(node).await;
+            if let Some(end) = self.handle_failure(parts, node, failure.take()).await? {
+                return Ok(end);
             }
-            match failure.take() {
-                failure if matches!(failure, Some(Error::Removed)) || node.departure.borrow().is_some() => match self.depart(node).await {
-                    // The new role could not be saved. Continue as a client, because reopening the directory would fail too, and the node
-                    // would lose track of its cluster.
-                    Err(err) if control.is_supervised && *node.departure.borrow() == Some(Departure::Replaced) => {
-                        tracing::error!(error = %err, "failed to store the node's new role: it is a client, and not eligible, until it restarts");
-                        outputs.withdraw_server();
-                        node.become_drained_client();
-                        parts.close_server(&self.config).await?;
-                    }
-                    end => return end,
-                },
-                Some(_) if control.stop.is_cancelled() && self.started.is_none() => return Ok(RoleEnd::Stopped),
-                Some(err) if !self.can_do_without_server(node, &err) => return Ok(RoleEnd::Failed(err)),
-                Some(err) => {
-                    tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
-                    outputs.withdraw_server();
-                    outputs.report.set(|facts| facts.server_failure = Some(err.to_string()));
-                    parts.close_server(&self.config).await?;
-                }
-                None => {}
-            }
+
             parts.start_backups(&self.config, outputs).await?;
             if parts.server.is_none() || !endpoint::is_taken_by_server(&self.config) {
                 match self.open_endpoint().await {
+                    // This fails only the first start, and not that of a node whose server is down.
                     Err(err) if self.started.is_some() && (node.role() == Role::Client || parts.server.is_some()) => return Err(err),
                     opened => node.log_failure("open the local etcd endpoint", opened),
                 }
             }
             outputs.publish(node.role(), parts.server.as_ref(), self.started, &control.stop);
+
             let is_server_down = node.role() == Role::Server && parts.server.is_none();
             let mut departure = node.departure.subscribe();
             let mut promoted = node.driver.promoted();
@@ -380,17 +383,62 @@ impl Supervisor<'_> {
                 }
                 () = sleep(pause), if is_server_down => None,
             };
+
             if let Some(ip) = moved {
                 return Ok(self.move_to(ip).await);
             }
             if failure.is_none() {
+                // The pause after a failure has ended.
                 failure = self.start_server(parts).await.err();
             }
         }
     }
 
-    /// Waits to hear whether the other servers can do without this node's outdated one. A later answer does not count, because an operator
-    /// may have put the data back by then. An unsupervised node departs only once it was replaced.
+    /// Acts on a recorded departure, and on the server's failure if there is one. Returns `None` if the node keeps serving.
+    async fn handle_failure(&self, parts: &mut NodeParts, node: &NodeContext, failure: Option<Error>) -> Result<Option<RoleEnd>> {
+        let control = self.control;
+        let outputs = self.outputs;
+        if failure.as_ref().is_some_and(is_outdated) {
+            outputs.withdraw_server();
+            parts.close_server(&self.config).await?;
+            self.wait_for_verdict(node).await;
+        }
+
+        let must_depart = matches!(failure, Some(Error::Removed)) || node.departure.borrow().is_some();
+        if must_depart {
+            return match self.depart(node).await {
+                // The new role could not be saved. Continue as a client, because reopening the directory would fail too, and the node would
+                // lose track of its cluster.
+                Err(err) if control.is_supervised && *node.departure.borrow() == Some(Departure::Replaced) => {
+                    tracing::error!(error = %err, "failed to store the node's new role: it is a client, and not eligible, until it restarts");
+                    outputs.withdraw_server();
+                    node.become_drained_client();
+                    parts.close_server(&self.config).await?;
+                    Ok(None)
+                }
+                end => end.map(Some),
+            };
+        }
+
+        let Some(err) = failure else { return Ok(None) };
+        if control.stop.is_cancelled() && self.started.is_none() {
+            return Ok(Some(RoleEnd::Stopped));
+        }
+        if !self.can_do_without_server(node, &err) {
+            return Ok(Some(RoleEnd::Failed(err)));
+        }
+
+        tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
+        outputs.withdraw_server();
+        outputs.report.set(|facts| facts.server_failure = Some(err.to_string()));
+        parts.close_server(&self.config).await?;
+        Ok(None)
+    }
+
+    /// Waits to hear whether the cluster has a quorum without this node's outdated server. If it has, a departure is recorded.
+    ///
+    /// An answer after the wait does not count, because an operator may have put the data back by then. An unsupervised node departs only
+    /// if its server was replaced.
     async fn wait_for_verdict(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);
@@ -407,14 +455,17 @@ impl Supervisor<'_> {
     /// recorded.
     async fn start_server(&mut self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
-            if !parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record)) {
+            let is_restored = parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record));
+            if !is_restored {
                 let _ = timeout(CERTIFICATE_WAIT, parts.wait_for_certificate(&self.config, &self.late)).await;
             }
             return Ok(());
         }
+
         if endpoint::is_taken_by_server(&self.config) {
             self.close_endpoint().await;
         }
+
         let cancel = self.late.child_token();
         let mut departure = parts.node.departure.subscribe();
         let timer = async {
@@ -448,10 +499,13 @@ impl Supervisor<'_> {
         let changes_role = self.control.is_supervised || self.started.is_some();
         node.depart(Departure::Replaced);
         let mut departure = node.departure.subscribe();
+
+        // The node is about to fail. Give the servers time to say that the node itself was removed too, which has to be stored.
         if !changes_role {
             let is_final = departure.wait_for(|departure| departure.is_some_and(|departure| departure != Departure::Replaced));
             self.control.stop.run_until_cancelled(timeout(VERDICT_WAIT, is_final)).await;
         }
+
         let departure = departure.borrow().unwrap_or(Departure::Replaced);
         store_departure(node, departure).await?;
         Ok(if changes_role && departure != Departure::Evicted { RoleEnd::Changed } else { RoleEnd::Failed(Error::Removed) })

@@ -51,15 +51,23 @@ fn check_sender(identity: &NodeIdentity, request: &NodeRequest, extension: &Exte
     }
 }
 
+/// Refuses the requests of a removed node, except for its polls, whose responses tell it of its removal.
+fn check_not_removed(node: &NodeContext, sender: NodeId, request: &NodeRequest, extension: &Extension) -> Result<(), Status> {
+    let is_poll = matches!(request, NodeRequest::Present { from: Some(_) }) && extension.command.is_none();
+    if !is_poll && node.is_removed(sender) {
+        return Err(Status::permission_denied(format!("node {sender} was removed from the cluster")));
+    }
+    Ok(())
+}
+
 async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIdentity>) -> Result<Envelope, Status> {
     let token = node.dialer.token_of(envelope);
     let admitted = wire::open_request(token, node.me().node, envelope).and_then(|(request, extension)| {
-        identity.iter().try_for_each(|identity| check_sender(identity, &request, &extension))?;
-        let is_poll = matches!(request, NodeRequest::Present { from: Some(_) }) && extension.command.is_none();
-        match identity.as_ref().map(|identity| NodeId(identity.node)).filter(|sender| !is_poll && node.is_removed(*sender)) {
-            Some(sender) => Err(Status::permission_denied(format!("node {sender} was removed from the cluster"))),
-            None => Ok((request, extension)),
+        if let Some(identity) = &identity {
+            check_sender(identity, &request, &extension)?;
+            check_not_removed(node, NodeId(identity.node), &request, &extension)?;
         }
+        Ok((request, extension))
     });
     let (request, theirs) = admitted.inspect_err(|status| {
         // A request for another node is routine after a change of addresses.
@@ -67,6 +75,7 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
             log_refusal(node, identity.as_ref().map(|identity| NodeId(identity.node)), status.message());
         }
     })?;
+
     let mut extension = Extension { key: node.dialer.key(), ..Extension::default() };
     if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
         serve_poll(node, who, *cluster, &theirs, identity.as_ref(), &mut extension).await;
@@ -74,13 +83,18 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
     if let Some(command) = &theirs.command {
         extension.outcome = Some(commands::execute(node, command, identity.as_ref()).await);
     }
+
     let mut response = match request {
         NodeRequest::Order { ticket, order } => {
-            let outcome = async { node.admin.redeem(ticket).map(|()| node.admin.submit(order))?.await };
+            let outcome = async {
+                node.admin.redeem(ticket)?;
+                node.admin.submit(order).await
+            };
             NodeResponse::Ordered { who: node.me().node, outcome: outcome.await.map_err(refusal) }
         }
         request => node.driver.request(request).await?,
     };
+
     if let NodeResponse::Present { ticket, .. } = &mut response {
         *ticket = node.admin.ticket();
     }
@@ -95,6 +109,7 @@ fn log_refusal(node: &NodeContext, sender: Option<NodeId>, error: &str) {
     }
 }
 
+/// Records the poll of a node that belongs to `cluster`, and fills in the `response`.
 async fn serve_poll(
     node: &NodeContext,
     who: &NodeInfo,
@@ -125,6 +140,7 @@ async fn serve_poll(
         Sender::Duplicate(holder) => return response.holder = holder,
         Sender::Other => return,
     }
+
     let servers = node.roster.recent_servers();
     response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
 
@@ -160,6 +176,7 @@ async fn owns_id(node: &NodeContext, identity: &NodeIdentity) -> bool {
     if tls::is_derived(identity.node) || is_pinned() {
         return true;
     }
+
     let pinned = node.record.update(|record| record.pin(NodeId(identity.node), &identity.key, SystemTime::now())).await;
     node.log_failure("store the cluster record", pinned);
     node.apply_record();

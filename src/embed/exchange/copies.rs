@@ -16,6 +16,7 @@ pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, their_view: &ClusterView, extension: &Extension) {
     let Some(view) = node.known().filter(|view| view.decision.cluster == their_view.decision.cluster) else { return };
     note_duplicate(node, &node.me().name, [&extension.holder, &node.me().peer_url]);
+
     let has_leader = node.server.has_leader();
     let accused = Accused { who: node.me(), role: node.role(), has_leader, view: &view };
     if extension.has_leader
@@ -42,8 +43,16 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
         // A server that has restarted may hear from a copy first.
         None => node.role() == Role::Server && node.is_server(sender.who.node),
     };
+
     let previous = identity::previous_url(contact.as_ref().map(|contact| &contact.who), view, sender.who);
-    let holder = twin_at(node, previous.or(is_new_run.then_some(&sender.who.peer_url))?, sender).await?;
+    let url = match previous {
+        Some(previous) => previous,
+        // A copy may advertise the same URL as its original.
+        None if is_new_run => sender.who.peer_url.as_str(),
+        None => return None,
+    };
+
+    let holder = twin_at(node, url, sender).await?;
     note_duplicate(node, &holder.name, [&holder.peer_url, &sender.who.peer_url]);
     Some(holder.peer_url)
 }
@@ -59,8 +68,10 @@ pub(in crate::embed) fn meet_twin(node: &NodeContext, who: &NodeInfo, report: Op
     let own = node.report();
     let twin = report.cloned().unwrap_or_default();
     if twin.session == own.session {
+        // This node has reached itself.
         return;
     }
+
     note_duplicate(node, &node.me().name, [&who.peer_url, &node.me().peer_url]);
     if identity::yields_to(&own, &twin) {
         node.depart(Departure::Copied);

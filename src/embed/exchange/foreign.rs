@@ -13,10 +13,12 @@ use crate::proto::node::Report;
 /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
 /// older cluster with the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
 pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &Report) {
-    let (own, Some(origin)) = (node.report(), &theirs.origin) else { return };
+    let own = node.report();
+    let Some(origin) = &theirs.origin else { return };
     if raft_cluster_id(&ours.decision).is_some_and(|id| origin.adopts.contains(&id)) {
         return node.depart(Departure::Superseded(cluster));
     }
+
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
     // Only a server proves that the older cluster still has its data.
     if !is_older || theirs.member == 0 || theirs.join_digest != own.join_digest {
@@ -40,7 +42,9 @@ pub(super) async fn merge_older_clusters(node: &NodeContext, report: &Report) {
         node.claims.merge(Instant::now(), &report.claims);
         apply_claims(node).await;
     }
-    if node.role() == Role::Server && node.record.get(|own| report.older_clusters.iter().any(|older| !own.older_clusters.contains(older))) {
+
+    let has_news = || node.record.get(|own| report.older_clusters.iter().any(|older| !own.older_clusters.contains(older)));
+    if node.role() == Role::Server && has_news() {
         node.log_failure("store the cluster record", node.record.update(|own| own.add_older_clusters(&report.older_clusters)).await);
         node.apply_record();
     }

@@ -58,6 +58,7 @@ pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState
             }
         }
     };
+
     config.check_ip(ip)?;
     config.advertise_ip = Some(ip);
     Ok(())
@@ -77,9 +78,10 @@ pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
     Err(Error::io("listen on", ip.to_string(), io::Error::new(err.kind(), format!("{err}; {hint}"))))
 }
 
-/// Waits until the machine has lost the detected address and has another one, which it returns. While a link is merely down there is no
-/// other address, so the node stays as it is. A node that `has_moved` before may have fallen back to another interface, so it also moves
-/// when all other nodes are reached from another address.
+/// Waits until the machine has lost the detected address and has another one. Returns the new address.
+///
+/// While a link is merely down there is no other address, so the node stays as it is. A node that `has_moved` before may have fallen back
+/// to another interface. So it also moves, without losing its address, when no route to another node uses that address.
 pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
     let Some(detected) = detected else { return std::future::pending().await };
     loop {
@@ -88,10 +90,12 @@ pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, nod
         if !is_lost && !has_moved {
             continue;
         }
+
         let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
         let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
         let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
         let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
+
         if !sources.contains(&detected)
             && let Some(ip) = sources.iter().find(|ip| !ip.is_loopback())
         {
@@ -105,11 +109,11 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
     let mut is_logged = false;
     loop {
         let mut loopback = None;
-        let mut all = true;
+        let mut are_all_resolved = true;
         for name in names {
             let addresses = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
             let addresses: Vec<SocketAddr> = addresses.ok().and_then(|found| found.ok()).into_iter().flatten().collect();
-            all &= !addresses.is_empty();
+            are_all_resolved &= !addresses.is_empty();
             for own in addresses.into_iter().filter_map(source_ip) {
                 // Many machines resolve their own name to loopback: prefer another node's name.
                 if !own.is_loopback() {
@@ -118,12 +122,14 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
                 loopback = Some(own);
             }
         }
+
         // A name that does not resolve may belong to another machine that starts later.
         let internet = || if has_data { source_ip(INTERNET) } else { None };
-        let local = if all { loopback } else { None };
+        let local = if are_all_resolved { loopback } else { None };
         if let Some(own) = before.or(local).or_else(internet) {
             return own;
         }
+
         if !is_logged {
             tracing::warn!(join = ?names, "ADVERTISE_IP is not set, and no name in JOIN can be resolved: retrying");
             is_logged = true;

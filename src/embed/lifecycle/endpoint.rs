@@ -34,6 +34,7 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
         server.client_transport_security = security_of_etcd(config, &server)?;
     }
     server.peer_transport_security = TransportSecurity::default();
+
     let acceptor = match own_ca {
         Some(tls) => tls.for_server()?.client,
         None if server.client_transport_security.cert_file.is_some() => {
@@ -42,12 +43,14 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
         }
         None => None,
     };
+
     let listener = Listener::tcp(address, config.shares_client_port()).await.map_err(|err| err.of_setting("KV_CLIENT_PORT"))?;
     let listener = match acceptor {
         Some(acceptor) if own_ca.is_some() && !config.is_tls() => listener.with_optional_tls(acceptor),
         Some(acceptor) => listener.with_tls(acceptor),
         None => listener,
     };
+
     tracing::info!(%address, "serving the etcd API to this machine");
     proxy.serve(&server, vec![listener], Vec::new())
 }
@@ -55,11 +58,14 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
 /// The endpoint's TLS settings with an external etcd. If this node uses a client certificate for etcd, the endpoint's callers need one too.
 fn security_of_etcd(config: &EmbedConfig, server: &Config) -> Result<TransportSecurity> {
     let Some(own) = &config.etcd_tls.cert else { return Ok(server.client_transport_security.clone()) };
+
     // etcd's own certificate and its clients' certificates may come from different CAs.
-    let ca = config.tls.ca.as_ref().or(config.etcd_tls.ca.as_ref().filter(|ca| tls::names_issuer(own, ca))).ok_or_else(|| {
+    let issuer = config.etcd_tls.ca.as_ref().filter(|ca| tls::names_issuer(own, ca));
+    let ca = config.tls.ca.as_ref().or(issuer).ok_or_else(|| {
         let why = "TLS_ETCD_CLIENT_CERT was not issued by TLS_ETCD_CA, so the local endpoint cannot tell which clients etcd admits";
         Error::Config(format!("{why}; set KV_TLS_CA to the CA of etcd's clients, with KV_TLS_CERT and KV_TLS_KEY"))
     })?;
+
     let pair = if config.tls.cert.is_some() { &config.tls } else { &config.etcd_tls };
     Ok(TransportSecurity {
         cert_file: pair.cert.clone(),

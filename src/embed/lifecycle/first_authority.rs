@@ -15,8 +15,10 @@ pub(super) async fn create(node: &NodeContext) {
     if node.certificates.is_none() || node.role() == Role::Client || node.driver.promotion.is_some() {
         return;
     }
+
     let earlier = node.known().map_or(0, |known| known.servers.iter().filter(|server| server.node < node.me().node).count());
     tokio::time::sleep(CREATION_STAGGER * earlier as u32).await;
+
     if node.record.get(|record| record.generation()) == 0 {
         node.log_failure("create the cluster's CA", certificates::add_authority(&node.record, Duration::ZERO).await);
         node.apply_record();

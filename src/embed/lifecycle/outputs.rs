@@ -59,11 +59,13 @@ pub(super) struct Outputs {
     promoted: watch::Sender<bool>,
     failed: watch::Sender<Option<Error>>,
     requests: mpsc::Sender<HostRequest>,
-    /// The client URLs of all servers. `others` omits this node's own server, and `other_urls` is `others` parsed.
-    /// `own_first_urls` has this node's URL before those.
+    /// The client URLs of all servers.
     endpoints: watch::Sender<Vec<String>>,
+    /// `endpoints` without this node's own server, in the order in which the client tries them.
     others: watch::Sender<Vec<String>>,
+    /// `others`, parsed.
     other_urls: watch::Sender<Vec<Url>>,
+    /// This node's URL, followed by `other_urls`.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
     /// The node and the cluster for which the router's remote client was created.
@@ -78,10 +80,13 @@ pub(super) struct Outputs {
 impl Outputs {
     /// Creates the outputs, and the receiver for the host's requests.
     pub fn new(config: &EmbedConfig, is_supervised: bool) -> (Outputs, mpsc::Receiver<HostRequest>) {
-        let (availability, peers, foreign_clusters): (watch::Sender<_>, watch::Sender<_>, watch::Sender<_>) = Default::default();
+        let availability = watch::Sender::<Availability>::default();
+        let peers = watch::Sender::<Vec<Peer>>::default();
+        let foreign_clusters = watch::Sender::<Vec<ForeignCluster>>::default();
         let report = Report::new(availability.subscribe(), peers.subscribe(), foreign_clusters.subscribe(), config);
         let client_metrics = report.facts().metrics;
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
+
         let outputs = Outputs {
             report,
             foreign_clusters,
@@ -117,6 +122,9 @@ impl Outputs {
             Some(node) => self.update_endpoints(node),
             None => self.set_endpoints(config.addr.iter().map(Url::to_string).collect(), None),
         }
+
+        // The router is created once, because the host keeps its client. Its remote clients are replaced when the key or the cluster
+        // changes.
         let options =
             RemoteOptions { cluster: known.as_ref().and_then(|known| raft_cluster_id(&known.decision)), ..security.options.clone() };
         let identity = Some((security.own_key, options.cluster));
@@ -128,11 +136,18 @@ impl Outputs {
             if self.router.get().is_none() {
                 Router::new(&remote, self.is_supervised).map(|router| self.router.set(router));
             }
-            self.router.get().inspect(|router| router.set_remote(&remote, own_first.as_ref()));
+            if let Some(router) = self.router.get() {
+                router.set_remote(&remote, own_first.as_ref());
+            }
             *lock(&self.connected_as) = identity;
         }
+
         let router = self.router.get().cloned().ok_or(Error::Stopped)?;
-        self.report.set(|facts| (facts.cluster, facts.router) = (known.map(|known| known.decision.cluster), Some(router.clone())));
+        self.report.set(|facts| {
+            facts.cluster = known.map(|known| known.decision.cluster);
+            facts.router = Some(router.clone());
+        });
+
         let endpoints = self.others.subscribe();
         // The first probe waits for the start of the server, unless the host is already using the client.
         let is_paused = self.role.receiver_count() == 0;
@@ -157,9 +172,11 @@ impl Outputs {
         if config.mirror.is_empty() {
             return Ok(());
         }
+
         let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
         let client = self.store()?.namespaced(self.namespace.clone());
         let mirror = Mirror::new(&client, prefixes, config.mirror_max_bytes, config.backend == Backend::Etcd)?;
+
         let saver = MirrorSaver::open(&mirror, config.data_dir.join(MIRROR), store).await.map_err(|err| err.of_setting("KV_DATA_DIR"))?;
         *lock(&self.mirror_saver) = Some(saver);
         self.report.set(|facts| facts.mirror = Some(self.publisher.gate.mirror.get_or_init(|| mirror).clone()));
@@ -203,10 +220,14 @@ impl Outputs {
     pub fn publish(&self, role: Role, server: Option<&Server>, started: &mut Started, stop: &CancellationToken) {
         self.set_server(server, started.is_some());
         self.report.set(|facts| {
-            (facts.role, facts.promoted) = (Some(role), Some(self.promoted.subscribe()));
-            facts.server_failure.take_if(|_| server.is_some() || role == Role::Client);
+            facts.role = Some(role);
+            facts.promoted = Some(self.promoted.subscribe());
+            if server.is_some() || role == Role::Client {
+                facts.server_failure = None;
+            }
         });
         self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
+
         let Some(started) = started.take() else { return };
         let mirror = self.publisher.gate.mirror.get().inspect(|mirror| mirror.start()).cloned();
         let running = self.store().map(|store| {
@@ -214,7 +235,7 @@ impl Outputs {
             RunningNode {
                 role: self.role.subscribe(),
                 client: if self.namespace.is_empty() { client } else { client.namespaced(self.namespace.clone()) },
-                local: server.filter(|_| !self.is_supervised).map(Server::client),
+                local: if self.is_supervised { None } else { server.map(Server::client) },
                 mirror,
                 availability: self.publisher.availability.subscribe(),
                 endpoints: self.endpoints.subscribe(),
@@ -244,16 +265,25 @@ impl Outputs {
         let local = server.map(Server::client);
         let metrics = self.metrics_of(server);
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
-        self.router.get().inspect(|router| router.set_member(local.as_ref(), is_used));
+        if let Some(router) = self.router.get() {
+            router.set_member(local.as_ref(), is_used);
+        }
+
         metrics.counters.node.set_bootstrapping(false);
         self.report.export_warnings(&metrics);
         *lock(&self.publisher.counters) = metrics.counters.clone();
         self.report.set(|facts| {
             facts.checks = server.map(|server| server.member().clone() as _);
-            (facts.status, facts.metrics) = (server.map(Server::status), metrics);
+            facts.status = server.map(Server::status);
+            facts.metrics = metrics;
         });
-        self.targets
-            .send_modify(|targets| targets.iter_mut().for_each(|targets| (targets.local, targets.is_paused) = (local.clone(), false)));
+
+        self.targets.send_modify(|targets| {
+            if let Some(targets) = targets {
+                targets.local = local;
+                targets.is_paused = false;
+            }
+        });
     }
 
     /// Publishes the node's servers and its promotion as they change, until the future is dropped.
@@ -262,9 +292,15 @@ impl Outputs {
         let mut promoted = node.driver.promoted();
         loop {
             self.update_endpoints(node);
+            // A supervised node restarts as a server by itself, so its host is not told.
             let is_promoted = *promoted.borrow_and_update() && !self.is_supervised;
             self.promoted.send_if_modified(|current| std::mem::replace(current, is_promoted) != is_promoted);
-            if tokio::select! { changed = progress.changed() => changed, changed = promoted.changed() => changed }.is_err() {
+
+            let changed = tokio::select! {
+                changed = progress.changed() => changed,
+                changed = promoted.changed() => changed,
+            };
+            if changed.is_err() {
                 return;
             }
         }
@@ -280,10 +316,12 @@ impl Outputs {
         if !self.endpoints.borrow().is_empty() && *self.endpoints.borrow() != urls {
             tracing::info!(servers = ?urls, "the servers have changed");
         }
+
         let mut others: Vec<String> = urls.iter().filter(|url| own.is_none_or(|own| own.client_url != **url)).cloned().collect();
         // The client tries the URLs in order, so rotate them by node id to spread the nodes over the servers.
         let first = own.map_or(0, |own| own.node.0 as usize) % others.len().max(1);
         others.rotate_left(first);
+
         let own_first = own.map(|own| &own.client_url).into_iter().chain(&others);
         self.own_first_urls.send_replace(own_first.filter_map(|url| url.parse().ok()).collect());
         self.other_urls.send_replace(others.iter().filter_map(|url| url.parse().ok()).collect());

@@ -83,6 +83,7 @@ impl NodeParts {
         let (dir, state) = when_unlocked(|| NodeDir::open(&config.data_dir, &options)).await?;
         check_transport(config, &state, dir.has_key())?;
         keep_finished_move(config, security, state.known());
+
         advertise::detect(config, &state, dir.node(), late).await?;
         advertise::check_local(config)?;
         if config.uses_own_ca() && security.own_key != Some(KeyUse { node: dir.node(), requires_tls: config.is_tls() }) {
@@ -91,20 +92,24 @@ impl NodeParts {
         if !config.token.is_set() && !config.is_tls() && !config.is_on_loopback() {
             tracing::warn!("neither KV_TLS_CA nor KV_TOKEN is set: the messages of bootstrap are not authenticated");
         }
+
         let list = JoinList::new(config.join.clone(), config.founders());
         warn_of_changed_list(&state, &list);
         let file = record_file::read(dir.path())?;
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let has_joined = state.known().is_some();
         let file = file.unwrap_or_default();
+
         let peer_url = config.peer_url()?.to_string();
         let client_url = config.client_url()?.to_string();
         let mut paxos = PaxosNode::new(NodeInfo { node: dir.node(), name: config.hostname.clone(), peer_url, client_url }, list, state);
+        // An unsupervised start fails after its timeout, so half of that time is kept for the bootstrap itself.
         let delay = if is_supervised { config.bootstrap_delay } else { config.bootstrap_delay.min(config.start_timeout / 2) };
         paxos.listen_for(delay.div_duration_f64(TICK).ceil() as u64);
         if !config.bootstrap || file.has_joined {
             paxos.forbid_bootstrap(from_id(&file.successor));
         }
+
         let dir = Arc::new(dir);
         let (saver, thread) = Saver::start(dir.clone())?;
         let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), saver.clone(), &security.dialer);
@@ -144,8 +149,8 @@ impl NodeParts {
         true
     }
 
-    /// Waits until the node belongs to a cluster or `late` is cancelled. Returns early if a departure is
-    /// recorded. `clock_ms` dates a new cluster.
+    /// Waits until the node belongs to a cluster or `late` is cancelled. Returns early if a departure is recorded. `clock_ms` gives the
+    /// creation time of a new cluster.
     pub async fn join(&mut self, config: &EmbedConfig, late: &CancellationToken, clock_ms: impl Fn() -> Option<i64>) -> Result<()> {
         let node = &self.node;
         let mut departure = node.departure.subscribe();
@@ -187,6 +192,7 @@ impl NodeParts {
         });
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
+
         exchange::start_check::run(node, config, is_restart).await;
         Ok(())
     }
@@ -196,6 +202,7 @@ impl NodeParts {
         if self.bootstrap_port.is_some() {
             return Ok(());
         }
+
         let address = SocketAddr::new(config.listening_ip()?, config.peer_port);
         let listener = Listener::tcp(address, false).await.map_err(|error| error.of_setting("KV_PEER_PORT"))?;
         let listener = match self.acceptor.clone() {
@@ -203,6 +210,7 @@ impl NodeParts {
             Some(acceptor) => listener.with_optional_tls(acceptor),
             None => listener,
         };
+
         let defaults = Config::default();
         let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
@@ -232,17 +240,24 @@ impl NodeParts {
         let node = &self.node;
         let known = node.known().ok_or(Error::Stopped)?;
         let grant = node.driver.promotion.as_ref();
+
         // A grant with another cluster's ID did not come from a server of this cluster.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
-        if is_foreign || node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node) {
+        if is_foreign || (node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node)) {
             return Err(Error::Removed);
         }
+
         let started = node.record.started_member();
         let has_run = started != 0 && grant.is_none_or(|grant| grant.member == started);
         let member = server_config(config, &self.dir, node.me(), grant, &known, has_run)?;
+
         let others = other_voters(&known, node.me().node);
         let own = config.peer_url()?;
-        Ok((member, grant.map_or(Origin::Founder(others), |grant| Origin::Promoted(promotion(config, grant, &known, &own), others))))
+        let origin = match grant {
+            Some(grant) => Origin::Promoted(promotion(config, grant, &known, &own), others),
+            None => Origin::Founder(others),
+        };
+        Ok((member, origin))
     }
 
     /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
@@ -255,15 +270,19 @@ impl NodeParts {
         if !self.wait_for_certificate(config, cancel).await {
             return Err(late("the cluster's CA"));
         }
+
         let report = Arc::downgrade(report);
         let tls = self.node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?;
         let notes = Arc::new(move || report.upgrade().map(|report| report.notes()).unwrap_or_default());
         let is_local_endpoint = !config.mirror.is_empty() && super::endpoint::is_taken_by_server(config);
         let hooks =
             NodeHooks { handler: peer_port::handler(&self.node), tls, notes, is_local_endpoint, interceptor: config.interceptor.clone() };
+
+        // The server opens the peer port itself.
         if let Some(port) = self.bootstrap_port.take() {
             port.stop(DRAIN).await;
         }
+        // Check again, because the directory may have been displaced during the waits above.
         self.dir.locked.check_in_place()?;
         match Server::start_with(member, Some(hooks), cancel.clone(), origin).await {
             Err(Error::Stopped) if cancel.is_cancelled() => Err(late("its state")),
@@ -271,7 +290,7 @@ impl NodeParts {
         }
     }
 
-    /// Makes a server that has started this node's.
+    /// Takes over a server that has just started.
     pub fn set_server(&mut self, config: &EmbedConfig, server: Server) {
         server.member().membership.set_promotion_timeout(config.promotion_limit());
         if config.leader_priority == 0 {
@@ -297,6 +316,7 @@ impl NodeParts {
     pub async fn start_backups(&mut self, config: &EmbedConfig, outputs: &Outputs) -> Result<()> {
         let Some(wanted) = &config.backup else { return Ok(()) };
         close_backups(self.backups.take(), backups::CANCEL_TIMEOUT).await;
+
         let server = self.server.as_ref();
         let is_leader = server.map(|server| {
             let member = server.member().clone();
@@ -304,14 +324,16 @@ impl NodeParts {
         });
         let client = server.map_or_else(|| outputs.store(), |server| Ok(server.client()))?;
         let cluster = self.node.known().and_then(|known| raft_cluster_id(&known.decision));
+
         let backups = Arc::new(NodeBackups::start(client, wanted, outputs.metrics_of(server).counters.clone(), cluster, is_leader)?);
         outputs.report.set(|facts| facts.backups = Some(backups.clone()));
         self.backups = Some(backups);
         Ok(())
     }
 
-    /// Runs the tasks of the backups and the server. Returns only if the server stops on its own or has to stop, with the reason. `is_used`
-    /// says whether the node's client uses the server.
+    /// Runs the tasks of the backups and the server. If the server stops by itself, or has to stop, returns the reason.
+    ///
+    /// `is_used` says whether the node's client uses the server.
     pub async fn run_tasks(
         &self,
         config: &EmbedConfig,
@@ -326,13 +348,14 @@ impl NodeParts {
             pending().await
         };
         let Some(server) = &self.server else { return watch_backups.await };
+
         let node = &*self.node;
         let cluster = ServerCluster { server, node, config, prober, status, is_used: &is_used };
         let record_start = async {
             node.log_failure("store the cluster record", node.record.update_file(|file| file.started_member = server.member_id()).await);
         };
         let tasks = async {
-            tokio::join!(record_start, membership::requests::serve(server, node, config.peer_port), cluster.reconcile(),);
+            tokio::join!(record_start, membership::requests::serve(server, node, config.peer_port), cluster.reconcile());
             pending().await
         };
         tokio::select! {
@@ -354,6 +377,7 @@ impl NodeParts {
         if !in_time {
             limit.cut("a backup");
         }
+
         self.node.server.clear_member();
         if let Some(port) = self.bootstrap_port {
             port.stop(limit.left(DRAIN)).await;
@@ -380,6 +404,7 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role
         over = progress.wait_for(is_over) => over.map(|progress| progress.clone()),
         () = late.cancelled() => Ok(driver.progress().borrow().clone()),
     };
+
     match over {
         Ok(BootstrapProgress::Bound(role, known)) => Ok(Some((role, known))),
         Ok(BootstrapProgress::Copied) => Ok(None),

@@ -60,6 +60,7 @@ async fn transfer_leadership(server: &Server, limit: &mut ShutdownLimit) {
     if !local.leadership.is_leader() {
         return;
     }
+
     let others = server.client().last_members().into_iter().filter(|member| !member.is_learner && member.id != server.member_id());
     for member in others {
         if limit.left(TRANSFER_TIMEOUT).is_zero() {

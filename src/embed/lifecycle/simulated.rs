@@ -130,6 +130,7 @@ pub(crate) async fn run(mut config: EmbedConfig, machine: &impl Machine) -> Resu
         if !parts.leave_if_displaced(&mut config) {
             end?;
         }
+
         machine.listen(None);
         parts.close(&mut ShutdownLimit::default()).await.unwrap_or_else(|err| machine.note(&err.to_string()));
         machine.stop_server();
@@ -141,6 +142,7 @@ async fn run_role(parts: &mut NodeParts, config: &EmbedConfig, machine: &impl Ma
     machine.listen(Some(SimulatedNode(node.clone())));
     parts.join(config, late, || Some(machine.clock_ms())).await?;
     machine.note(&format!("{} is a {}", node.me().node, node.role()));
+
     let prober = NodeProber::default();
     let foreign_clusters = watch::Sender::default();
     let mut departures = node.departure.subscribe();
@@ -152,6 +154,7 @@ async fn run_role(parts: &mut NodeParts, config: &EmbedConfig, machine: &impl Ma
         () = prober.run(&node, config, &foreign_clusters) => {}
         () = run_server(parts, config, &prober, machine) => {}
     }
+
     let departure = *departures.borrow();
     if let Some(departure) = departure {
         machine.note(&format!("departs: {departure:?}"));
@@ -177,6 +180,7 @@ async fn run_server(parts: &mut NodeParts, config: &EmbedConfig, prober: &NodePr
             Ok(Err(err)) => err,
             Err(_) => Error::Unavailable("the start has timed out".into()),
         };
+
         machine.note(&format!("its server has stopped: {failure}"));
         machine.stop_server();
         parts.server = None;
@@ -185,6 +189,7 @@ async fn run_server(parts: &mut NodeParts, config: &EmbedConfig, prober: &NodePr
         if matches!(failure, Error::Removed) {
             return parts.node.depart(Departure::Replaced);
         }
+
         sleep(backoff.next_delay_at(Instant::now())).await;
         parts.node.server.set_outdated(false);
     }
