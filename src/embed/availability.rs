@@ -99,6 +99,7 @@ impl Availability {
         if (self.access, self.reason.as_str(), self.kv, self.kv_write) == (access, reason, kv, kv_write) {
             return false;
         }
+
         if self.access != access {
             self.since = now;
         }
@@ -108,7 +109,10 @@ impl Availability {
         if self.kv_write != kv_write {
             self.kv_write_since = now;
         }
-        (self.access, self.kv, self.kv_write) = (access, kv, kv_write);
+
+        self.access = access;
+        self.kv = kv;
+        self.kv_write = kv_write;
         reason.clone_into(&mut self.reason);
         true
     }
@@ -150,6 +154,7 @@ pub(crate) enum Probe {
 pub(crate) struct Tracker {
     pub access: Access,
     pub reason: String,
+    /// The number of good probes in a row.
     good: u32,
     /// The time of the last good probe; initially, the start of tracking.
     last_good: Duration,
@@ -180,6 +185,7 @@ impl Tracker {
         if !self.has_failed {
             self.last_certain = now;
         }
+
         match probe {
             Probe::Good => {
                 self.good = self.good.saturating_add(1);
@@ -208,7 +214,8 @@ impl Tracker {
     /// Resumes after a pause in which the store was assumed to be healthy, so that the pause does not count as an outage.
     pub fn resume(&mut self, now: Duration) {
         let assumed = now.saturating_sub(PROBE_INTERVAL);
-        (self.last_good, self.last_certain) = (self.last_good.max(assumed), self.last_certain.max(assumed));
+        self.last_good = self.last_good.max(assumed);
+        self.last_certain = self.last_certain.max(assumed);
     }
 
     /// Advances the time without a probe.

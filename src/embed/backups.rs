@@ -83,7 +83,8 @@ impl Expectation {
             (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),
             _ => Duration::ZERO,
         };
-        let schedule = self.schedule.clone().filter(|_| new != Expected::Nothing);
+
+        let schedule = if new == Expected::Nothing { None } else { self.schedule.clone() };
         self.counters.backups.expect(schedule, self.jitter + self.interval + excused);
         *expected = new;
     }
@@ -91,7 +92,11 @@ impl Expectation {
     /// Handles a backup that another process started in this store. Only a scheduled backup shows that the store is shared, because a
     /// manual backup may be written anywhere.
     fn see_foreign_attempt(&self, begun: SystemTime, now: SystemTime) {
-        let Some(schedule) = self.schedule.as_ref().filter(|_| begun <= now) else { return };
+        let Some(schedule) = &self.schedule else { return };
+        if begun > now {
+            return;
+        }
+
         // An older attempt may be this node's own, from before a restart.
         let after = begun.checked_sub(self.jitter + START_TOLERANCE).map_or(self.started, |after| after.max(self.started));
         if schedule.next(after).is_some_and(|due| due <= begun) {
@@ -116,12 +121,13 @@ pub(super) struct NodeBackups {
     stranded: Mutex<Option<String>>,
 }
 
-/// Describes the backups that a cluster seems to have left behind: it started empty, and the store has backups of another cluster that has
-/// made none since.
+/// Returns a warning if this cluster started empty, and the store has backups of an earlier cluster. A cluster that has made a backup since
+/// this one was created only shares the store, and does not count.
 fn stranded(backups: &[BackupInfo], own: u64, origin: &Origin) -> Option<String> {
     if origin.is_restored {
         return None;
     }
+
     let others = || backups.iter().filter(|backup| backup.cluster_id.is_some_and(|id| id != own));
     let running: BTreeSet<_> =
         others().filter(|backup| unix_ms(backup.created) > origin.created_ms).map(|backup| backup.cluster_id).collect();
@@ -159,6 +165,7 @@ impl NodeBackups {
         } else if is_leader.is_some() && client.last_members().len() == 1 {
             expectation.set(Expected::Own, expectation.started);
         }
+
         let mut config = config.clone();
         let is_server = is_leader.is_some();
         if !is_server {
@@ -169,6 +176,7 @@ impl NodeBackups {
             runs_schedule: Arc::new(move || is_leader.as_ref().is_some_and(|is_leader| is_leader())),
             on_due: Box::new(move |leads| shared_expectation.set(if leads { Expected::Own } else { Expected::Nothing }, SystemTime::now())),
         };
+
         let misspelled = BackupLocation::likely_mistake(&config.dir);
         let backups = Backups::shared(client, config, counters.clone(), duty)?;
         let listing_failure = Mutex::default();
@@ -183,6 +191,7 @@ impl NodeBackups {
         let status = self.backups.status().await?;
         let now = SystemTime::now();
         self.counters.backups.see(self.cluster.and_then(|cluster| backup::newest(&status.backups, cluster, None, now)));
+
         let own = self.backups.last_try().map(|last| last.at);
         if let Some(last) = status.last_try.as_ref().filter(|last| Some(last.at) > own) {
             self.expectation.see_foreign_attempt(last.at, now);
@@ -223,6 +232,7 @@ impl NodeBackups {
         let is_news = |at: SystemTime| last.as_ref().is_none_or(|last| last.outcome.is_ok() && last.at < at);
         let listing = lock(&self.listing_failure).clone().filter(|(at, _)| is_news(*at)).map(|(_, warning)| warning);
         let store = self.misspelled.clone().or(listing).or_else(|| self.backups.pruning_failure());
+
         let stranded = lock(&self.stranded).clone();
         stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()
     }

@@ -95,22 +95,21 @@ impl Default for NodeFacts {
     fn default() -> Self {
         let metrics = Metrics::of_client();
         metrics.counters.node.set_bootstrapping(true);
-        let (role, cluster, promoted, checks, status, backups, progress, node, router, backend_switch, server_failure) = Default::default();
-        let mirror = None;
+
         NodeFacts {
-            role,
-            cluster,
-            promoted,
-            checks,
-            status,
+            role: None,
+            cluster: None,
+            promoted: None,
+            checks: None,
+            status: None,
             metrics,
-            backups,
-            progress,
-            node,
-            router,
-            mirror,
-            backend_switch,
-            server_failure,
+            backups: None,
+            progress: None,
+            node: Weak::new(),
+            router: None,
+            mirror: None,
+            backend_switch: None,
+            server_failure: None,
             succession: None,
         }
     }
@@ -143,6 +142,7 @@ impl Report {
         let report = Arc::downgrade(self);
         let ids = move || report.upgrade().iter().flat_map(|report| report.notes().warnings).map(|warning| warning.parts().0).collect();
         metrics.counters.node.set_warnings(ids);
+
         let report = Arc::downgrade(self);
         metrics.counters.node.set_mirror_age(move || Some(report.upgrade()?.facts().mirror?.age()));
     }
@@ -177,6 +177,7 @@ impl Report {
         let etcd_cluster = node.as_ref().and_then(|node| raft_cluster_id(&node.known()?.decision));
         let expiry = node.as_ref().and_then(|node| node.certificates.as_ref()?.expiry(&node.record));
         let warnings = self.notes().warnings;
+
         if let Some(health) = health.as_object_mut() {
             let mut insert = |key: &str, value: serde_json::Value| health.insert(key.into(), value);
             insert("role", role.map(|role| role.to_string()).into());
@@ -203,6 +204,7 @@ impl Report {
     pub fn notes(&self) -> NodeNotes {
         let NodeFacts { cluster, node, backend_switch, server_failure, mirror, router, .. } = self.facts();
         let node = node.upgrade();
+
         let older = node.as_ref().and_then(|node| node.read_only_reason());
         let warnings = [
             older.map(NodeWarning::OlderCluster),
@@ -216,6 +218,7 @@ impl Report {
         let of_backups = self.facts().backups.into_iter().flat_map(|backups| backups.warnings());
         let misread = self.misread_settings.iter().cloned().map(NodeWarning::SettingMisread);
         let of_cluster = node.iter().flat_map(|node| warnings::all(node));
+
         let reports = node.iter().flat_map(|node| node.server_reports());
         NodeNotes {
             cluster,
@@ -226,7 +229,7 @@ impl Report {
         }
     }
 
-    /// The readiness of the node's server, unless the node does not depend on it.
+    /// The readiness of the node's server. A node that has a mirror, or can write, is ready regardless.
     pub fn readiness(&self) -> Readiness {
         let NodeFacts { checks, mirror, server_failure, .. } = self.facts();
         let server = match checks {
@@ -259,7 +262,8 @@ impl Report {
     fn checks(&self) -> Option<Arc<dyn Checks>> {
         // While the node's client is routed to the other servers, the node's health is checked like that of a client.
         let facts = lock(&self.facts);
-        facts.checks.clone().filter(|_| facts.router.as_ref().is_none_or(|router| router.uses_member()))
+        let uses_member = facts.router.as_ref().is_none_or(|router| router.uses_member());
+        if uses_member { facts.checks.clone() } else { None }
     }
 }
 
@@ -286,9 +290,10 @@ impl Checks for Report {
             if let Some(server) = self.checks() {
                 return server.read(serializable).await;
             }
-            if let Some(why) = self.waiting_for().filter(|_| !serializable) {
+            if !serializable && let Some(why) = self.waiting_for() {
                 return Err(Error::Founding(why));
             }
+
             let now = self.availability.borrow();
             // A client has no data of its own: it is alive if it answers.
             if serializable || now.kv_write { Ok(()) } else { Err(Error::Unavailable(now.reason.clone())) }
@@ -303,6 +308,7 @@ impl StatusSource for Report {
             if let Some(server) = status {
                 return server.status().await;
             }
+
             let role = match (role, cluster) {
                 (None, _) => NodeRole::Starting,
                 (_, None) => NodeRole::EtcdClient,
@@ -314,6 +320,7 @@ impl StatusSource for Report {
                 let Availability { reason, since, .. } = self.availability.borrow().clone();
                 WriteAccess { refusal: Some(self.waiting_for().unwrap_or(reason)), since }
             });
+
             let at = SystemTime::now();
             let history = self.client_status.history.samples();
             let backups = metrics.counters.backups.state(at);
@@ -330,10 +337,12 @@ impl StatusSource for Report {
 pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) -> Result<Option<Serving>> {
     let Some(port) = port else { return Ok(None) };
     let listener = Listener::tcp(SocketAddr::new(ip, port), false).await.map_err(|error| error.of_setting("KV_HEALTH_PORT"))?;
+
     let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
     let http = Http::new(report.clone(), report.facts().metrics, versions)
         .with_paths(report.paths())
         .with_status(StatusPage::new(report.clone(), None));
+
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
     Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)), ..App::default() })))

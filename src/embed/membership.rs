@@ -119,6 +119,7 @@ async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Res
         Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => {}
         outcome => return outcome,
     }
+
     let known = node.known().ok_or(Error::Stopped)?;
     let servers = known.servers.into_iter().map(|server| server.peer_url).collect();
     Admin::with(node.dialer.clone(), servers, Some(known.decision.cluster)).change(&change).await

@@ -88,32 +88,36 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     if config.backend != Backend::Embedded {
         return Err(Error::Config("KV_BACKEND is etcd; a backup can only be restored to a node with an embedded store".into()));
     }
+
     let peer_url = config.peer_url()?;
     let client_url = config.client_url()?;
     let name = config.hostname.clone();
     let data_dir = &config.data_dir;
+
     let is_new = !data_dir.exists();
     let owner = Owner::of(data_dir);
-    let _hold = lock_dir(data_dir)?;
+    let _node_lock = lock_dir(data_dir)?;
     owner.give_created();
     owner.give(&data_dir.join("LOCK"));
     // Lock the server's directory too, because the server may be running without a node.
     let member = data_dir.join(node_dir::SERVER).join("member");
-    let _old = if member.exists() { Some(lock_dir(&member)?) } else { None };
+    let _server_lock = if member.exists() { Some(lock_dir(&member)?) } else { None };
     Owner::of(&member).give(&member.join("LOCK"));
+
     let working = data_dir.join(RESTORING);
     if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
 
     let peer = peer_url.to_string();
     let client = client_url.to_string();
     let cluster = rand::random();
-    let made = || -> Result<(Restored, Option<PathBuf>)> {
+    let build_and_swap = || -> Result<(Restored, Option<PathBuf>)> {
         make_dir(&working)?;
         // The server's files and its log get the owner of this directory.
         owner.give(&working);
         let node = node_dir::create_id(&working, config.uses_own_ca())?;
         let decision =
             Decision { cluster, founders: vec![NodeInfo { node, name: name.clone(), peer_url: peer.clone(), client_url: client }] };
+
         let mut options = RestoreOptions { data_dir: working.join(node_dir::SERVER), ..options.clone() };
         options.initial_cluster = format!("{name}={peer}");
         options.name = name;
@@ -125,6 +129,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         let revision = if options.bump_revision > 0 { known_in(data_dir) } else { 0 };
         let former = FormerNode { revision, store: config.backup.as_ref().map(|backup| backup.dir.as_path()) };
         let restored = restore_as(file.as_ref(), &options, Some(former))?;
+
         let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };
         let adopts = if options.rejoin { lost_clusters(data_dir, &restored)? } else { Vec::new() };
         let origin = Some(Origin { created_ms: unix_ms(SystemTime::now()), is_restored: true, adopts });
@@ -133,7 +138,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         owner.give(&working);
         Ok((restored, swap_in(data_dir, &working)?))
     };
-    let (mut server, aside) = made().inspect_err(|_| {
+
+    let (mut server, aside) = build_and_swap().inspect_err(|_| {
         // Anything that cannot be removed now is removed by the next restore.
         let _ = fs::remove_dir_all(&working);
         if is_new {
@@ -141,6 +147,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
             let _ = fs::remove_dir(data_dir);
         }
     })?;
+
     if let Some(aside) = &aside {
         owner.give(aside);
     }
@@ -164,14 +171,17 @@ fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
 
 /// Replaces the old content with the new content. Returns the directory that now holds the old content.
 fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
-    let there: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
-    let aside = if there.is_empty() { None } else { Some(free_names(data_dir).1) };
+    let existing: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
+    let aside = if existing.is_empty() { None } else { Some(free_names(data_dir).1) };
     if let Some(aside) = &aside {
         fs::create_dir(aside).map_err(|err| Error::io("create directory", aside, err))?;
     }
-    let away = aside.iter().flat_map(|aside| there.iter().map(|part| (data_dir.join(part), aside.join(part))));
+
+    let away = aside.iter().flat_map(|aside| existing.iter().map(|part| (data_dir.join(part), aside.join(part))));
+    // The state file and the data are required, so their rename fails if they are missing. The other parts are optional.
     let is_due = |part: &&str| [state_file::FILE, node_dir::SERVER].contains(part) || working.join(part).exists();
     let into = PARTS.into_iter().rev().filter(is_due).map(|part| (working.join(part), data_dir.join(part)));
+
     let mut done: Vec<(PathBuf, PathBuf)> = Vec::new();
     for (from, to) in away.chain(into) {
         // Each step is on disk before the next, so that a power cut leaves the directory in the state after a complete step.

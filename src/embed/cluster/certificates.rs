@@ -36,7 +36,9 @@ impl Certificates {
     }
 
     pub fn needs_renewal(&self, record: &RecordStore) -> bool {
-        let (Some(installed), now) = (*lock(&self.installed), SystemTime::now()) else { return true };
+        let Some(installed) = *lock(&self.installed) else { return true };
+        let now = SystemTime::now();
+
         let is_half_over =
             |expiry: SystemTime| expiry.duration_since(now).unwrap_or_default() <= now.duration_since(installed).unwrap_or_default();
         // After the clock was set back, the certificate may not be valid yet.
@@ -65,14 +67,11 @@ impl Certificates {
 pub(in crate::embed) fn issue(record: &RecordStore, subject: &Subject, lifetime: Duration) -> Result<Vec<u8>> {
     let now = SystemTime::now();
     let authority_time = record.authority_time();
-    let key =
-        record.get(|record| record.signing_authority(authority_time).map(|authority| authority.key.clone())).filter(|key| !key.is_empty());
-    tls::issue(
-        &key.ok_or_else(|| Error::Unavailable("this node does not have the key of the cluster's CA".into()))?,
-        subject,
-        now,
-        lifetime,
-    )
+    let key = record.get(|record| record.signing_authority(authority_time).map(|authority| authority.key.clone()));
+    match key {
+        Some(key) if !key.is_empty() => tls::issue(&key, subject, now, lifetime),
+        _ => Err(Error::Unavailable("this node does not have the key of the cluster's CA".into())),
+    }
 }
 
 /// Adds a CA of the next generation, which becomes active after `delay`.

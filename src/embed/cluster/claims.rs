@@ -43,7 +43,9 @@ impl Claims {
     pub fn merge(&self, now: Instant, claims: &[Claim]) {
         for claim in claims {
             if let Some(cluster) = wire::from_id(&claim.cluster) {
-                self.extend(now, cluster, Duration::from_millis(claim.remaining_ms).min(LIFETIME).saturating_sub(REQUEST_TIMEOUT));
+                // The report may have been in transit for as long as a request can take.
+                let reported = Duration::from_millis(claim.remaining_ms).min(LIFETIME);
+                self.extend(now, cluster, reported.saturating_sub(REQUEST_TIMEOUT));
             }
         }
     }

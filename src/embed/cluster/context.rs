@@ -31,7 +31,7 @@ use crate::proto::node::{Report, ServerTarget};
 use crate::telemetry::status::StatusSource;
 use crate::util::log_limiter::LogLimiter;
 
-/// The number of a pool's records that a client polls. Each client takes others, so that the load is spread.
+/// The number of a pool's records that a client polls. The node id selects them, so that the load is spread.
 const CLIENT_RECORDS: usize = 5;
 
 /// Maximum nodes that a warning names.
@@ -102,22 +102,22 @@ impl NodeContext {
             ..Report::default()
         };
         let certificates = dialer.tls.clone().map(|tls| Certificates::new(tls, config.cert_lifetime));
-        let (roster, admin, departure, refusals, failures, server, identity, reachability) = Default::default();
+
         NodeContext {
             driver,
             dialer,
             record,
             certificates,
-            roster,
-            admin,
+            roster: Roster::default(),
+            admin: AdminRequests::default(),
             is_drained,
-            departure,
-            refusals,
-            failures,
+            departure: watch::Sender::default(),
+            refusals: LogLimiter::default(),
+            failures: LogLimiter::default(),
             profile,
-            server,
-            identity,
-            reachability,
+            server: LocalServer::default(),
+            identity: IdentityCheck::default(),
+            reachability: Reachability::default(),
             claims: Claims::default(),
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
@@ -167,7 +167,9 @@ impl NodeContext {
 
     /// The node of each member of the Raft membership, by member id. Empty unless this node's member runs.
     pub fn member_nodes(&self) -> BTreeMap<u64, NodeId> {
-        let (Some(member), Some(known)) = (self.member(), self.known()) else { return BTreeMap::new() };
+        let Some(member) = self.member() else { return BTreeMap::new() };
+        let Some(known) = self.known() else { return BTreeMap::new() };
+
         let members = member.membership.members().1;
         let mut nodes = nodes_of(&known.decision, &members);
         nodes.retain(|id, _| members.contains_key(id));
@@ -214,13 +216,16 @@ impl NodeContext {
     pub fn non_members(&self) -> Vec<Contact> {
         let members = self.member_nodes();
         let all = self.roster.select(|_| true);
+
         let is_superseded =
             |contact: &Contact| all.iter().any(|other| other.who.peer_url == contact.who.peer_url && other.last > contact.last);
         let is_listed = |contact: &&Contact| {
             let is_member = members.values().any(|node| *node == contact.who.node);
-            !is_member
-                && !self.is_removed(contact.who.node)
-                && (contact.report.member == 0 || contact.is_recent() && !is_superseded(contact))
+            if is_member || self.is_removed(contact.who.node) {
+                return false;
+            }
+            let is_client = contact.report.member == 0;
+            is_client || (contact.is_recent() && !is_superseded(contact))
         };
         all.iter().filter(is_listed).cloned().collect()
     }
@@ -242,6 +247,7 @@ impl NodeContext {
             let others = self.roster.select(|contact| !is_tls(&contact.who.peer_url) && contact.is_recent());
             names.extend(others.into_iter().map(|contact| contact.who.name));
         }
+
         let more = if names.len() > NAMES_MAX { " and others" } else { "" };
         (!names.is_empty()).then(|| names.into_iter().take(NAMES_MAX).collect::<Vec<_>>().join(", ") + more)
     }
@@ -255,6 +261,7 @@ impl NodeContext {
         let mut claims = self.claims.current(Instant::now());
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
+
         Report {
             is_ineligible,
             is_checking: self.known().is_some_and(|known| self.identity.is_checking(&known, self.me())),
@@ -278,8 +285,11 @@ impl NodeContext {
     /// others.
     pub fn depart(&self, departure: Departure) {
         self.departure.send_if_modified(|current| {
-            (current.is_none_or(|current| current == Departure::Replaced) || departure == Departure::Evicted)
-                && current.replace(departure) != Some(departure)
+            let overrides = current.is_none_or(|current| current == Departure::Replaced) || departure == Departure::Evicted;
+            if !overrides {
+                return false;
+            }
+            current.replace(departure) != Some(departure)
         });
     }
 
@@ -303,10 +313,12 @@ impl NodeContext {
         if let Some(member) = self.member() {
             member.controls().set_read_only(self.read_only_reason().as_deref());
         }
+
         let Some(certificates) = &self.certificates else { return };
         certificates.tls.set_trust(self.trust());
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
+
         let has_authority = self.record.get(|record| record.generation() > 0);
         if self.role() == Role::Server && has_authority && !self.is_removed(self.me().node) && certificates.needs_renewal(&self.record) {
             let host = self.me().client_url.parse::<Url>().map(|url| url.host().to_owned()).unwrap_or_default();

@@ -30,9 +30,11 @@ impl Ledger {
 
     /// Adds an entry, or merges it into the one with the same id.
     pub(in crate::embed) fn insert(&mut self, id: String, new: Credentials) {
+        // A pruned entry must not return from a node that still has it.
         if new.expires_ms < self.pruned_before_ms && !self.entries.contains_key(&id) {
             return;
         }
+
         let own = self.entries.entry(id).or_default();
         let is_revoked = own.is_revoked || new.is_revoked;
         let expires_ms = own.expires_ms.max(new.expires_ms);

@@ -47,7 +47,8 @@ fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
 /// The URL at which the sender of a message was last known, if that is not its address now. `contact` is the node's last message.
 pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'a ClusterView, who: &NodeInfo) -> Option<&'a str> {
     let known = contact.or_else(|| view.servers.iter().find(|server| server.node == who.node))?;
-    Some(known.peer_url.as_str()).filter(|url| host_port(url) != host_port(&who.peer_url) && !has_fault(Fault::CopiesAccepted))
+    let is_elsewhere = host_port(&known.peer_url) != host_port(&who.peer_url);
+    if is_elsewhere && !has_fault(Fault::CopiesAccepted) { Some(known.peer_url.as_str()) } else { None }
 }
 
 /// One run of a node.
@@ -84,12 +85,15 @@ pub(in crate::embed) struct Accused<'a> {
 }
 
 impl Accused<'_> {
-    /// Whether the node accepts that from a server with a leader. A client has nothing to lose. A server does not trust a server at an
-    /// unknown address, which may belong to a clone of the whole cluster, unless its data is obsolete anyway.
+    /// Whether the node believes the accusation of a server that has a leader.
+    ///
+    /// A client always does, because it has nothing to lose. A server that has a leader never does. Any other server believes an accuser at
+    /// a known address. An unknown address may belong to a clone of the whole cluster, so it counts only if this server was replaced, which
+    /// makes its data obsolete anyway.
     pub fn believes(&self, server: &NodeInfo, their_view: &ClusterView) -> bool {
         let is_known = self.view.servers.iter().any(|known| known.node == server.node && known.peer_url == server.peer_url);
         let was_replaced = their_view.as_of > self.view.as_of && their_view.servers.iter().all(|server| server.node != self.who.node);
-        self.role == Role::Client || !self.has_leader && (is_known || was_replaced)
+        self.role == Role::Client || (!self.has_leader && (is_known || was_replaced))
     }
 }
 
@@ -126,7 +130,7 @@ impl IdentityCheck {
     }
 }
 
-/// The latest run of messages from duplicates.
+/// The latest series of messages from duplicates.
 #[derive(Default)]
 struct Sightings(Option<Sighting>);
 

@@ -84,6 +84,9 @@ pub(in crate::embed) fn other_voters(view: &ClusterView, own: NodeId) -> OtherVo
 }
 
 /// Whether a server has failed because its directory is older than its member, which can therefore never run from it.
+///
+/// The message has to tell. Two of the causes arise inside the server's start, and arrive as a public [`Error`], whose variants have no
+/// field for a typed cause. Each message is built from the constant that is matched here.
 pub(in crate::embed) fn is_outdated(failure: &Error) -> bool {
     let message = failure.to_string();
     [OUTDATED, BOOTSTRAPPED, DATA_GONE].iter().any(|cause| message.contains(cause))
@@ -106,6 +109,7 @@ pub(in crate::embed) fn server_config(
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
     // If the only founder has lost its data, it would bootstrap the cluster again, although the other servers have the data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
+
     let stored = identity_in(&dir.server().join("member"));
     let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
     match (stored, raft_cluster_id(&known.decision)) {
@@ -126,6 +130,7 @@ pub(in crate::embed) fn server_config(
         // The server itself reports any other unreadable data.
         _ => {}
     }
+
     let peer_url = config.peer_url()?;
     let mut member = config.member();
     member.data_dir = Some(dir.server());
@@ -135,6 +140,7 @@ pub(in crate::embed) fn server_config(
     member.advertise_client_urls = vec![config.client_url()?];
     member.listen_peer_urls = vec![config.listen_url(config.peer_port)?];
     member.initial_cluster_token = token(&known.decision);
+
     let initial_cluster;
     // A founder that was replaced may have been promoted since.
     let is_promoted = promotion.is_some() || joined_as.is_some();

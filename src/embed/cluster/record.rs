@@ -59,11 +59,14 @@ impl Record {
     pub(in crate::embed) fn merge(&mut self, other: &Record, role: Role) {
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
         self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
+
         match role {
             Role::Server => self.merge_authorities(&other.authorities),
             Role::Client if other.generation() >= self.generation() => self.authorities = other.public().authorities,
             Role::Client => {}
         }
+
+        // The earlier removal and the earlier pin win, so that the order of merging does not matter.
         for (node, at_ms) in &other.removed_nodes {
             self.removed_nodes.entry(node.clone()).and_modify(|own| *own = (*own).min(*at_ms)).or_insert(*at_ms);
         }
@@ -73,7 +76,10 @@ impl Record {
                 own.clone_from(pin);
             }
         }
-        other.ledger.iter().for_each(|ledger| self.ledger.get_or_insert_default().merge(ledger));
+        if let Some(ledger) = &other.ledger {
+            self.ledger.get_or_insert_default().merge(ledger);
+        }
+
         self.add_older_clusters(&other.older_clusters);
         unite(&mut self.dismissed_clusters, &other.dismissed_clusters);
         self.trim();
@@ -90,6 +96,7 @@ impl Record {
         all.drain(..all.len().saturating_sub(2));
     }
 
+    /// Enforces [`REMOVED_MAX`] and [`PINS_MAX`], and drops the pins of removed nodes.
     fn trim(&mut self) {
         while self.removed_nodes.len() > REMOVED_MAX {
             let oldest = self.removed_nodes.iter().min_by_key(|(_, at_ms)| **at_ms).map(|(node, _)| node.clone());
@@ -97,6 +104,7 @@ impl Record {
                 self.ledger.get_or_insert_default().insert(node, Credentials::revocation(at_ms, LIFETIME));
             }
         }
+
         self.pins.retain(|node, _| !self.removed_nodes.contains_key(node));
         while self.pins.len() > PINS_MAX {
             let newest = self.pins.iter().max_by_key(|(_, pin)| pin.at_ms).map(|(node, _)| node.clone());
@@ -162,6 +170,7 @@ impl Record {
     /// Removes a node, or revokes credentials. `lifetime` is that of the nodes' certificates.
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
+        // An entry in the ledger already has its expiry, and keeps it.
         let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
         self.ledger.get_or_insert_default().insert(node.to_string(), Credentials::revocation(unix_ms(now), lifetime));
         self.trim();
@@ -272,7 +281,9 @@ impl RecordStore {
     /// As [`update`](Self::update).
     pub async fn follow_clock(&self, theirs_ms: u64, role: Role) -> Result<()> {
         let ahead_ms = i64::try_from(i128::from(theirs_ms) - i128::from(unix_ms(self.authority_time()))).unwrap_or(0);
-        if ahead_ms < CLOCK_TOLERANCE_MS && (role == Role::Server || ahead_ms > -CLOCK_TOLERANCE_MS) {
+        let moves_forward = ahead_ms >= CLOCK_TOLERANCE_MS;
+        let moves_back = role != Role::Server && ahead_ms <= -CLOCK_TOLERANCE_MS;
+        if !moves_forward && !moves_back {
             return Ok(());
         }
         self.update_file(|file| file.clock_offset_ms = file.clock_offset_ms.saturating_add(ahead_ms)).await
@@ -297,6 +308,8 @@ impl RecordStore {
     /// As [`update`](Self::update).
     pub async fn update_file(&self, change: impl FnOnce(&mut RecordFile)) -> Result<()> {
         change(&mut lock(&self.current));
+
+        // Copy the record only once the lock is held, so that an older copy never overwrites a newer one.
         let mut stored = self.stored.lock().await;
         let current = lock(&self.current).clone();
         if current != *stored {

@@ -52,6 +52,7 @@ impl Roster {
         let before = nodes.get(&who.node).filter(|before| before.is_recent());
         let since = before.map_or(now, |before| before.since);
         let clock_offset_ms = before.map_or(0, |before| before.clock_offset_ms);
+
         if !nodes.contains_key(&who.node) {
             // A client with the same name and address is the same machine before its disk was wiped, so forget it.
             nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
@@ -61,6 +62,7 @@ impl Roster {
                 nodes.remove(&oldest);
             }
         }
+
         nodes.insert(who.node, Contact { who, report, last: now, since, clock_offset_ms });
     }
 

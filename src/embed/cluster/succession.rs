@@ -24,7 +24,8 @@ pub(in crate::embed) struct Succession {
 impl Succession {
     /// The succession that is due for a supervised node which has just joined its cluster.
     pub fn due(node: &NodeContext, config: &EmbedConfig) -> Option<Succession> {
-        if !config.eligible || node.role() == Role::Server && node.driver.promotion.is_none() {
+        let is_established = node.role() == Role::Server && node.driver.promotion.is_none();
+        if !config.eligible || is_established {
             return None;
         }
 
@@ -33,7 +34,7 @@ impl Succession {
         let namesakes = servers.iter().filter(|server| server.name == me.name).count();
         servers.into_iter().find_map(|server| {
             let has_name = server.name == me.name;
-            let delay = if server.node == me.node || has_name && host_port(&server.peer_url) == host_port(&me.peer_url) {
+            let delay = if server.node == me.node || (has_name && host_port(&server.peer_url) == host_port(&me.peer_url)) {
                 Duration::ZERO
             } else if has_name && namesakes == 1 {
                 // A pod keeps its name, but not its address. Its server is replaced like any dead one.
@@ -59,6 +60,6 @@ impl Succession {
         let predecessor = self.predecessor.node;
         let is_listed = node.known().is_none_or(|known| known.servers.iter().any(|server| server.node == predecessor));
         let is_alive = node.roster.get(predecessor).is_some_and(|contact| contact.is_recent());
-        is_in_time && (node.driver.promotion.is_some() || is_listed && !is_alive)
+        is_in_time && (node.driver.promotion.is_some() || (is_listed && !is_alive))
     }
 }

@@ -25,7 +25,7 @@ impl ServerSetting {
         ServerTarget { servers: voters as u32, as_of, setting: self.encoded() }
     }
 
-    /// The desired number of servers. `auto` is the number for that setting.
+    /// The desired number of servers. `auto` is the number that `KV_SERVERS=auto` stands for.
     pub fn desired(self, stored: Option<ServerTarget>, auto: usize) -> usize {
         let stored = stored.filter(|target| target.setting == self.encoded()).map(|target| target.servers as usize);
         stored.max(self.0).unwrap_or(auto).min(SERVERS_MAX)
@@ -43,11 +43,12 @@ impl ServerSetting {
         let before = stored.map_or(founders, |target| target.servers as usize);
         let desired = self.desired(stored, auto);
         let has_grown = voters % 2 == 1 && voters > before.max(desired);
-        (has_grown || voters == desired && voters != before).then(|| self.target(voters, as_of))
+        let has_reached_desired = voters == desired && voters != before;
+        (has_grown || has_reached_desired).then(|| self.target(voters, as_of))
     }
 
-    /// The target to store after an operator has removed a voter. A shrink leaves an odd number, and takes a live server or only undoes a
-    /// growth.
+    /// The target to store after an operator has removed a voter. The removal lowers the target only if an odd number of voters remains.
+    /// If the voter was dead, at least the configured number must remain too, or three with `auto`.
     pub fn after_removal(self, was_alive: bool, voters: usize, as_of: u64) -> Option<ServerTarget> {
         (voters % 2 == 1 && (was_alive || voters >= self.0.unwrap_or(3))).then(|| self.target(voters, as_of))
     }

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::context::NodeContext;
-use crate::embed::bootstrap::paxos::Role;
+use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::bootstrap::wire::from_id;
 use crate::proto::node::Assessment;
 use crate::telemetry::status::{NodeWarning, unix_ms};
@@ -25,11 +25,14 @@ fn assessment(node: &NodeContext) -> Option<Assessment> {
     if node.role() == Role::Server {
         return node.server.assessment();
     }
-    let me = node.me();
+
     // The servers may not have noticed yet that this machine's server is gone.
-    if node.known()?.servers.iter().any(|server| server.node == me.node || server.peer_url == me.peer_url && server.name == me.name) {
+    let me = node.me();
+    let is_this_machine = |server: &NodeInfo| server.node == me.node || (server.peer_url == me.peer_url && server.name == me.name);
+    if node.known()?.servers.iter().any(is_this_machine) {
         return at_risk("this node's machine is still listed as a server, but the node is a client");
     }
+
     let servers = node.roster.select(|contact| contact.report.member != 0 && contact.report.assessment.is_some() && contact.is_recent());
     servers.into_iter().max_by_key(|server| server.last)?.report.assessment
 }
@@ -55,6 +58,7 @@ fn clock_warning(node: &NodeContext) -> Option<String> {
     if unix_ms(SystemTime::now()) < CLOCK_MIN_MS {
         return Some("this node's clock is not set: it shows a time before 2025, at which no certificate is valid".into());
     }
+
     let describe = |(name, seconds): (String, f64)| {
         format!("the clock of {name} is {:.0}s {} this node's", seconds.abs(), if seconds > 0.0 { "ahead of" } else { "behind" })
     };
@@ -63,7 +67,7 @@ fn clock_warning(node: &NodeContext) -> Option<String> {
 }
 
 fn tls_warning(node: &NodeContext) -> Option<String> {
-    let reported = || node.roster.select(|it| it.report.member != 0 && !it.report.tls_pending.is_empty() && it.is_recent()).pop();
+    let reported = || node.roster.recent_servers().into_iter().rfind(|server| !server.report.tls_pending.is_empty());
     let names = node.plain_text_nodes().or_else(|| Some(reported()?.report.tls_pending))?;
     Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
 }

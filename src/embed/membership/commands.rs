@@ -28,24 +28,42 @@ const DRAIN_ATTEMPTS: usize = 4;
 
 /// Executes a command. `identity` is the sender's TLS identity, if it has one.
 pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, identity: Option<&NodeIdentity>) -> Outcome {
+    // A ticket is valid once, so a command that redeems it cannot be replayed.
     let redeem = || node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default());
     let outcome = async {
         match &command.kind {
-            Some(Kind::Drain(_)) => redeem().map(|()| drain(node))?.await?,
+            Some(Kind::Drain(_)) => {
+                redeem()?;
+                drain(node).await?;
+            }
             Some(Kind::Status(_)) => return status(node).await,
+            // All other commands need a server.
             _ if node.member().is_none() => return Err(ineligible(reason::NOT_READY, "this node runs no server")),
             Some(Kind::List(_)) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),
             Some(Kind::Credentials(_)) => return credentials::issue_to_sender(node, identity).await,
             Some(Kind::ReaderCertificate(_)) => return credentials::issue_to_reader(node, identity),
-            Some(Kind::Issue(request)) => return redeem().map(|()| credentials::issue(node, request))?.await,
+            Some(Kind::Issue(request)) => {
+                redeem()?;
+                return credentials::issue(node, request).await;
+            }
             Some(Kind::ListCredentials(_)) => return Ok(credentials::list(node)),
-            Some(Kind::Revoke(revocation)) => return redeem().map(|()| credentials::revoke(node, revocation))?.await,
-            Some(Kind::RotateCa(_)) => redeem().map(|()| rotate_ca(node))?.await?,
-            Some(Kind::Resume(_)) => redeem().map(|()| resume(node))?.await?,
+            Some(Kind::Revoke(revocation)) => {
+                redeem()?;
+                return credentials::revoke(node, revocation).await;
+            }
+            Some(Kind::RotateCa(_)) => {
+                redeem()?;
+                rotate_ca(node).await?;
+            }
+            Some(Kind::Resume(_)) => {
+                redeem()?;
+                resume(node).await?;
+            }
             None => return Err(ineligible(reason::NOT_READY, "this node's release does not know the command")),
         }
         Ok(Outcome::default())
     };
+
     outcome.await.unwrap_or_else(|err| {
         let Refusal { reason, what } = refusal(err);
         Outcome { failure: Some(OrderFailure { reason, what }), ..Outcome::default() }
@@ -59,7 +77,9 @@ async fn status(node: &NodeContext) -> Result<Outcome> {
 
 /// All members, and all other nodes that this server has heard from.
 fn list(node: &NodeContext) -> Vec<ListedNode> {
-    let (Some(member), Some(known)) = (node.member(), node.known()) else { return Vec::new() };
+    let Some(member) = node.member() else { return Vec::new() };
+    let Some(known) = node.known() else { return Vec::new() };
+
     let now = Instant::now();
     let own = Contact { who: node.me().clone(), report: node.report(), last: now, since: now, clock_offset_ms: 0 };
     let listed = |contact: Contact| ListedNode {
@@ -68,23 +88,26 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         report: Some(contact.report),
         ..ListedNode::default()
     };
+
     let mut nodes = Vec::new();
     let ids = node.member_nodes();
     for (id, info) in member.membership.members().1 {
         // A member that was added by hand has no node.
-        let of = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
-        let contact = if of == own.who.node { Some(own.clone()) } else { node.roster.get(of) };
+        let node_id = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
+        let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
         // A node that was rolled back runs another member, or none. It says nothing about this voter.
         let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
+
         let silent = || {
             let url = info.member.peer_urls.first().cloned().unwrap_or_default();
-            let unknown = NodeInfo { node: of, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
-            let who = known.servers.iter().find(|server| server.node == of).unwrap_or(&unknown);
+            let unknown = NodeInfo { node: node_id, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
+            let who = known.servers.iter().find(|server| server.node == node_id).unwrap_or(&unknown);
             ListedNode { who: Some(wire::node_to(who)), ..ListedNode::default() }
         };
         let is_leader = member.leadership.has_leader() && member.leadership.leader() == id;
         nodes.push(ListedNode { is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
     }
+
     nodes.extend(node.non_members().into_iter().map(listed));
     nodes
 }
@@ -101,7 +124,9 @@ pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
 
 /// Whether the other voters that are up are as many as desired, and at least three.
 fn is_surplus(node: &NodeContext) -> bool {
-    let (Some(member), Some(desired)) = (node.member(), node.server.desired_servers()) else { return false };
+    let Some(member) = node.member() else { return false };
+    let Some(desired) = node.server.desired_servers() else { return false };
+
     let own = node.server.id();
     let members = member.membership.members().1;
     let is_up = |id: u64| member.transport().get(id).is_some_and(|link| link.is_connected());
@@ -121,9 +146,11 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
     clients.retain(|client| !client.report.is_ineligible);
-    // Prefer recently heard clients, because in a large cluster a dead client still counts as up for minutes.
+    // Among equally ranked clients, prefer the most recently heard: in a large cluster a dead client still counts as up for minutes. The
+    // second sort is stable, and keeps that order.
     clients.sort_by_key(|client| std::cmp::Reverse(client.last));
     clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
+
     let mut failure = ineligible(NO_CLIENT, "no eligible client is up to take this server's place");
     for client in clients.iter().take(DRAIN_ATTEMPTS) {
         let server = format!("{:x}", node.server.id());
@@ -152,10 +179,12 @@ async fn rotate_ca(node: &NodeContext) -> Result<()> {
     // Check for a quorum first: a partitioned server must not hand out a CA that the other servers never learn of.
     let barrier = node.member().ok_or(Error::Stopped)?.reads.barrier().await;
     barrier.map_err(|err| ineligible(reason::NOT_READY, format!("this server reaches no quorum: {err}")))?;
+
     match node.trust().authorities.len() {
         1 if node.certificates.is_some() => certificates::add_authority(&node.record, ACTIVATION_DELAY).await?,
         2.. => return Err(ineligible(reason::BUSY, "the previous rotation of the CA is not complete; try again in a minute")),
         _ => return Err(no_own_ca()),
     }
+    // The record has the new CA already. This waits until a majority has stored it.
     change_record(node, |_| {}).await
 }

@@ -54,6 +54,7 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
         return Err(Error::Failed("the lifetime of credentials is at least 1s".into()));
     }
     check_room(node, ISSUED_MAX)?;
+
     let id = NodeId(tls::derived_id(&key));
     // Read before the certificate is issued, so that a rotation in between cannot make the entry outlive its CA.
     let authority_time = node.record.authority_time();
@@ -62,6 +63,7 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
     let certificate = certificates::issue(&node.record, &subject, Duration::from_millis(lifetime_ms))?.into();
     let now = SystemTime::now();
     tracing::info!(%id, name, is_read_only, "issued a client certificate to an operator");
+
     let created_ms = unix_ms(now);
     let entry =
         Credentials { name, created_ms, expires_ms: created_ms.saturating_add(lifetime_ms), is_read_only, generation, is_revoked: false };
@@ -75,6 +77,7 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
         Ok(()) | Err(Error::OutcomeUnknown(_)) => {}
         Err(err) => return Err(err),
     }
+
     let authorities = node.trust().authorities;
     Ok(Outcome { certificate, authorities: authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
 }
@@ -103,6 +106,7 @@ pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revo
         let named = issued.filter(|(id, entry)| *id == name || (entry.name == *name && !name.is_empty() && entry.expires_ms >= expired_ms));
         named.map(|(id, entry)| (id.clone(), entry.clone())).collect()
     });
+
     let mut outcome = Outcome { credentials: issued, ..Outcome::default() };
     if *force && let Some(id) = parse_id(name) {
         if node.is_server(id) {
@@ -113,6 +117,7 @@ pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revo
     if outcome.credentials.is_empty() {
         return Err(ineligible(NOT_A_NODE, format!("no credentials have the name or id {name:?}; see `quorate node credentials --list`")));
     }
+
     ban(node, &outcome.credentials.keys().filter_map(|id| parse_id(id)).collect::<Vec<_>>()).await?;
     Ok(outcome)
 }
@@ -122,6 +127,7 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
     u128::from_str_radix(text, 16).ok().map(NodeId).filter(|id| id.to_string() == text)
 }
 
+/// Whether this server's clock differs from those of all other servers. With only one other server, either clock may be the wrong one.
 fn has_wrong_clock(node: &NodeContext) -> bool {
     let others = node.member_nodes().len().saturating_sub(1);
     others > 1 && warnings::clock_offsets(node, CLOCK_OFFSET_MAX).len() >= others
@@ -136,6 +142,7 @@ pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
     if node.record.get(|record| ids.iter().any(|id| record.ledger_entry(*id).is_none())) {
         check_room(node, ENTRIES_MAX)?;
     }
+
     let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);
     let now = SystemTime::now();
     let may_drop_expired = !has_wrong_clock(node);

@@ -14,6 +14,7 @@ pub(in crate::embed) async fn inform(server: &Server, node: &NodeContext, is_sel
     let (since, members) = server.member().membership.members();
     let mut informed = Vec::new();
     let Some(known) = node.known() else { return informed };
+
     let waits = |(id, listed): &(&u64, &MemberInfo)| listed.is_being_promoted() && !listed.published && is_selected(**id);
     let requests = members.iter().filter(waits).filter_map(|(&id, listed)| {
         let promoted = promoted_node(listed)?;
@@ -23,6 +24,7 @@ pub(in crate::embed) async fn inform(server: &Server, node: &NodeContext, is_sel
         let request = NodeRequest::Enlist { known: known.clone(), grant };
         Some(async move { (id, node.client(url).request(Some(promoted), &request).await.map(|reply| reply.response)) })
     });
+
     for (id, response) in join_all(requests.collect::<Vec<_>>()).await {
         let member = format_args!("{id:x}");
         match response {

@@ -20,6 +20,7 @@ const SPREAD_POLL: Duration = Duration::from_millis(100);
 pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut Record)) -> Result<()> {
     node.record.update(change).await?;
     node.apply_record();
+
     let deadline = Instant::now() + SPREAD_TIMEOUT;
     loop {
         let servers = node.known().ok_or(Error::Stopped)?.servers;
@@ -30,6 +31,7 @@ pub(super) async fn change_record(node: &NodeContext, change: impl FnOnce(&mut R
         if 2 * stored.count() > servers.len() {
             return Ok(());
         }
+
         if Instant::now() >= deadline {
             return Err(Error::OutcomeUnknown("one server has stored the change, but a majority has not confirmed it".into()));
         }

@@ -41,6 +41,7 @@ async fn carry_out(server: &Server, node: &NodeContext, port: u16, change: &Memb
     if server.member().leadership.is_learner() {
         return Err(ineligible(reason::NOT_READY, "this server does not vote yet"));
     }
+
     tracing::info!(?change, "changing the servers");
     let done = match change {
         MembershipChange::Grow { nodes } => promote_nodes(server, node, port, nodes, Vec::new(), false).await,
@@ -50,6 +51,7 @@ async fn carry_out(server: &Server, node: &NodeContext, port: u16, change: &Memb
         }
         MembershipChange::Remove { server: removed } => remove(server, node, port, removed).await,
     };
+
     match &done {
         Ok(()) => tracing::info!(?change, "the membership change is in the log"),
         Err(err) => tracing::warn!(?change, error = %err, "the membership change was refused, or its outcome is unknown"),
@@ -68,6 +70,7 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
         let is_at_address = member.peer_urls.iter().any(|url| host_port(url) == address);
         member.name == name || format!("{:x}", member.id) == name || is_at_address || nodes.get(&member.id).is_some_and(is_node)
     };
+
     let found: Vec<u64> = members.iter().filter(is_meant).map(|member| member.id).collect();
     match found[..] {
         [one] => Ok(one),
@@ -91,6 +94,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         }
         found => found?,
     };
+
     let members = server.member().membership.members().1;
     if id == server.member_id() && members.iter().any(|(other, listed)| *other != id && listed.votes) {
         // If this server removed itself, it would stop before it could record the removal of its node.
@@ -112,14 +116,16 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         }
         other => other?,
     }
+
     let (as_of, remaining) = server.member().membership.members();
     let voters = remaining.values().filter(|listed| listed.votes).count();
-    if members.get(&id).is_some_and(|listed| listed.votes) {
+    if votes {
         node.merge_server_target(node.server_setting.after_removal(was_alive, voters, as_of)).await;
     }
     if voters == 2 {
         tracing::warn!("two servers are left, and neither may fail: promote another node");
     }
+
     match removed {
         Some(removed) => ban(removed).await,
         None => Ok(()),
@@ -134,6 +140,7 @@ async fn remove_member(server: &Server, id: u64) -> Result<()> {
     if outcome.as_ref().is_err_and(|err| err.kind() != ErrorKind::OutcomeUnknown) {
         return outcome;
     }
+
     let applied = async {
         while membership.members().1.contains_key(&id) {
             sleep(APPLY_POLL).await;
@@ -152,6 +159,7 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
             "for a client that has been down since the servers started, or credentials from 0.1.2, use `quorate node revoke --force`";
         return Err(ineligible(NOT_A_NODE, format!("no node and no credentials have the id {id}; {hint}")));
     }
+
     let address = address(name, port).unwrap_or_default();
     let mut clients = node.non_members();
     clients.retain(|Contact { who, .. }| who.name == name || host_port(&who.peer_url) == address);
@@ -178,6 +186,7 @@ async fn promote_nodes(
         }
         new.push(who);
     }
+
     server.member().membership.add_servers(promotion(new, replaces, even_alive)).await?;
     // The leader will later inform any node that does not answer now.
     promote::inform(server, node, |_| true).await;

@@ -1,11 +1,14 @@
 //! Keeps a server node and the Raft membership in step: the node learns who the servers are, and the membership learns the node's address.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::embed::bootstrap::driver::Driver;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
 use crate::embed::cluster::member::{founder_id, nodes_of, other_voters};
 use crate::error::Error;
+use crate::member::MemberInfo;
+use crate::proto::etcdserverpb::Member;
 use crate::server::Server;
 
 /// How often the membership is checked for changes.
@@ -38,30 +41,14 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             driver.votes().await;
             tracing::info!("this node votes now: its promotion to server is complete");
         }
-        let nodes = nodes_of(&known.decision, &listed);
-        let founder = |id: u64| known.decision.founders.iter().find(|founder| founder_id(&known.decision, founder) == Some(id));
-        // A member that was added manually has no node id, so its member id is used instead.
-        let node = |id: u64| nodes.get(&id).copied().unwrap_or(NodeId(id.into()));
-        let before = |id: u64| known.servers.iter().find(|server| server.node == node(id)).or_else(|| founder(id));
-        let servers = members.iter().filter(|member| !member.is_learner).filter_map(|member| {
-            Some(NodeInfo {
-                node: node(member.id),
-                name: member.name.clone(),
-                peer_url: member.peer_urls.first()?.clone(),
-                client_url: member.client_urls.first().or_else(|| before(member.id).map(|before| &before.client_url))?.clone(),
-            })
-        });
-        let mut servers: Vec<NodeInfo> = servers.collect();
-        servers.sort();
-        let addresses = |servers: &[NodeInfo]| -> Vec<(NodeId, String, String)> {
-            servers.iter().map(|server| (server.node, server.peer_url.clone(), server.client_url.clone())).collect()
-        };
+
         // The membership of a server that has yet to catch up may be older than the view.
+        let servers = voting_servers(&known, &members, &listed);
         if !servers.is_empty() && applied >= known.as_of && addresses(&servers) != addresses(&known.servers) {
-            driver
-                .learn(ClusterView { decision: known.decision.clone(), servers, as_of: applied.max(known.as_of.saturating_add(1)) })
-                .await;
+            let as_of = applied.max(known.as_of.saturating_add(1));
+            driver.learn(ClusterView { decision: known.decision.clone(), servers, as_of }).await;
         }
+
         let moved = members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own));
         if let Some(member) = moved
             && server.member().leadership.has_leader()
@@ -75,4 +62,30 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             }
         }
     }
+}
+
+/// The nodes of the voters, sorted. A member that has not published its client URL keeps the one from `known`, or else is left out.
+fn voting_servers(known: &ClusterView, members: &[Member], listed: &BTreeMap<u64, MemberInfo>) -> Vec<NodeInfo> {
+    let nodes = nodes_of(&known.decision, listed);
+    let founder = |id: u64| known.decision.founders.iter().find(|founder| founder_id(&known.decision, founder) == Some(id));
+    // A member that was added manually has no node id, so its member id is used instead.
+    let node = |id: u64| nodes.get(&id).copied().unwrap_or(NodeId(id.into()));
+    let before = |id: u64| known.servers.iter().find(|server| server.node == node(id)).or_else(|| founder(id));
+
+    let servers = members.iter().filter(|member| !member.is_learner).filter_map(|member| {
+        Some(NodeInfo {
+            node: node(member.id),
+            name: member.name.clone(),
+            peer_url: member.peer_urls.first()?.clone(),
+            client_url: member.client_urls.first().or_else(|| before(member.id).map(|before| &before.client_url))?.clone(),
+        })
+    });
+    let mut servers: Vec<NodeInfo> = servers.collect();
+    servers.sort();
+    servers
+}
+
+/// The ids and URLs of the servers. A change of their names alone does not make a new view.
+fn addresses(servers: &[NodeInfo]) -> Vec<(NodeId, &str, &str)> {
+    servers.iter().map(|server| (server.node, server.peer_url.as_str(), server.client_url.as_str())).collect()
 }

@@ -49,8 +49,10 @@ impl Peer {
     /// Derives the next state from the last state and a new answer. Also returns the answer's latency if it counts as a sample.
     fn next(before: Option<&Peer>, endpoint: String, answer: Result<Duration, String>, now: SystemTime) -> (Peer, Option<Duration>) {
         let was_alive = before.is_some_and(|before| before.is_alive);
-        let (latency, p99) = before.map_or((None, None), |before| (before.latency, before.p99));
+        let latency = before.and_then(|before| before.latency);
+        let p99 = before.and_then(|before| before.p99);
         let since = before.filter(|before| before.is_alive == answer.is_ok()).map_or(now, |before| before.since);
+
         match answer {
             Ok(took) => {
                 let sample = was_alive.then_some(took);
@@ -95,6 +97,7 @@ impl ServerTable {
             }
             next.insert(endpoint, peer);
         }
+
         self.latencies.retain(|server| next.contains_key(server));
         self.servers = next;
         self.servers.values().cloned().collect()
@@ -122,12 +125,14 @@ impl Latencies {
         {
             self.0.remove(&oldest);
         }
+
         let samples = self.0.entry(server.to_owned()).or_default();
         samples.last = now;
         samples.latencies.push_back(took);
         if samples.latencies.len() > SAMPLES_MAX {
             samples.latencies.pop_front();
         }
+
         let p99 = samples.p99()?;
         let was_logged = samples.logged.is_some_and(|logged| now.saturating_sub(logged) < WARN_INTERVAL);
         if p99 <= SLOW || was_logged {

@@ -190,6 +190,7 @@ impl PeerTable {
             nodes.map(|server| &server.peer_url).chain(one.servers)
         });
         let servers = known.servers.iter().map(|server| &server.peer_url).chain(named);
+
         let mut addresses = BTreeSet::new();
         for url in join.iter().chain(frequent).chain(servers).filter(|url| **url != own.peer_url) {
             if addresses.len() < ADDRESSES_MAX {
@@ -210,7 +211,9 @@ impl PeerTable {
                 // A server of an earlier release reports no node count, and expects polls at the full rate.
                 let is_server = matches!(entry.answer, Some(Ok(NodeResponse::Present { standing: NodeStanding::Server, .. })));
                 let announced = if is_server && entry.nodes == 0 { Slowdown::default() } else { schedule.slowdown };
-                (entry.asked, entry.is_pending, entry.announced) = (Some(now), true, announced);
+                entry.asked = Some(now);
+                entry.is_pending = true;
+                entry.announced = announced;
             }
             is_due
         };
@@ -222,7 +225,8 @@ impl PeerTable {
     fn refusing_servers(&self, known: &ClusterView) -> Vec<String> {
         let servers = || known.servers.iter().filter_map(|server| self.0.get_key_value(&server.peer_url));
         let refusing: Vec<String> = servers().filter(|(_, entry)| entry.is_token_refused).map(|(url, _)| url.clone()).collect();
-        if refusing.len() > servers().filter(|(_, entry)| entry.alive_since.is_some()).count() { refusing } else { Vec::new() }
+        let accepting = servers().filter(|(_, entry)| entry.alive_since.is_some()).count();
+        if refusing.len() > accepting { refusing } else { Vec::new() }
     }
 
     fn note(&mut self, url: &str, reply: Result<Reply, Status>, now: Instant) {
@@ -231,6 +235,7 @@ impl PeerTable {
         entry.servers =
             reply.iter().flat_map(|reply| &reply.extension.servers).take(JOIN_MAX).map(|server| server.peer_url.clone()).collect();
         entry.nodes = reply.as_ref().map_or(entry.nodes, |reply| reply.extension.nodes);
+
         let answer = reply.map(|reply| reply.response).map_err(|status| status.message().to_owned());
         entry.is_pending = false;
         entry.alive_since = answer.is_ok().then(|| entry.alive_since.unwrap_or(now));
@@ -260,6 +265,7 @@ impl NodeProber {
         let began = Instant::now();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         loop {
             tokio::select! {
                 _ = ticks.tick() => {
@@ -275,6 +281,7 @@ impl NodeProber {
                     clients.insert(client.url().to_owned(), client);
                 }
             }
+
             let Some(known) = node.known() else { continue };
             let cluster = known.decision.cluster;
             let now = Instant::now();
@@ -285,11 +292,14 @@ impl NodeProber {
                 let join = node.join_urls();
                 node.reachability.set_join_vacant(table.is_vacant(&join, cluster, me));
                 node.reachability.set_refusing_servers(table.refusing_servers(&known));
+
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);
-                let kept = schedule.followed.as_ref().filter(|_| schedule.slowdown.is_sparse());
+                // A client of a large cluster stays connected only to the server that it follows.
+                let kept = if schedule.slowdown.is_sparse() { schedule.followed.as_ref() } else { None };
                 clients.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
                 (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
             };
+
             for url in due {
                 let mut client = clients.remove(&url).unwrap_or_else(|| node.client(url));
                 let (request, extension) = exchange::announcement(node, &known);
@@ -298,6 +308,7 @@ impl NodeProber {
                     (client, reply)
                 });
             }
+
             log.warn(cluster, &foreign, now);
             foreign_clusters.send_replace(foreign);
         }
@@ -314,7 +325,8 @@ impl NodeProber {
         if node.role() == Role::Client {
             let slowdown = node.slowdown();
             let interval_max = config.replace_after.map(|after| (after / 3).max(ANNOUNCE_INTERVAL_MIN));
-            let followed = table.followed(known, node.me().node).filter(|_| node.has_fresh_certificate());
+            // A client that needs a certificate follows no server, so that it asks all of them.
+            let followed = if node.has_fresh_certificate() { table.followed(known, node.me().node) } else { None };
             let unaware = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
             let frequent = unaware.map(|server| server.peer_url.clone()).collect();
 
@@ -323,6 +335,7 @@ impl NodeProber {
                 if is_admitted { Duration::ZERO } else { search_backoff(node.driver.records.borrow().of_pools(&node.join).len(), uptime) };
             return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, search_backoff, slowdown };
         }
+
         let is_leaderless = node.member().is_none_or(|member| !member.leadership.has_leader());
         let heard = node.roster.recent_servers().into_iter().map(|contact| contact.who);
         let frequent = known.servers.iter().cloned().chain(heard).map(|server| server.peer_url).chain(node.join_urls()).collect();

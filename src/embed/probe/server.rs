@@ -101,6 +101,7 @@ impl ServerProbe {
             Ok(client) => client,
             Err(failure) => return (Err(failure), false),
         };
+
         let linearizable = async {
             let (took, response) = self.measure(&client, until, client.range(read_request(false))).await?;
             if response.is_none() || !with_alarms {
@@ -125,6 +126,7 @@ impl ServerProbe {
         if !client.is_ready() {
             self.close();
         }
+
         match outcome {
             Ok(Ok(response)) => Ok((began.elapsed(), Some(response))),
             Ok(Err(Error::Apply(ApplyError::PermissionDenied | ApplyError::InvalidAuthToken))) => Ok((began.elapsed(), None)),
@@ -137,6 +139,8 @@ impl ServerProbe {
     async fn client(&self, until: Instant) -> Result<Client, ProbeFailure> {
         let (began, opened) = lock(&self.opening).get_or_insert_with(|| self.open()).clone();
         let Ok(opened) = timeout_at(until, opened).await else { return Err(ProbeFailure::Transient("connection timed out".into())) };
+
+        // Closing makes the next probe try again. A refused login is kept until its pause has ended.
         let is_paused = matches!(opened, Err(ProbeFailure::Refused(_))) && began.elapsed() < LOGIN_PAUSE;
         if opened.is_err() && !is_paused {
             self.close();
@@ -156,6 +160,7 @@ impl ServerProbe {
                 err => ProbeFailure::Transient(describe(&endpoint, &err)),
             })
         }));
+
         let outcome = task.map(|done| done.unwrap_or_else(|_| Err(ProbeFailure::Transient("connecting was cancelled".into()))));
         (Instant::now(), outcome.boxed().shared())
     }

@@ -31,6 +31,7 @@ impl ClientStatus {
         if let Some(took) = took {
             *probes = Timed { count: probes.count + 1, seconds: probes.seconds + took.as_secs_f64() };
         }
+
         let revision = connections.iter().map(|connection| connection.revision()).max().filter(|revision| *revision > 0);
         self.history.record(Totals { revision, requests: *probes, ..Totals::default() });
     }
@@ -40,12 +41,15 @@ impl ClientStatus {
         let connections = lock(&self.connections).clone();
         let until = Instant::now() + SERVER_TIMEOUT;
         let answers = join_all(connections.iter().map(|connection| connection.status(until))).await;
+
         let best = answers.iter().flatten().max_by_key(|(_, status, _)| (status.leader != 0, status.raft_applied_index));
         let mut members = lock(&self.members);
         if let Some((_, _, Some(listed))) = best {
             members.clone_from(listed);
         }
+
         let servers = connections.iter().zip(&answers).map(|(connection, answer)| {
+            // A server that has not told its id is recognised by its URL.
             let id = answer.as_ref().ok().and_then(|(_, status, _)| Some(status.header.as_ref()?.member_id));
             let listed = members.iter().find(|member| id.map_or(member.client_urls.contains(&connection.endpoint), |id| member.id == id));
             let member = listed.cloned().unwrap_or_else(|| Member { id: id.unwrap_or(0), ..Member::default() });
@@ -57,6 +61,7 @@ impl ClientStatus {
             };
             ServerStatus { member: Member { client_urls: vec![connection.endpoint.clone()], ..member }, answer }
         });
+
         let mut servers: Vec<_> = servers.collect();
         servers.sort_by(|a, b| a.member.name.cmp(&b.member.name));
         (servers, best.map(|(_, status, _)| status.clone()).filter(|status| status.header.is_some()))

@@ -29,6 +29,7 @@ use crate::embed::bootstrap::client::is_tls;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::pace::Slowdown;
 use crate::member::Member;
+use crate::proto::etcdserverpb::AlarmMember;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::metrics::node::EndpointFigures;
 use crate::telemetry::status::{Check, LocalHealth, Obstacle};
@@ -73,6 +74,7 @@ impl AvailabilityPublisher {
         counters.node.set_access(kv, kv_write);
         counters.node.set_write_refusal(matches!(access, Access::Starting | Access::ReadOnly).then_some(reason));
         self.gate.set(is_lost.then_some(reason), is_unreadable.then_some(reason));
+
         self.availability.send_if_modified(|now| {
             if now.access != access {
                 match access {
@@ -160,6 +162,7 @@ impl StoreProber {
         let ProbeHistory { began, tracker, kv, kv_write } = history;
         let mut latencies = Latencies::default();
         let mut servers = ServerTable::default();
+
         let interval = |period| {
             let mut ticks = tokio::time::interval(period);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -171,16 +174,20 @@ impl StoreProber {
         let mut measurement = pin!(Fuse::terminated());
         let mut probed_at = Instant::now();
         let mut measured_at = None::<Instant>;
+
         loop {
-            let slowdown = self.targets.node.as_ref().filter(|_| tracker.access == Access::ReadWrite).map(|node| node.slowdown());
-            let slowdown = slowdown.filter(|slowdown| slowdown.is_sparse());
+            let slowdown = if tracker.access == Access::ReadWrite { self.slowdown() } else { None };
             tokio::select! {
                 // Handle a pending response before accounting for elapsed time, which may be long if this process was suspended.
                 biased;
                 tick = probes.tick(), if probe.is_terminated() => {
-                    slowdown.inspect(|slowdown| slowdown.align(&mut probes));
-                    if slowdown.is_none_or(|slowdown| tick - probed_at + UPDATE_INTERVAL >= slowdown.probe_interval()) {
-                        if tracker.access == Access::ReadWrite && tick - probed_at > 2 * PROBE_INTERVAL - UPDATE_INTERVAL {
+                    if let Some(slowdown) = slowdown {
+                        slowdown.align(&mut probes);
+                    }
+                    let is_due = slowdown.is_none_or(|slowdown| tick - probed_at + UPDATE_INTERVAL >= slowdown.probe_interval());
+                    if is_due {
+                        let has_skipped_ticks = tick - probed_at > 2 * PROBE_INTERVAL - UPDATE_INTERVAL;
+                        if tracker.access == Access::ReadWrite && has_skipped_ticks {
                             tracker.resume(began.elapsed());
                         }
                         probed_at = tick;
@@ -189,7 +196,9 @@ impl StoreProber {
                     continue;
                 }
                 tick = measurements.tick(), if measurement.is_terminated() => {
-                    slowdown.inspect(|slowdown| slowdown.align(&mut measurements));
+                    if let Some(slowdown) = slowdown {
+                        slowdown.align(&mut measurements);
+                    }
                     if slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(SPARSE_MEASURE_INTERVAL)) {
                         measured_at = Some(tick);
                         measurement.set(self.measure().fuse());
@@ -201,7 +210,9 @@ impl StoreProber {
                     let figures = |peer: &Peer| EndpointFigures { is_up: peer.is_alive, latency: peer.latency, p99: peer.p99 };
                     lock(&publisher.counters).node.follow(measured.iter().map(|peer| (peer.endpoint.clone(), figures(peer))).collect());
                     peers.send_replace(measured);
-                    slowdown.inspect(|_| self.close_unused());
+                    if slowdown.is_some() {
+                        self.close_unused();
+                    }
                     continue;
                 }
                 answer = &mut probe => {
@@ -214,23 +225,41 @@ impl StoreProber {
                             if let Some(p99) = latencies.note(began.elapsed(), &endpoint, took) {
                                 tracing::warn!(server = %endpoint, ?p99, "a server responds slowly: the store may soon appear unavailable");
                             }
-                            if let Some(alarms) = alarms {
-                                self.alarms = LocalHealth::of_client(alarms).obstacle(Check::Writes).map(refusal);
-                            }
                             self.last = Some(endpoint);
-                            let fence = self.targets.node.as_ref().and_then(|node| node.read_only_reason());
-                            fence.map(Probe::Refused).or_else(|| self.alarms.clone()).or_else(|| self.full_quorum()).unwrap_or(Probe::Good)
+                            self.check_writes(alarms)
                         }
                         Err(failure) => failure,
                     };
-                    (*kv, *kv_write) = (can_read, outcome == Probe::Good);
-                    slowdown.filter(|_| *kv_write && measurement.is_terminated()).inspect(|_| self.close_unused());
+
+                    *kv = can_read;
+                    *kv_write = outcome == Probe::Good;
+                    if slowdown.is_some() && *kv_write && measurement.is_terminated() {
+                        self.close_unused();
+                    }
                     tracker.probed(began.elapsed(), outcome);
                 }
                 () = tokio::time::sleep(UPDATE_INTERVAL), if !probe.is_terminated() => tracker.passed(began.elapsed()),
             }
             publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(began.elapsed()), tracker.is_unreadable());
         }
+    }
+
+    /// The slowdown, if this node is a client of a large cluster.
+    fn slowdown(&self) -> Option<Slowdown> {
+        let slowdown = self.targets.node.as_ref()?.slowdown();
+        slowdown.is_sparse().then_some(slowdown)
+    }
+
+    /// The outcome of a probe that has reached a quorum: good, unless writes are refused. Without new `alarms`, the last ones still apply.
+    fn check_writes(&mut self, alarms: Option<Vec<AlarmMember>>) -> Probe {
+        if let Some(alarms) = alarms {
+            self.alarms = LocalHealth::of_client(alarms).obstacle(Check::Writes).map(refusal);
+        }
+
+        if let Some(reason) = self.targets.node.as_ref().and_then(|node| node.read_only_reason()) {
+            return Probe::Refused(reason);
+        }
+        self.alarms.clone().or_else(|| self.full_quorum()).unwrap_or(Probe::Good)
     }
 
     /// Connections to the other servers, in the order of their endpoints. Connections to former servers are closed.
@@ -263,7 +292,8 @@ impl StoreProber {
         }
 
         let local = self.targets.local.clone().map(|client| in_time(probe_local(client)));
-        let remote = (local.is_none() || self.well_for == 0 || !self.targets.router.uses_member()).then(|| {
+        let needs_others = local.is_none() || self.well_for == 0 || !self.targets.router.uses_member();
+        let remote = needs_others.then(|| {
             self.probes = self.probes.wrapping_add(1);
             let with_alarms = match (&self.targets.node, slowdown) {
                 (None, _) => self.probes % ALARMS_EVERY == 1,
@@ -284,16 +314,19 @@ impl StoreProber {
             (Some(local), remote) => (local, remote),
             (None, remote) => return remote.unwrap_or_else(|| ProbeOutcome::failed("no server was probed".into())),
         };
+
         let member = self.targets.node.as_ref().and_then(|node| node.member());
         let fault = match &local.found {
             Ok(_) => member.and_then(|member| reason_to_avoid(&member)),
             Err(_) => Some("it does not reach a quorum".into()),
         };
         self.well_for = if fault.is_none() { self.well_for.saturating_add(1) } else { 0 };
+
         let router = &self.targets.router;
         let is_healed = fault.is_none() && (router.uses_member() || self.well_for >= RECOVERED);
         // If no server has a quorum, the local member is preferred, because it still serves serializable reads.
-        let remote = remote.filter(|remote| !is_healed && (remote.found.is_ok() || remote.can_read && !local.can_read));
+        let is_usable = |remote: &ProbeOutcome| remote.found.is_ok() || (remote.can_read && !local.can_read);
+        let remote = if is_healed { None } else { remote.filter(is_usable) };
         if router.uses_member() != remote.is_none() {
             router.use_member(remote.is_none());
             match remote {
@@ -340,6 +373,7 @@ fn refusal(obstacle: Obstacle<'_>) -> Probe {
 }
 
 async fn probe_local(client: Client) -> ProbeOutcome {
+    // The rest of the timeout is left for the serializable read.
     let limit = PROBE_TIMEOUT * 4 / 5;
     let began = Instant::now();
     let found = match timeout(limit, client.range(read_request(false))).await {
@@ -367,9 +401,11 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool) -> Pro
             [vec![answer], others].concat()
         }
     };
+
     // A permission error also counts as a response, as does a read that succeeded after its token was renewed.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
-    let (mut found, mut failures): (Vec<(String, ReadAnswer)>, Vec<(String, ProbeFailure)>) = Default::default();
+    let mut found: Vec<(String, ReadAnswer)> = Vec::new();
+    let mut failures: Vec<(String, ProbeFailure)> = Vec::new();
     for (server, (answer, _)) in servers.iter().zip(answers) {
         match answer {
             Ok(answer) => found.push((server.endpoint.clone(), answer)),

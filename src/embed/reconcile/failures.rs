@@ -42,6 +42,7 @@ impl FailedPromotions {
                 self.note(now, Duration::ZERO, node);
             }
         }
+
         for (member, node) in std::mem::take(&mut self.waiting) {
             match servers.iter().find(|server| server.member == member) {
                 None => self.note(now, unit, node),
@@ -49,6 +50,7 @@ impl FailedPromotions {
                 Some(_) => {}
             }
         }
+
         let waiting = servers.iter().filter(|server| !server.is_established());
         self.waiting = waiting.filter_map(|server| Some((server.member, server.node?))).collect();
     }

@@ -113,7 +113,10 @@ impl Reconciler {
     pub fn plan(&mut self, now: Instant, desired: &Desired, observed: &Observed) -> Plan {
         self.update(now, desired, observed);
         let mut plan = Planner { reconciler: self, now, desired, observed }.plan();
-        plan.step.take_if(|_| self.paused_until.is_some_and(|until| now < until));
+
+        if self.paused_until.is_some_and(|until| now < until) {
+            plan.step = None;
+        }
         if plan.step.is_none() {
             plan.step = self.better_leader(now, observed).map(Step::TransferLeadership);
         }
@@ -124,12 +127,19 @@ impl Reconciler {
     pub fn finish(&mut self, now: Instant, desired: &Desired, step: &Step, outcome: Outcome) {
         self.refusal = None;
         self.paused_until = Some(now + STEP_PAUSE);
+
         match (step, outcome) {
             (Step::TransferLeadership(_), _) => {
                 self.last_transfer = Some((now, (2 * self.hold(now)).min(HOLD_MAX)));
-                self.tenure.iter_mut().for_each(|tenure| tenure.fit_since.clear());
+                if let Some(tenure) = &mut self.tenure {
+                    tenure.fit_since.clear();
+                }
             }
-            (_, Outcome::Informed(members)) => self.tenure.iter_mut().for_each(|tenure| tenure.informed.extend(&members)),
+            (_, Outcome::Informed(members)) => {
+                if let Some(tenure) = &mut self.tenure {
+                    tenure.informed.extend(&members);
+                }
+            }
             (Step::Promote(promotion), Outcome::Done) => {
                 promotion.clients.iter().for_each(|client| self.failures.expect(client.node));
                 if matches!(promotion.purpose, Purpose::Replace(_) | Purpose::Succeed(_)) {
@@ -174,6 +184,7 @@ impl Reconciler {
         tenure.fit_since = better.map(|voter| (voter.member, tenure.fit_since.get(&voter.member).copied().unwrap_or(now))).collect();
     }
 
+    /// How long a server must have been fit before it gets the leadership; see [`HOLD_MIN`].
     fn hold(&self, now: Instant) -> Duration {
         self.last_transfer.filter(|(at, _)| now - *at <= 2 * HOLD_MAX).map_or(HOLD_MIN, |(_, hold)| hold)
     }
@@ -186,7 +197,7 @@ impl Reconciler {
     }
 }
 
-/// The time of which a failed client's backoff is a multiple.
+/// The unit of a failed client's backoff.
 fn backoff_unit(desired: &Desired) -> Duration {
     desired.replace_after.unwrap_or(SETTLE_TIME)
 }
@@ -257,7 +268,11 @@ impl<'a> Planner<'a> {
 
     /// The client that has appeared on a server's machine since that server fell silent.
     fn successor(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
-        let silence = Some(self.silence(server)).filter(|silence| *silence >= SUCCESSION_DELAY)?;
+        let silence = self.silence(server);
+        if silence < SUCCESSION_DELAY {
+            return None;
+        }
+
         let successors = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
         // A copy with the server's settings claims its address too, but does not answer there.
         let successors = successors.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
@@ -275,10 +290,12 @@ impl<'a> Planner<'a> {
         if promoted.is_empty() {
             return self.observed.is_changing.then(|| in_progress("the servers are being changed".into()));
         }
+
         let is_unaware = |server: &ObservedServer| {
             server.stage == Stage::Promoted && self.tenure().is_some_and(|tenure| !tenure.informed.contains(&server.member))
         };
         let unaware: Vec<u64> = promoted.iter().filter(|server| is_unaware(server)).map(|server| server.member).collect();
+
         let labels: Vec<String> = promoted.iter().map(|server| server.label()).collect();
         let pending = format!("the promotion of {} is not complete", labels.join(" and "));
         Some(Plan { step: (!unaware.is_empty()).then_some(Step::Inform(unaware)), ..in_progress(pending) })
@@ -334,6 +351,7 @@ impl<'a> Planner<'a> {
         if successor.is_none() && !is_overdue {
             return plan;
         }
+
         let Some(client) = self.best_clients(1).pop() else {
             let plan = at_risk(format!("server {server} {cause}, and no client can replace it: start it, or add a node"));
             return Plan { wanted: Some((server, self.obstacles())), ..plan };
@@ -342,7 +360,8 @@ impl<'a> Planner<'a> {
         Plan { step: self.promote(&[client], Purpose::Replace(silent.member)), wanted, ..plan }
     }
 
-    /// The stalled server keeps voting until its replacement has the data, so a failed attempt costs nothing.
+    /// Replaces a new voter that has stalled while fetching the data. It keeps voting until its replacement has the data, so a failed
+    /// attempt costs nothing.
     fn relieve(&self, stalled: &ObservedServer) -> Plan {
         let server = stalled.label();
         let problem = format!("server {server} makes no progress in fetching the data");
@@ -363,11 +382,14 @@ impl<'a> Planner<'a> {
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("{shortage}: run `quorate node grow`, or set KV_REPLACE_AFTER"));
         };
+
+        // A change must leave an odd number of voters.
         let needed = 1 + voters % 2;
         let clients = self.best_clients(needed);
         if clients.len() < needed {
             return at_risk(format!("{shortage}, and too few clients can be promoted: add {}", needed - clients.len()));
         }
+
         let is_due = self.tenure().and_then(|tenure| tenure.short_since).is_some_and(|since| self.now - since >= after);
         let step = if is_due && !has_fault(Fault::NoRefill) { self.promote(&clients, Purpose::Grow) } else { None };
         Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
@@ -422,7 +444,8 @@ impl<'a> Planner<'a> {
     fn obstacle(&self, client: &ObservedClient) -> Option<String> {
         let address = host_port(&client.who.peer_url);
         let backoff = self.reconciler.failures.record(self.now, client.who.node).left;
-        let is_willing = client.accepts_promotion || client.is_listed && self.desired.replace_after.is_some();
+        let is_willing = client.accepts_promotion || (client.is_listed && self.desired.replace_after.is_some());
+
         if !client.placement.is_eligible {
             Some(format!("NotEligible: the node at {address} has KV_ELIGIBLE=false, or was drained and not restarted since"))
         } else if !is_willing {

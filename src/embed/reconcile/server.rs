@@ -62,6 +62,7 @@ impl ServerCluster<'_> {
         let reports = self.node.server_reports();
         let names = self.server.client().last_members();
         let own = self.server.member_id();
+
         let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.enlisted != 0 && !listed.published;
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
@@ -91,6 +92,7 @@ impl ServerCluster<'_> {
                 placement,
             }
         };
+
         let (clients, vacant_entries) = self.observe_clients();
         let replacing = members.values().filter(|listed| is_replacing(listed, &members)).count();
         let observed = Observed {
@@ -102,6 +104,8 @@ impl ServerCluster<'_> {
             clients,
             vacant_entries,
         };
+
+        // During a replacement the old and the new member both vote. They count as one server.
         let voters = observed.voters().count() - replacing;
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
@@ -111,6 +115,7 @@ impl ServerCluster<'_> {
         if leading.is_some() {
             self.node.merge_server_target(changed).await;
         }
+
         let servers = setting.desired(target::newer(stored, changed), auto);
         // The way down to one server passes through two, of which neither may fail. Only an operator takes it.
         let servers = if voters > 1 { servers.max(3) } else { servers };
@@ -163,6 +168,7 @@ impl ServerCluster<'_> {
                 answer => vacant_entries.extend(eligible(node, host_port(&url), answer).err().map(describe)),
             }
         }
+
         let mut contacts = node.roster.select(|contact| contact.report.member == 0 && contact.is_recent());
         // Servers of releases without reports look like clients.
         contacts.retain(|contact| !contact.report.version.is_empty() || !node.is_server(contact.who.node));
@@ -191,6 +197,7 @@ impl ServerCluster<'_> {
     }
 
     async fn promote(&self, Promotion { clients, purpose, term }: &Promotion) -> Outcome {
+        // The observation may be old, so ask each client again before the membership is changed.
         let found = join_all(clients.iter().map(|client| find_client(self.node, 0, host_port(&client.peer_url)))).await;
         for (client, found) in clients.iter().zip(found) {
             match found {
@@ -199,11 +206,13 @@ impl ServerCluster<'_> {
                 Err(err) => return Outcome::ClientGone(client.node, describe(err)),
             }
         }
+
         let change = match *purpose {
             Purpose::Grow => promotion(clients.clone(), Vec::new(), false),
             Purpose::Replace(member) | Purpose::Succeed(member) => promotion(clients.clone(), vec![member], false),
             Purpose::Move(member) | Purpose::Relieve(member) => promotion(clients.clone(), vec![member], true),
         };
+
         let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
         match (self.server.member().membership.change_in_term(Change::Enlist(change), *term).await, purpose) {
             (Ok(false), _) => return Outcome::Postponed("another server leads".into()),
@@ -231,6 +240,7 @@ impl ServerCluster<'_> {
             }
             (Ok(true), Purpose::Move(member)) => tracing::info!(server = %format_args!("{member:x}"), ?nodes, "moving a server"),
         }
+
         if let (Purpose::Replace(_) | Purpose::Succeed(_) | Purpose::Relieve(_), [client]) = (purpose, &clients[..]) {
             self.status.attempted(client.node);
         }

@@ -116,8 +116,9 @@ impl ObservedServer {
     pub fn is_succeeded_by(&self, client: &ObservedClient) -> bool {
         let who = &client.who;
         // A promoted server has no name until it has caught up.
-        let has_name = who.name == self.name || self.name.is_empty() && self.node.is_some();
-        self.node == Some(who.node) || has_name && host_port(&who.peer_url) == host_port(&self.peer_url)
+        let has_name = who.name == self.name || (self.name.is_empty() && self.node.is_some());
+        let has_address = host_port(&who.peer_url) == host_port(&self.peer_url);
+        self.node == Some(who.node) || (has_name && has_address)
     }
 }
 

@@ -52,6 +52,7 @@ impl ReplacementStatus {
             tracing::warn!(server, ?refused, "a server is due for replacement, and no client can replace it");
         }
         counts.wanted = wanted;
+
         if let Some((client, member)) = counts.last {
             // A node that takes the place of its own former member has two members, of which the new one is not established.
             let own = servers.iter().filter(|server| server.node == Some(client) && member.is_none_or(|member| member == server.member));
@@ -71,6 +72,7 @@ impl ReplacementStatus {
                 }
             }
         }
+
         self.after.map(|_| ReplacementFigures { begun: counts.begun, failed: counts.failed, is_wanting: counts.wanted.is_some() })
     }
 }
