@@ -47,6 +47,7 @@ pub mod backup;
 pub mod cli;
 pub mod client;
 pub mod config;
+#[doc(hidden)]
 mod dev;
 pub mod embed;
 mod error;
@@ -98,7 +99,6 @@ pub use server::Server;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub use state::mvcc::model;
-// For the fuzz targets. Not part of the API.
 #[doc(hidden)]
 pub use state::snapshot;
 pub use telemetry::status::Readiness;

@@ -10,4 +10,6 @@
 pub(crate) mod auth;
 pub(crate) mod lease;
 pub(crate) mod mvcc;
+// Public for the fuzz targets, but not part of the API.
+#[doc(hidden)]
 pub mod snapshot;
