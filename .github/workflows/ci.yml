@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [format dependencies, lint, test, availability, supervised, simulation, host]
+        stages: [format dependencies, lint, test, availability, supervised, simulation, host defaults]
     uses: ./.github/workflows/stages.yml
     with:
       script: run
