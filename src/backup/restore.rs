@@ -220,7 +220,8 @@ fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bo
 fn convert(etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
     let cluster_id = etcd.cluster_id;
     let member_id = etcd.member_id;
-    let name = etcd.name().filter(|_| options.name == Config::default().name).unwrap_or(&options.name).to_owned();
+    let is_named = options.name != Config::default().name;
+    let name = if is_named { &options.name } else { etcd.name().unwrap_or(&options.name) }.to_owned();
     let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name, options.progress.as_ref())?;
     Ok(Restored {
         cluster_id,

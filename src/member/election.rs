@@ -99,6 +99,7 @@ impl Election {
         let mut links = self.ctx.network.transport.changes();
         let mut spread = jitter(timeout / 4);
         let mut is_hurried = self.is_hurried.subscribe();
+
         // In a new single-member cluster, openraft has already started the first election.
         let has_begun = self
             .ctx
@@ -107,12 +108,14 @@ impl Election {
         if has_begun.await.unwrap_or(false) {
             lock(&self.state).voted = Some(started);
         }
+
         loop {
             if roles.borrow_and_update().leads() {
                 let _ = roles.wait_for(|role| !role.leads()).await;
                 lock(&self.state).voted = Some(Instant::now());
                 continue;
             }
+
             let due = self.due(started, spread);
             if due.is_some_and(|due| due <= Instant::now()) {
                 if let Err(err) = self.stand(|| self.due(started, spread).is_some_and(|due| due <= Instant::now())).await {
@@ -122,6 +125,7 @@ impl Election {
                 spread = jitter(timeout / 4);
                 continue;
             }
+
             // Recheck periodically, because the wait may shorten when this member's condition improves, and a learner may be promoted.
             // As long as heartbeats arrive, the tick fires before the due time, and shares its wake-up with the fitness monitor.
             tokio::select! {
@@ -150,6 +154,7 @@ impl Election {
         if !is_voter || self.ctx.leadership.is_leader() || !problem.may_lead() {
             return None;
         }
+
         let (voted, yields_until) = {
             let state = lock(&self.state);
             (state.voted, state.yields_until)
@@ -163,6 +168,7 @@ impl Election {
             // Use a shorter wait after startup, because the cluster may have no leader yet.
             None => heard.max(voted).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };
+
         let penalty = match problem {
             _ if is_alone => Duration::ZERO,
             Problem::None if self.ctx.controls.avoids_leading() => timeout,
@@ -181,12 +187,14 @@ impl Election {
         if !is_due() {
             return Ok(());
         }
+
         // A lost connection does not prove that the leader is down, so a quorum must agree even if `pre-vote` is disabled.
         if self.ctx.options.pre_vote || self.ctx.leadership.leader_lost().is_some() {
             self.pre_vote(before, last, is_due).await?;
         } else {
             self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
         }
+
         // Wait until this member's own vote is on disk, because the other voters are asked only after that.
         let candidate = self.position().await?.0.leader_id;
         if candidate != before.leader_id && candidate.voted_for == self.ctx.id() {
@@ -204,6 +212,7 @@ impl Election {
         lock(&self.state).round = Some(round.clone());
         self.end_lease(vote).await?;
         self.ctx.raft.trigger().elect(true).await.map_err(Error::failed)?;
+
         // openraft drops the round silently if it accepts an append, which also renews the vote's timestamp.
         let vote_time = async || self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await.map_err(Error::failed);
         let first_vote_time = vote_time().await?;
@@ -293,6 +302,7 @@ impl Election {
             // Do this before any wait: the candidate's grant may be right behind its request, and would start this member's election.
             self.abandon_round_below(rank);
         }
+
         let (own_vote, last) = self.position().await?;
         let is_refused = self.fitness.lost_entries.is_missing(rpc.last_log_id)
             || (!request.transfer && prefers_another())
@@ -300,6 +310,7 @@ impl Election {
         if is_refused {
             return Ok(VoteResponse { vote: Some(vote_to_proto(&own_vote)), granted: false, last: last.map(log_id_to_proto) });
         }
+
         if request.transfer {
             rpc.leadership_transfer_from = Some(own_vote);
             self.ctx.leadership.record_handover();

@@ -195,9 +195,12 @@ impl Fitness {
             Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_default().problem()),
             None => *id == self.ctx.id() && problem == Problem::None,
         };
+
+        // Only a leader can tell that a follower takes no entries.
         let is_not_replicating = |(id, problem): (&u64, &Problem)| (*problem == Problem::NotReplicating).then_some(*id);
-        let not_replicating =
-            lock(&self.problems).iter().filter_map(is_not_replicating).filter(|_| self.ctx.leadership.is_leader()).collect();
+        let is_leader = self.ctx.leadership.is_leader();
+        let not_replicating = if is_leader { lock(&self.problems).iter().filter_map(is_not_replicating).collect() } else { Vec::new() };
+
         let store = self.ctx.store();
         let history = store.history();
         let lease_bytes = lock(&self.ctx.machine.lessor).len() as u64 * LEASE_BYTES;
@@ -246,10 +249,13 @@ impl Fitness {
                 self.publish(BTreeMap::new());
                 self.ctx.leadership.peers().await;
             }
+
+            // A link that comes or goes changes the voters that this member reaches, and the others learn that at once.
             let mut tick = std::pin::pin!(self.ctx.next_tick(period));
             while tokio::select! { biased; () = &mut tick => false, _ = links.changed() => true } {
                 self.announce();
             }
+
             let log_at = self.ctx.wal.waits_at();
             let state_at = self.background.works_at();
             {
@@ -259,6 +265,7 @@ impl Fitness {
             }
             let is_waiting = self.service.poll(self.findings(), period);
             self.publish(self.find_problems(period));
+
             let is_busy = is_waiting || log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
             period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
         }
@@ -277,12 +284,16 @@ impl Fitness {
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
         lock(&self.replication).retain(|id, _| membership.get_node(id).is_some());
+
         let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
             let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
+
+            // A follower's silence is a matter for elections, and a transfer in progress is no stall.
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
             let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
             lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
+
             let is_stalled = self.has_stopped_replicating(id) || named_by_leader.contains(&id);
             let problem = match reported.problem() {
                 Problem::None if is_stalled => Problem::NotReplicating,
@@ -291,6 +302,7 @@ impl Fitness {
             };
             (id, problem)
         });
+
         // A corrupt member is reported by its alarm, and stopping is not a fault.
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
     }

@@ -301,11 +301,13 @@ impl LeaderTracker {
                 self.machine.counters.leader_changes_seen.inc();
             }
         }
+
         let membership = now.membership_config.membership();
         self.is_learner.store(is_learner(membership, self.id), Ordering::Relaxed);
         self.is_member.store(membership.get_node(&self.id).is_some(), Ordering::Relaxed);
         let has_peers = peer_count(membership, self.id) > 0;
         self.has_peers.send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
+
         let votes_alone = membership.voter_ids().eq([self.id]);
         let role = match now.state {
             ServerState::Leader if !has_peers => Role::Alone,
@@ -315,6 +317,7 @@ impl LeaderTracker {
             _ => Role::Leaderless,
         };
         self.role.send_if_modified(|before| std::mem::replace(before, role) != role);
+
         let decides_alone = votes_alone && now.state == ServerState::Leader && has_applied_own_term(now);
         let is_adding = || self.adding_voters.load(Ordering::SeqCst) > 0;
         // Sequentially consistent with `adding_voters`, which accesses the two atomics in the opposite order.
@@ -397,7 +400,8 @@ impl LeaderTracker {
         if id == self.id {
             return Contact { recent: true, ago: Some(Duration::ZERO) };
         }
-        let ago = self.network.last_contact(id, now.current_term).filter(|_| now.state == ServerState::Leader).map(|at| at.elapsed());
+        let last = if now.state == ServerState::Leader { self.network.last_contact(id, now.current_term) } else { None };
+        let ago = last.map(|at| at.elapsed());
         Contact { recent: ago.is_some_and(|ago| ago < self.election_timeout), ago }
     }
 }

@@ -80,6 +80,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
             ctx.leadership.peers().await;
         }
         ctx.next_tick(PING_INTERVAL).await;
+
         // Use the membership even if it is uncommitted. A member that has bootstrapped its cluster a second time is refused by its peers,
         // so it can never commit that membership.
         let membership = ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
@@ -97,6 +98,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
             continue;
         };
         last = id;
+
         let client = ctx.network.client(id, member);
         // Connect first, so that the round-trip time excludes connection setup.
         let _ = tokio::time::timeout(PING_INTERVAL, client.link.connect(Lane::Control)).await;
@@ -108,6 +110,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
         if let Some(applied) = answer.as_ref().ok().and_then(|answer| answer.applied) {
             on_applied(applied);
         }
+
         let theirs = answer.as_ref().ok().and_then(|answer| answer.unix_ms);
         if let (Some(asked), Some(theirs), Some(answered)) = (asked, theirs, wall_clock_ms()) {
             drift_warnings.report(&ctx, id, drift_ms(asked, theirs, answered));

@@ -59,6 +59,8 @@ impl LeadershipTransfer {
             if !leadership.is_leading_peers() || leadership.term() != term {
                 return;
             }
+
+            // Nothing is proposed during a transfer, so one that does not complete must not last.
             if let Some(to) = leadership.transferring_to() {
                 if transfer_began.get_or_insert_with(Instant::now).elapsed() >= self.fitness.election_timeout_of(to) {
                     tracing::warn!(to = %self.ctx.label(to), "the leadership transfer timed out; stepping down");
@@ -66,17 +68,21 @@ impl LeadershipTransfer {
                 }
                 continue;
             }
+
             let view = self.fitness.leader_view(began.elapsed());
             let is_stalling = view.state_wait >= self.ctx.options.election_timeout / 2;
             self.queue.set_handover_expected(is_stalling && view.has_successor_for_state_stall());
+
             let Some(Verdict { reason, successor }) = view.verdict() else {
                 polls = 0;
                 continue;
             };
             polls += 1;
-            if polls < if reason == Reason::FewerReached { FEWER_REACHED_POLLS } else { CONFIRMING_POLLS } {
+            let required_polls = if reason == Reason::FewerReached { FEWER_REACHED_POLLS } else { CONFIRMING_POLLS };
+            if polls < required_polls {
                 continue;
             }
+
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {
                 self.election.stand_last();
             }

@@ -252,7 +252,8 @@ fn check_seeds(suite: &Suite) {
         Some(count) => Box::new(from..from + count),
         None => Box::new((from..).take_while(move |_| began.elapsed() < limit)),
     };
-    let before = suite.failed_before.iter().map(|(seed, _)| *seed).filter(|_| fault.is_none());
+    let failed_before = if fault.is_none() { suite.failed_before } else { &[] };
+    let before = failed_before.iter().map(|(seed, _)| *seed);
     println!("new seeds from {from}");
     let (failed, sums) = run_all(suite, before.chain(seeds), fault);
     let unseen: Vec<&str> =

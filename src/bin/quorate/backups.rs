@@ -38,7 +38,7 @@ pub fn backup(command: BackupCommand) -> ExitCode {
             })
         }
         BackupCommand::Inspect { options, json } => backup::inspect(&options).map(|found| {
-            let saved = options.save.as_deref().filter(|_| found.recoverable.is_some());
+            let saved = if found.recoverable.is_some() { options.save.as_deref() } else { None };
             (
                 if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved, options.salvage) },
                 found.damage.is_empty(),

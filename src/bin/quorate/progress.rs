@@ -14,7 +14,10 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Runs `work`, and meanwhile shows the bytes that it counts in its argument. The line is cleared afterwards.
 pub fn with_progress<T>(activity: &'static str, work: impl FnOnce(Option<Progress>) -> T) -> T {
     let line = ProgressBar::no_length().with_message(activity);
-    let Some(style) = ProgressStyle::with_template(TEMPLATE).ok().filter(|_| !line.is_hidden()) else { return work(None) };
+    if line.is_hidden() {
+        return work(None);
+    }
+    let Ok(style) = ProgressStyle::with_template(TEMPLATE) else { return work(None) };
     line.set_style(style);
     let progress = Progress::default();
     let (working, done) = mpsc::channel::<()>();

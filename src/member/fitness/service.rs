@@ -123,6 +123,7 @@ impl Service {
             self.leader.forget_calls();
             state.requests = Default::default();
         }
+
         let known = peers.iter().map(|peer| peer.committed).fold(committed.max(self.announced_commit.load(Ordering::Relaxed)), u64::max);
         state.lag.poll(applied, known, period);
 
@@ -134,9 +135,10 @@ impl Service {
         for (detector, activity) in state.requests.iter_mut().zip(activities) {
             detector.poll(activity, is_transferring, period, limits);
         }
+
         let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
         state.failing_leader = (fails && !has_fault(Fault::OutcomesIgnored)).then_some(leader);
-        let suspect = state.failing_leader.filter(|_| !is_leader).map(|leader| (leader, term));
+        let suspect = if is_leader { None } else { state.failing_leader.map(|leader| (leader, term)) };
         state.suspects.poll(suspect, period, timeout);
 
         let is_behind = state.lag.lag() >= ctx.request_timeout();

@@ -90,8 +90,10 @@ impl LeaderView {
             return Some(Verdict { reason: Reason::Removed, successor: None });
         }
         if !self.has_quorum {
-            let verdict = Verdict { reason: Reason::NoQuorum, successor: self.best(|follower| self.can_replace(follower)) };
-            return Some(verdict).filter(|_| !environment::has_fault(Fault::NoCheckQuorum));
+            if environment::has_fault(Fault::NoCheckQuorum) {
+                return None;
+            }
+            return Some(Verdict { reason: Reason::NoQuorum, successor: self.best(|follower| self.can_replace(follower)) });
         }
         if !self.can_commit {
             let successor = self.best(|follower| self.can_replace(follower));
@@ -99,6 +101,8 @@ impl LeaderView {
                 return Some(Verdict { reason: Reason::NoCommit, successor });
             }
         }
+
+        // An unfit leader hands over only to a follower that does not share its problem.
         let problem = self.condition.problem();
         let successor = self.best(|follower| match problem {
             Problem::None | Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing => false,
@@ -114,6 +118,8 @@ impl LeaderView {
         if successor.is_some() {
             return Some(Verdict { reason: Reason::Unfit(problem), successor });
         }
+
+        // A fit leader hands over to a follower that would serve more of the other voters. Neither count includes this leader.
         let served = self.condition.reaches.iter().filter(|id| **id != self.id && !self.unserved.contains(id)).count();
         let successor = self.best(|follower| {
             let voters = self.served_by(follower);

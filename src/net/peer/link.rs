@@ -192,7 +192,7 @@ impl Link {
     /// When the last dial failed; `None` if the member has been connected since.
     pub fn unreachable(&self) -> Option<Instant> {
         let state = lock(&self.state);
-        state.failed.filter(|_| !state.is_connected())
+        if state.is_connected() { None } else { state.failed }
     }
 
     /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
@@ -262,7 +262,9 @@ impl Link {
                     return Ok(Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) });
                 }
                 let (_, failures) = waiting.get_or_insert_with(|| (self.changed.subscribe(), state.failures));
-                if let Some(error) = state.error.as_ref().filter(|_| state.failures != *failures) {
+                if state.failures != *failures
+                    && let Some(error) = &state.error
+                {
                     return Err(error.clone());
                 }
                 state.unary.as_ref().map(|channels| channels[lane as usize].clone())
@@ -347,7 +349,9 @@ impl Link {
     /// `FailedPrecondition` for a copy; `Unavailable` while neither is proven.
     pub(super) async fn check_session(self: &Arc<Self>, hello: &Hello) -> Result<(), Status> {
         let other = || lock(&self.state).stream(Lane::Control).filter(|stream| stream.hello.session != hello.session).cloned();
-        while let Some(stream) = other().filter(|_| !has_fault(Fault::CopiesAccepted)) {
+        while !has_fault(Fault::CopiesAccepted)
+            && let Some(stream) = other()
+        {
             let limit = self.local.ping_interval;
             let route = Route { link: self.clone(), carrier: Carrier::Stream(stream.clone()) };
             if let Ok(Ok(_)) = timeout(limit, route.call(Method::Members, MembersRequest::default(), limit)).await {

@@ -115,7 +115,8 @@ pub async fn inject(fleet: &mut Fleet) -> Result<(), Violation> {
         Event::StalledSuccessor => stall_successor(fleet).await?,
         Event::Leftover => boot_leftover(fleet).await?,
         Event::Replace | Event::Remove => {
-            let member = fleet.cluster.id(host).filter(|_| matches!(event, Event::Remove) && fleet.servers().contains(&machine));
+            let is_removed = matches!(event, Event::Remove) && fleet.servers().contains(&machine);
+            let member = if is_removed { fleet.cluster.id(host) } else { None };
             fleet.destroy(machine);
             fleet.pause(3000..6000).await;
             let server = fleet.servers().first().and_then(|server| fleet.cluster.node(fleet.machines[*server].host));

@@ -102,7 +102,7 @@ impl RotatingFile {
     fn remove_old(&self) -> io::Result<()> {
         let times = self.old_times()?;
         let LogRotation { max_age_days, max_backups, .. } = self.rotation;
-        let oldest = (self.now)().checked_sub(DAY * max_age_days).filter(|_| max_age_days > 0).map(format_time);
+        let oldest = if max_age_days > 0 { (self.now)().checked_sub(DAY * max_age_days).map(format_time) } else { None };
         for (newer, time) in times.iter().enumerate() {
             let is_surplus = max_backups > 0 && newer >= max_backups as usize;
             if is_surplus || oldest.as_ref().is_some_and(|oldest| time < oldest) {
