@@ -23,8 +23,8 @@
 //! # Invariants
 //! - A restore fails while a node runs in the directory, and vice versa.
 //! - The old content is untouched until all new content is on disk. Then the old content is moved aside, starting with the state file, and
-//!   the new content is moved into place, ending with the state file. If the moves are interrupted, the directory has no state file, so no
-//!   node starts there and the restore has to be repeated. Old content is never deleted.
+//!   the new content is moved into place, ending with the state file. If the moves are interrupted, the directory has no state file,
+//!   and the next start completes them. Old content is never deleted.
 //! - A node never serves data from a different cluster than its state file names: it checks at startup that the two match.
 //!
 //! # Caveats
@@ -42,13 +42,16 @@ use crate::embed::bootstrap::{node_dir, record_file, state_file};
 use crate::embed::cluster::member::{raft_cluster_id, token};
 use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
-use crate::proto::node::{Origin, Record, RecordFile};
-use crate::storage::files::{if_existing, lock_dir, make_dir, sync_dir};
+use crate::proto::node::{Origin, RecordFile};
+use crate::storage::files::{if_existing, lock_dir, make_dir, remove_tree, sync_dir};
 use crate::storage::replace::free_names;
 use crate::telemetry::status::unix_ms;
 
 /// The staging directory for the new content.
 const RESTORING: &str = "restoring";
+
+/// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by themselves.
+const ADOPTED_MAX: usize = 64;
 
 /// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.
 const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record_file::FILE, node_dir::KEY, ETCD_MARKER];
@@ -89,9 +92,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         return Err(Error::Config("KV_BACKEND is etcd; a backup can only be restored to a node with an embedded store".into()));
     }
 
-    let peer_url = config.peer_url()?;
-    let client_url = config.client_url()?;
-    let name = config.hostname.clone();
+    // Report an unknown address before anything is created.
+    config.peer_url()?;
     let data_dir = &config.data_dir;
 
     let is_new = !data_dir.exists();
@@ -104,57 +106,131 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let _server_lock = if member.exists() { Some(lock_dir(&member)?) } else { None };
     Owner::of(&member).give(&member.join("LOCK"));
 
-    let working = data_dir.join(RESTORING);
-    if_existing(fs::remove_dir_all(&working)).map_err(|err| Error::io("remove", &working, err))?;
-
-    let peer = peer_url.to_string();
-    let client = client_url.to_string();
-    let cluster = rand::random();
-    let build_and_swap = || -> Result<(Restored, Option<PathBuf>)> {
-        make_dir(&working)?;
+    let build_and_swap = || -> Result<RestoredNode> {
+        let working = begin_staging(data_dir)?;
         // The server's files and its log get the owner of this directory.
         owner.give(&working);
-        let node = node_dir::create_id(&working, config.uses_own_ca())?;
-        let decision =
-            Decision { cluster, founders: vec![NodeInfo { node, name: name.clone(), peer_url: peer.clone(), client_url: client }] };
-
-        let mut options = RestoreOptions { data_dir: working.join(node_dir::SERVER), ..options.clone() };
-        options.initial_cluster = format!("{name}={peer}");
-        options.name = name;
-        options.wal_dir = config.log_dir(node);
-        options.initial_advertise_peer_urls = vec![peer_url];
-        options.initial_cluster_token = token(&decision);
-        options.mark_compacted = options.bump_revision > 0;
-        options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
-        let revision = if options.bump_revision > 0 { known_in(data_dir) } else { 0 };
-        let former = FormerNode { revision, store: config.backup.as_ref().map(|backup| backup.dir.as_path()) };
-        let restored = restore_as(file.as_ref(), &options, Some(former))?;
-
-        let known = ClusterView { servers: decision.founders.clone(), decision: decision.clone(), as_of: 0 };
-        let adopts = if options.rejoin { lost_clusters(data_dir, &restored)? } else { Vec::new() };
-        let origin = Some(Origin { created_ms: unix_ms(SystemTime::now()), is_restored: true, adopts });
-        record_file::write(&working, &RecordFile { record: Some(Record { origin, ..Record::default() }), ..RecordFile::default() })?;
-        state_file::write(&working, node, &NodeState::Bound { role: Role::Server, known })?;
+        let mut restored = stage(file.as_ref(), &config, options, RecordFile::default())?;
         owner.give(&working);
-        Ok((restored, swap_in(data_dir, &working)?))
+        restored.server.aside = install_staged(data_dir)?;
+        Ok(restored)
     };
-
-    let (mut server, aside) = build_and_swap().inspect_err(|_| {
-        // Anything that cannot be removed now is removed by the next restore.
-        let _ = fs::remove_dir_all(&working);
+    let restored = build_and_swap().inspect_err(|_| {
+        discard_staged(data_dir);
         if is_new {
             let _ = fs::remove_file(data_dir.join("LOCK"));
             let _ = fs::remove_dir(data_dir);
         }
     })?;
 
-    if let Some(aside) = &aside {
+    if let Some(aside) = &restored.server.aside {
         owner.give(aside);
     }
-    server.aside = aside;
-    // The staging directory is empty by now.
-    let _ = fs::remove_dir_all(&working);
-    Ok(RestoredNode { cluster: format!("{cluster:032x}"), server })
+    Ok(restored)
+}
+
+/// Creates the empty directory in which the new content is staged. The caller must hold the lock of `data_dir`, in all further steps too.
+///
+/// # Errors
+/// `Io`.
+pub(in crate::embed) fn begin_staging(data_dir: &Path) -> Result<PathBuf> {
+    let working = data_dir.join(RESTORING);
+    // The state file marks the content as complete, so it must not outlast the rest.
+    let state = working.join(state_file::FILE);
+    if_existing(fs::remove_file(&state)).map_err(|err| Error::io("remove", &state, err))?;
+    remove_tree(&working)?;
+    make_dir(&working)?;
+    Ok(working)
+}
+
+/// Stages a new node, whose server has the content of a backup. Its cluster takes over the `inherited` record.
+///
+/// # Errors
+/// As [`restore()`].
+pub(in crate::embed) fn stage(
+    file: &Path,
+    config: &EmbedConfig,
+    options: &RestoreOptions,
+    mut inherited: RecordFile,
+) -> Result<RestoredNode> {
+    let data_dir = &config.data_dir;
+    let working = data_dir.join(RESTORING);
+    let peer_url = config.peer_url()?;
+    let client_url = config.client_url()?.to_string();
+    let node = node_dir::create_id(&working, config.uses_own_ca())?;
+    let founder = NodeInfo { node, name: config.hostname.clone(), peer_url: peer_url.to_string(), client_url };
+    let decision = Decision { cluster: rand::random(), founders: vec![founder] };
+
+    let mut options = RestoreOptions { data_dir: working.join(node_dir::SERVER), ..options.clone() };
+    options.initial_cluster = format!("{}={peer_url}", config.hostname);
+    options.name.clone_from(&config.hostname);
+    options.wal_dir = config.log_dir(node);
+    options.initial_advertise_peer_urls = vec![peer_url];
+    options.initial_cluster_token = token(&decision);
+    options.mark_compacted = options.bump_revision > 0;
+    options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
+    let revision = if options.bump_revision > 0 { known_in(data_dir) } else { 0 };
+    let former = FormerNode { revision, store: config.backup.as_ref().map(|backup| backup.dir.as_path()) };
+    let server = restore_as(file, &options, Some(former))?;
+
+    // Nodes of the clusters that the inherited one has replaced may still return.
+    let record = inherited.record.get_or_insert_default();
+    let mut adopts = record.origin.take().map(|origin| origin.adopts).unwrap_or_default();
+    if options.rejoin {
+        adopts.extend(lost_clusters(data_dir, &server)?);
+    }
+    adopts.dedup();
+    adopts.drain(..adopts.len().saturating_sub(ADOPTED_MAX));
+    record.origin = Some(Origin { created_ms: unix_ms(SystemTime::now()), is_restored: true, adopts });
+    record_file::write(&working, &inherited)?;
+
+    let cluster = token(&decision);
+    let known = ClusterView { servers: decision.founders.clone(), decision, as_of: 0 };
+    state_file::write(&working, node, &NodeState::Bound { role: Role::Server, known })?;
+    Ok(RestoredNode { cluster, server })
+}
+
+/// Replaces the old content with the staged content. Returns the directory that now holds the old content.
+///
+/// # Errors
+/// `Io` if the directory is unchanged; otherwise `Failed`.
+pub(in crate::embed) fn install_staged(data_dir: &Path) -> Result<Option<PathBuf>> {
+    let working = data_dir.join(RESTORING);
+    let old: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
+    // The state file and the data are required, so their rename fails if they are missing. The other parts are optional.
+    let is_due = |part: &&str| [state_file::FILE, node_dir::SERVER].contains(part) || working.join(part).exists();
+    let new: Vec<&str> = PARTS.into_iter().filter(is_due).collect();
+    swap(data_dir, &old, &new)
+}
+
+/// Removes the staging directory. Anything that cannot be removed now is removed by the next restore.
+pub(in crate::embed) fn discard_staged(data_dir: &Path) {
+    let working = data_dir.join(RESTORING);
+    let _ = fs::remove_file(working.join(state_file::FILE));
+    let _ = fs::remove_dir_all(working);
+}
+
+/// Completes a restore that was interrupted between its first and its last move, and discards one that had moved nothing.
+///
+/// # Errors
+/// `Locked`; otherwise as [`install_staged`].
+pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
+    let working = data_dir.join(RESTORING);
+    if !working.exists() {
+        return Ok(());
+    }
+    let _lock = lock_dir(data_dir)?;
+
+    if data_dir.join(state_file::FILE).exists() {
+        discard_staged(data_dir);
+    } else if working.join(state_file::FILE).exists() {
+        // A part that is no longer staged is already the new one.
+        let new: Vec<&str> = PARTS.into_iter().filter(|part| working.join(part).exists()).collect();
+        let old: Vec<&str> = new.iter().copied().filter(|part| data_dir.join(part).exists()).collect();
+        swap(data_dir, &old, &new)?;
+        tracing::warn!(path = %data_dir.display(), "completed an interrupted restore");
+    }
+    Ok(())
 }
 
 /// The Raft ids of the clusters that a restore replaces: the backup's cluster, and the cluster of the node that previously used the
@@ -169,19 +245,17 @@ fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
     Ok(lost)
 }
 
-/// Replaces the old content with the new content. Returns the directory that now holds the old content.
-fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
-    let existing: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
-    let aside = if existing.is_empty() { None } else { Some(free_names(data_dir).1) };
+/// Moves the `old` parts aside and the `new` ones into place, and removes the staging directory. Both lists are in the order of [`PARTS`].
+/// Returns the directory that now holds the old parts.
+fn swap(data_dir: &Path, old: &[&str], new: &[&str]) -> Result<Option<PathBuf>> {
+    let working = data_dir.join(RESTORING);
+    let aside = if old.is_empty() { None } else { Some(free_names(data_dir).1) };
     if let Some(aside) = &aside {
         fs::create_dir(aside).map_err(|err| Error::io("create directory", aside, err))?;
     }
 
-    let away = aside.iter().flat_map(|aside| existing.iter().map(|part| (data_dir.join(part), aside.join(part))));
-    // The state file and the data are required, so their rename fails if they are missing. The other parts are optional.
-    let is_due = |part: &&str| [state_file::FILE, node_dir::SERVER].contains(part) || working.join(part).exists();
-    let into = PARTS.into_iter().rev().filter(is_due).map(|part| (working.join(part), data_dir.join(part)));
-
+    let away = aside.iter().flat_map(|aside| old.iter().map(|part| (data_dir.join(part), aside.join(part))));
+    let into = new.iter().rev().map(|part| (working.join(part), data_dir.join(part)));
     let mut done: Vec<(PathBuf, PathBuf)> = Vec::new();
     for (from, to) in away.chain(into) {
         // Each step is on disk before the next, so that a power cut leaves the directory in the state after a complete step.
@@ -198,6 +272,8 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
             return Err(err);
         }
     }
+
+    discard_staged(data_dir);
     Ok(aside)
 }
 
@@ -273,7 +349,38 @@ mod tests {
         assert!(old.node() == node && matches!(state, NodeState::Bound { known, .. } if token(&known.decision) == first.cluster));
     }
 
-    /// Wherever a restore is interrupted, no node starts in the directory until the restore is repeated.
+    #[test]
+    fn interrupted_moves_are_completed_at_the_next_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = backup(dir.path());
+        let data_dir = dir.path().join("data");
+        let parts = [state_file::FILE, node_dir::SERVER, record_file::FILE];
+        for moved in 0..=2 * parts.len() {
+            let _ = fs::remove_dir_all(&data_dir);
+            let first = restore(&file, &config(&data_dir), 0).unwrap();
+            let working = begin_staging(&data_dir).unwrap();
+            let mut validated = config(&data_dir);
+            validated.validate().unwrap();
+            let options = RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") };
+            let second = stage(&file, &validated, &options, RecordFile::default()).unwrap();
+
+            let aside = data_dir.join("old-before");
+            fs::create_dir(&aside).unwrap();
+            let away = parts.iter().map(|part| (data_dir.join(part), aside.join(part)));
+            let into = parts.iter().rev().map(|part| (working.join(part), data_dir.join(part)));
+            away.chain(into).take(moved).for_each(|(from, to)| fs::rename(from, to).unwrap());
+
+            finish_interrupted(&data_dir).unwrap();
+            assert!(!working.exists(), "after {moved} moves");
+            let expected = if moved == 0 { first } else { second };
+            let (_, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
+            assert_eq!(token(&state.known().unwrap().decision), expected.cluster, "after {moved} moves");
+            let identity = identity_in(&data_dir.join("server/member")).unwrap().unwrap();
+            assert_eq!(identity.cluster_id, expected.server.cluster_id, "after {moved} moves");
+        }
+    }
+
+    /// If the staged content is gone too, no node starts in the directory until the restore is repeated.
     #[test]
     fn interrupted_restore_can_be_repeated() {
         let dir = tempfile::tempdir().unwrap();
@@ -319,7 +426,7 @@ mod tests {
         let first = restore(&good, &config(&data_dir), 0).unwrap();
         let working = data_dir.join(RESTORING);
         fs::create_dir(&working).unwrap();
-        assert!(matches!(swap_in(&data_dir, &working), Err(Error::Io { .. })));
+        assert!(matches!(install_staged(&data_dir), Err(Error::Io { .. })));
         let (_, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
         assert!(matches!(state, NodeState::Bound { known, .. } if token(&known.decision) == first.cluster));
         assert!(!names(&data_dir).iter().any(|name| name.starts_with("old-")), "{:?}", names(&data_dir));

@@ -80,6 +80,7 @@ impl NodeParts {
         late: &CancellationToken,
     ) -> Result<NodeParts> {
         let options = DirOptions { with_key: config.uses_own_ca(), wal_dir: config.wal_dir.clone() };
+        when_unlocked(|| backups::restore::finish_interrupted(&config.data_dir)).await?;
         let (dir, state) = when_unlocked(|| NodeDir::open(&config.data_dir, &options)).await?;
         check_transport(config, &state, dir.has_key())?;
         keep_finished_move(config, security, state.known());
