@@ -10,15 +10,21 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::record::unite;
 use crate::proto::node::Report;
 
+/// Whether the sender of a report belongs to a cluster that was restored or recovered to replace ours.
+pub(super) fn is_successor(ours: &ClusterView, theirs: &Report) -> bool {
+    let adopted = theirs.origin.iter().flat_map(|origin| &origin.adopts);
+    adopted.copied().any(|id| Some(id) == raft_cluster_id(&ours.decision))
+}
+
 /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an
 /// older cluster with the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
 pub(super) async fn meet_foreign(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &Report) {
-    let own = node.report();
-    let Some(origin) = &theirs.origin else { return };
-    if raft_cluster_id(&ours.decision).is_some_and(|id| origin.adopts.contains(&id)) {
+    if is_successor(ours, theirs) {
         return node.depart(Departure::Superseded(cluster));
     }
 
+    let own = node.report();
+    let Some(origin) = &theirs.origin else { return };
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
     // Only a server proves that the older cluster still has its data.
     if !is_older || theirs.member == 0 || theirs.join_digest != own.join_digest {

@@ -1,25 +1,31 @@
 //! Asks the other nodes before a server starts from a directory that may be a copy, or outdated.
 //!
-//! That concerns a server that has moved or lost its URL, and a sole server, which needs no vote to accept writes. The wait is short, and
-//! silence lets the server start: a restart needs no network.
+//! That concerns a server that has moved or lost its URL, and a sole server, which needs no vote to accept writes. Any other server only
+//! asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes too. The wait is short,
+//! and silence lets the server start: a restart needs no network.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copies::{HOLDER_TIMEOUT, twin_at};
+use super::foreign::is_successor;
 use super::{absorb, announcement};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
-use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, Role};
-use crate::embed::cluster::context::NodeContext;
+use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, NodeResponse, Role};
+use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
 
 /// How long a server waits for the other nodes before it starts, and how often it asks them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long a server that restarts waits to hear of a successor of its cluster. Only nodes that hang make it wait that long.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Records a departure if this node is a copy, and stores any newer view. `is_restart` says whether the view is from the disk.
 pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
@@ -48,6 +54,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         }
         // The driver handles its inputs in order, so a newer view is in effect once it has responded.
         let _ = node.driver.request(NodeRequest::Hello).await;
+    } else if is_restart && node.role() == Role::Server {
+        let _ = timeout(SUCCESSOR_TIMEOUT, ask_for_successor(node, &known)).await;
     }
 
     // A copy keeps reporting that it is checking, so that no other copy yields to it.
@@ -56,11 +64,34 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     }
 }
 
+/// The peer URLs of the servers and of `JOIN`.
+fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
+    known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect()
+}
+
+/// Records a departure if a node of a successor answers. Stops early when a server of this cluster has a quorum, as in a rolling restart.
+async fn ask_for_successor(node: &NodeContext, known: &ClusterView) {
+    let ask = async |url: String| node.client(url).request(None, &NodeRequest::Present { from: None }).await;
+    let others = known_urls(node, known).into_iter().filter(|url| *url != node.me().peer_url);
+    let mut replies: FuturesUnordered<_> = others.map(&ask).collect();
+
+    while let Some(reply) = replies.next().await {
+        let Ok(reply) = reply else { continue };
+        let (NodeResponse::Present { known: theirs, .. }, Some(report)) = (reply.response, reply.extension.report) else { continue };
+        if is_successor(known, &report) {
+            return node.depart(Departure::Superseded(theirs.decision.cluster));
+        }
+        if theirs.decision.cluster == known.decision.cluster && report.has_quorum == Some(true) {
+            return;
+        }
+    }
+}
+
 /// Polls the servers and `JOIN`. Addresses at which no other node answers are tried again for `retry_for`.
 async fn ask_all(node: &NodeContext, known: &ClusterView, retry_for: Duration) {
     let mut records = node.driver.records.clone();
     let _ = timeout(HOLDER_TIMEOUT, records.wait_for(|records| records.has_looked_up(&node.join))).await;
-    let urls: BTreeSet<String> = known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect();
+    let urls = known_urls(node, known);
 
     // A refused connection proves nothing: another copy closes its port while its server starts.
     let began = Instant::now();
