@@ -84,6 +84,7 @@ use crate::client::Client;
 use crate::config::{BackupLocation, redacted_location};
 use crate::error::{Error, Result};
 use crate::server::Server;
+use crate::state::snapshot::LogPosition;
 use crate::telemetry::metrics::Counters;
 
 mod ancestry;
@@ -113,6 +114,7 @@ pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX,
 pub use crate::util::progress::Progress;
 pub use check::{ImportCheck, check_import};
 pub use export::{Exported, export};
+pub(crate) use inspect::last_entry;
 pub use inspect::{Contents, Inspection, inspect};
 pub(crate) use maker::{Duty, RunsSchedule};
 pub(crate) use owner::Owner;
@@ -206,6 +208,26 @@ pub fn latest(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<BackupInf
             ),
         })
     })
+}
+
+/// The backup with the most writes of a cluster whose id was drawn at random, and its last log entry. The backups named in `except` are
+/// left out. Blocks as [`list_with`] does.
+///
+/// # Errors
+/// As [`list_with`], except that a directory that does not exist has no backups.
+pub(crate) fn last_of_cluster(config: &BackupConfig, cluster_id: u64, except: &[String]) -> Result<Option<(BackupInfo, LogPosition)>> {
+    let store = location::store_to_read(&config.dir, &config.store_options)?;
+    let mut backups = match store.list() {
+        Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        listed => listed?,
+    };
+    backups.retain(|backup| backup.cluster_id == Some(cluster_id) && !except.contains(&backup.name));
+
+    // Entries such as the grant of a lease leave the revision as it is, so the index decides between equal revisions.
+    let index = |backup: &BackupInfo| backup.lineage.as_ref().map(|lineage| lineage.point.index);
+    let Some(last) = backups.into_iter().max_by_key(|backup| (backup.revision, index(backup))) else { return Ok(None) };
+    let applied = format::reader(store.open(&last.name)?, &last.path)?.header().applied;
+    Ok(Some((last, applied)))
 }
 
 /// Reads an etcd database as a restore does.

@@ -145,6 +145,17 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     Ok(found)
 }
 
+/// The last readable entry in the log of a member's data directory, without verifying its state. `None` unless the directory has a log, and
+/// belongs to this cluster. Blocks on disk I/O.
+pub(crate) fn last_entry(data_dir: &Path, wal_dir: Option<&Path>, cluster_id: u64) -> Option<wal::LogId> {
+    let member = data_dir.join("member");
+    if identity_in(&member).ok()??.cluster_id != cluster_id {
+        return None;
+    }
+    let wal_dir = wal_dir.map_or_else(|| log_dir::last_used(&member).ok(), |dir| Some(dir.to_owned()))?;
+    wal::readable_part(&wal_dir).0.log_state().last
+}
+
 impl Inspection {
     /// Records an error that indicates damage and returns `None`. Other errors are propagated.
     fn unless_damaged<T>(&mut self, read: Result<T>) -> Result<Option<T>> {

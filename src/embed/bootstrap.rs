@@ -63,7 +63,7 @@
 //! so the node keeps the old list until it is bound, and logs that it does so.
 
 pub(crate) mod admin;
-mod aside;
+pub(crate) mod aside;
 pub(crate) mod client;
 pub(crate) mod driver;
 mod entries;

@@ -11,6 +11,7 @@
 //! | [`credentials`] | the ledger of issued and revoked certificates |
 //! | [`member`], [`target`] | the ids and the configuration of a node's server; the desired number of servers |
 //! | [`succession`] | the readiness of a node that takes the place of its machine's server |
+//! | [`recovery`] | the node's part in the recovery from a lost quorum |
 //! | [`warnings`], [`refusal`] | the conditions that need an operator, and the reasons for refusing an operator's request |
 
 pub(super) mod certificates;
@@ -18,11 +19,12 @@ mod claims;
 pub(super) mod context;
 pub(super) mod credentials;
 pub(super) mod identity;
-mod local_server;
+pub(super) mod local_server;
 pub(super) mod member;
 pub(super) mod pace;
 mod reachability;
 pub(super) mod record;
+pub(super) mod recovery;
 pub(super) mod rediscovery;
 pub(super) mod refusal;
 pub(super) mod roster;

@@ -16,10 +16,11 @@
 //! | set data aside as replaced | the same | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |
 //! | set data aside as a copy, and take a new id | another run of the node has just answered, to this node or to a server with a leader | `cluster::identity` |
-//! | set data aside for a restored cluster | the operator's `--rejoin` names this cluster | `exchange::foreign` |
+//! | set data aside for a restored cluster | the operator's `--rejoin` or `node recover` names this cluster | `exchange::foreign` |
 //! | set a damaged state aside | the log or a peer can replace it | `server::recovery` |
 //! | delete a node's old copy | a quorum of the same cluster has replaced the node's server three times since | `bootstrap::aside` |
 //! | turn read-only for good | an older cluster has a quorum; `quorate node resume` ends it | `exchange::foreign` |
+//! | replace a cluster without a quorum | an operator, and no majority answers; the former data is kept | `recovery` |
 //! | restore, force a new cluster, ban a node | an operator | `backup`, `server::force_new_cluster`, `membership` |
 //!
 //! # Advice

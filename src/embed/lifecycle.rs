@@ -26,15 +26,18 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::backups::restore;
 use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::wire;
 use super::config::{Backend, EmbedConfig};
 use super::probe::nodes::NodeProber;
+use super::recovery::rebuild;
 use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
 use crate::embed::cluster::context::{Departure, NodeContext};
+use crate::embed::cluster::local_server::Failure;
 use crate::embed::cluster::member::is_outdated;
 use crate::embed::cluster::succession::Succession;
 use crate::error::{Error, Result};
@@ -136,6 +139,8 @@ pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut St
 enum RoleEnd {
     Stopped,
     Changed,
+    /// A new cluster is staged in the directory, and takes the place of the old one once the parts are closed.
+    Recovered,
     Failed(Error),
 }
 
@@ -175,8 +180,8 @@ impl Supervisor<'_> {
         let mut backoff = RETRY_BACKOFF;
         let failure = loop {
             match self.run_role().await {
-                Ok(RoleEnd::Changed) if !self.control.stop.is_cancelled() => {}
-                Ok(RoleEnd::Changed | RoleEnd::Stopped) => return Ok(()),
+                Ok(RoleEnd::Changed | RoleEnd::Recovered) if !self.control.stop.is_cancelled() => {}
+                Ok(RoleEnd::Changed | RoleEnd::Recovered | RoleEnd::Stopped) => return Ok(()),
                 Ok(RoleEnd::Failed(err))
                 | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. })) => break err,
                 // Only a supervised node retries, and only once its start is complete. Until then the host waits for the error.
@@ -278,7 +283,15 @@ impl Supervisor<'_> {
             self.outputs.withdraw_server();
         }
 
-        match (end, parts.close(&mut self.limit).await) {
+        let dir = parts.dir.clone();
+        let closed = parts.close(&mut self.limit).await;
+        if matches!(end, Ok(RoleEnd::Recovered)) {
+            dir.locked.check_in_place()?;
+            let aside = restore::install_staged(dir.path())?;
+            tracing::warn!(former_data = ?aside, "this node has recovered the cluster: restarting it as the first server of a new one");
+        }
+
+        match (end, closed) {
             (Ok(RoleEnd::Stopped), Err(err)) => Ok(RoleEnd::Failed(err)),
             (Ok(end), Err(err)) => {
                 tracing::warn!(error = %err, "failed to close the node's server cleanly");
@@ -313,7 +326,7 @@ impl Supervisor<'_> {
         if let Some(ip) = moved {
             return Ok(self.move_to(ip).await);
         }
-        if matches!(*node.departure.borrow(), Some(Departure::Copied | Departure::Displaced)) {
+        if matches!(*node.departure.borrow(), Some(Departure::Copied | Departure::Displaced | Departure::Superseded(_))) {
             return self.depart(&node).await;
         }
         // A new node learns only now how its cluster connects.
@@ -367,6 +380,7 @@ impl Supervisor<'_> {
             let mut promoted = node.driver.promoted();
             let pause = if is_server_down { backoff.next_delay_at(Instant::now()) } else { Duration::ZERO };
             let mut moved = None;
+            let mut ordered = None;
             failure = tokio::select! {
                 biased;
                 () = control.stop.cancelled() => return Ok(RoleEnd::Stopped),
@@ -376,6 +390,10 @@ impl Supervisor<'_> {
                     return Ok(RoleEnd::Changed);
                 }
                 err = node.driver.failed(), if control.is_supervised => return Err(err),
+                order = node.recovery.next_order() => {
+                    ordered = Some(order);
+                    None
+                }
                 err = parts.run_tasks(&self.config, prober, &outputs.report.replacement, || outputs.uses_own_server()) => Some(err),
                 ip = advertise::until_changed(self.detected_address(), self.has_moved, node) => {
                     moved = Some(ip);
@@ -387,8 +405,18 @@ impl Supervisor<'_> {
             if let Some(ip) = moved {
                 return Ok(self.move_to(ip).await);
             }
+            if let Some(order) = ordered {
+                // The peer port stays open, so that other operators see the recovery instead of a missing node.
+                outputs.withdraw_server();
+                parts.close_server(&self.config).await?;
+                match control.stop.run_until_cancelled(rebuild::stage(node, &self.config, parts.dir.clone(), order)).await {
+                    Some(true) => return Ok(RoleEnd::Recovered),
+                    Some(false) => {}
+                    None => return Ok(RoleEnd::Stopped),
+                }
+            }
             if failure.is_none() {
-                // The pause after a failure has ended.
+                // The pause after a failure has ended, or a recovery has failed.
                 failure = self.start_server(parts).await.err();
             }
         }
@@ -431,6 +459,7 @@ impl Supervisor<'_> {
         tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
         outputs.withdraw_server();
         outputs.report.set(|facts| facts.server_failure = Some(err.to_string()));
+        node.server.set_failure(if is_outdated(&err) { Failure::Outdated } else { Failure::Other });
         parts.close_server(&self.config).await?;
         Ok(None)
     }

@@ -409,7 +409,6 @@ impl ClusterMembership {
     // ---- For simulations
 
     /// The voter sets in this member's log (two in a joint membership), and whether that membership is committed.
-    #[cfg(feature = "simulation")]
     pub fn voter_sets(&self) -> (Vec<std::collections::BTreeSet<u64>>, bool) {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();

@@ -68,6 +68,15 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
     Ok(Some(dir.join(name(&time))))
 }
 
+/// The names of the copies that hold a server which a quorum has replaced. Unlike the other copies, they cannot have forked from their cluster.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn replaced_servers(dir: &Path) -> Result<Vec<String>> {
+    let copies = list_with_prefix(dir, ASIDE)?.into_iter().filter(|(_, copy)| !copy.join(state_file::FILE).exists());
+    Ok(copies.map(|(time, _)| format!("{ASIDE}{time}")).collect())
+}
+
 /// The id of the cluster that has replaced the server in a copy, or 0 if that server never ran. `None` if the copy must be kept.
 fn replacing_cluster(copy: &Path, server: &str) -> Option<u64> {
     if copy.join(state_file::FILE).exists() {

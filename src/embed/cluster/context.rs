@@ -12,6 +12,7 @@ use super::claims::Claims;
 use super::identity::IdentityCheck;
 use super::local_server::LocalServer;
 use super::reachability::Reachability;
+use super::recovery::RecoveryState;
 use crate::config::Url;
 use crate::embed::bootstrap::admin::AdminRequests;
 use crate::embed::bootstrap::client::{Dialer, NodeClient, is_tls};
@@ -74,6 +75,7 @@ pub(in crate::embed) struct NodeContext {
     pub identity: IdentityCheck,
     pub reachability: Reachability,
     pub claims: Claims,
+    pub recovery: RecoveryState,
     pub server_setting: ServerSetting,
     /// The entries of `JOIN`.
     pub join: Vec<String>,
@@ -119,6 +121,7 @@ impl NodeContext {
             identity: IdentityCheck::default(),
             reachability: Reachability::default(),
             claims: Claims::default(),
+            recovery: RecoveryState::new(config),
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
             status: OnceLock::new(),

@@ -9,11 +9,20 @@ use crate::util::sync::lock;
 #[derive(Default)]
 pub(in crate::embed) struct LocalServer(Mutex<State>);
 
+/// The reason that a node's server does not run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::embed) enum Failure {
+    /// Its data is gone, or older than its member.
+    Outdated,
+    Other,
+}
+
 #[derive(Default)]
 struct State {
     id: u64,
     member: Weak<Member>,
     assessment: Option<Assessment>,
+    failure: Option<Failure>,
     is_outdated: bool,
     has_quorum: bool,
     desired_servers: Option<usize>,
@@ -48,6 +57,15 @@ impl LocalServer {
         state.member = Weak::new();
         state.assessment = None;
         state.has_quorum = false;
+    }
+
+    /// The last failure of the member, unless it has started since.
+    pub fn failure(&self) -> Option<Failure> {
+        lock(&self.0).failure
+    }
+
+    pub fn set_failure(&self, failure: Failure) {
+        lock(&self.0).failure = Some(failure);
     }
 
     /// The reconciler's last assessment; `None` unless the member runs.

@@ -248,6 +248,11 @@ impl RecordStore {
         read(lock(&self.current).record.get_or_insert_default())
     }
 
+    /// A copy of the record, with the fields that concern only this node.
+    pub fn file(&self) -> RecordFile {
+        lock(&self.current).clone()
+    }
+
     /// The certificate that this node last received as a client; empty if there is none.
     pub fn certificate(&self) -> Bytes {
         lock(&self.current).certificate.clone()

@@ -1,5 +1,6 @@
 //! The reasons for which a node refuses an operator's request, in addition to a member's
-//! [reasons](crate::member::membership::promotion::reason). The docs of [`membership`](crate::embed::membership) explain each of them.
+//! [reasons](crate::member::membership::promotion::reason). The docs of [`membership`](crate::embed::membership) explain each of them,
+//! except those of a [recovery](crate::embed::admin::Admin::plan_recovery).
 
 use crate::embed::bootstrap::paxos::Refusal;
 use crate::error::{Error, ErrorKind};
@@ -15,6 +16,10 @@ pub(in crate::embed) const NOT_ELIGIBLE: &str = "NotEligible";
 pub(in crate::embed) const NO_CLIENT: &str = "NoClient";
 pub(in crate::embed) const NOT_A_NODE: &str = "NotANode";
 pub(in crate::embed) const NO_OWN_CA: &str = "NoOwnCa";
+pub(in crate::embed) const HAS_QUORUM: &str = "HasQuorum";
+pub(in crate::embed) const NO_SOURCE: &str = "NoSource";
+pub(in crate::embed) const NOT_SUPERVISED: &str = "NotSupervised";
+pub(in crate::embed) const CHANGED: &str = "Changed";
 const FAILED: &str = "Failed";
 const NOT_EMBEDDED: &str = "NotEmbedded";
 

@@ -22,7 +22,7 @@ impl ServerSetting {
     }
 
     fn target(self, voters: usize, as_of: u64) -> ServerTarget {
-        ServerTarget { servers: voters as u32, as_of, setting: self.encoded() }
+        ServerTarget { servers: voters as u32, as_of, setting: self.encoded(), is_recovering: false }
     }
 
     /// The desired number of servers. `auto` is the number that `KV_SERVERS=auto` stands for.
@@ -43,8 +43,14 @@ impl ServerSetting {
         let before = stored.map_or(founders, |target| target.servers as usize);
         let desired = self.desired(stored, auto);
         let has_grown = voters % 2 == 1 && voters > before.max(desired);
-        let has_reached_desired = voters == desired && voters != before;
+        let is_recovering = stored.is_some_and(|target| target.is_recovering);
+        let has_reached_desired = voters == desired && (voters != before || is_recovering);
         (has_grown || has_reached_desired).then(|| self.target(voters, as_of))
+    }
+
+    /// The first target of a recovered cluster, which any later one replaces.
+    pub fn after_recovery(self, servers: u32) -> ServerTarget {
+        ServerTarget { is_recovering: true, ..self.target(servers as usize, 0) }
     }
 
     /// The target to store after an operator has removed a voter. The removal lowers the target only if an odd number of voters remains.
@@ -56,7 +62,7 @@ impl ServerSetting {
 
 /// The newer of two targets.
 pub(in crate::embed) fn newer(own: Option<ServerTarget>, other: Option<ServerTarget>) -> Option<ServerTarget> {
-    own.into_iter().chain(other).max_by_key(|target| (target.as_of, target.servers, target.setting))
+    own.into_iter().chain(other).max_by_key(|target| (target.as_of, !target.is_recovering, target.servers, target.setting))
 }
 
 #[cfg(test)]
@@ -86,6 +92,16 @@ mod tests {
         let shrunk = AUTO.after_removal(true, 1, 11);
         assert_eq!(FIVE.desired(shrunk, 3), 5);
         assert_eq!(ServerSetting(Some(1)).desired(None, 3), 1);
+    }
+
+    #[test]
+    fn recovery_lasts_until_the_former_size_is_reached() {
+        let recovering = Some(AUTO.after_recovery(5));
+        assert_eq!(AUTO.desired(recovering, 3), 5);
+        assert_eq!(AUTO.after_change(recovering, 3, 1, 3, 4), None);
+
+        let reached = newer(recovering, AUTO.after_change(recovering, 3, 1, 5, 9));
+        assert_eq!(reached.map(|target| (target.servers, target.is_recovering)), Some((5, false)));
     }
 
     #[test]

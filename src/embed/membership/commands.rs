@@ -1,4 +1,5 @@
-//! Executes operators' commands other than changes of the servers: status, list, drain, credentials, CA rotation, and resume.
+//! Executes operators' commands other than changes of the servers: status, list, drain, credentials, CA rotation, resume, and the steps
+//! of a recovery.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -16,6 +17,7 @@ use crate::embed::cluster::record::{ACTIVATION_DELAY, unite};
 use crate::embed::cluster::refusal::{NO_CLIENT, NOT_A_CLIENT, NOT_ELIGIBLE, UNREACHABLE, no_own_ca, refusal};
 use crate::embed::cluster::roster::Contact;
 use crate::embed::placement::Placement;
+use crate::embed::recovery::{rebuild, survey};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::net::tls::NodeIdentity;
@@ -37,6 +39,21 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
                 drain(node).await?;
             }
             Some(Kind::Status(_)) => return status(node).await,
+            Some(Kind::Survey(request)) => {
+                return Ok(Outcome { survey: Some(survey::answer(node, request).await), ..Outcome::default() });
+            }
+            Some(Kind::Pledge(chosen)) => {
+                redeem()?;
+                node.recovery.pledge(NodeId(wire::from_id(chosen).unwrap_or_default()))?;
+            }
+            Some(Kind::Recover(order)) => {
+                redeem()?;
+                rebuild::accept(node, order)?;
+            }
+            Some(Kind::Invite(invitation)) => {
+                redeem()?;
+                rebuild::invite(node, invitation.urls.clone()).await;
+            }
             // All other commands need a server.
             _ if node.member().is_none() => return Err(ineligible(reason::NOT_READY, "this node runs no server")),
             Some(Kind::List(_)) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),

@@ -11,7 +11,7 @@
 //! | a client runs on the machine of a silent server | promote it in that server's place, at once |
 //! | there are more servers than desired, and one has been silent for `replace_after` or is the fourth and has lost its data | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
-//! | servers have been missing for `replace_after` | promote the best clients, up to the next odd number |
+//! | servers have been missing for `replace_after`, or since a recovery | promote the best clients, up to the next odd number |
 //! | a new server votes, and has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
 //! | a server is silent or unfit | none |
 //! | a client gives a better [spread](crate::embed::placement), or a server is not eligible | move that server, once all have settled |
@@ -51,6 +51,9 @@ const SUCCESSION_DELAY: Duration = Duration::from_secs(1);
 
 /// How long all servers and the chosen client must have been up before a server is moved, unless `replace_after` is shorter.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
+
+/// How long a recovered cluster waits before it promotes clients. In that time its nodes join, so that the best of them can be chosen.
+const RECOVERY_DELAY: Duration = Duration::from_secs(2);
 
 /// The pause after an attempt to inform promoted nodes, and after a promotion.
 const STEP_PAUSE: Duration = Duration::from_secs(1);
@@ -316,7 +319,7 @@ impl<'a> Planner<'a> {
         let problem = format!("server {} does not answer, and the cluster needs only {}", silent.label(), self.desired.servers);
         let mut plan = at_risk(match self.desired.replace_after {
             Some(after) => format!("{problem}: start it, or it is removed after {after:?}"),
-            None => format!("{problem}: start it, or run `quorate node remove`"),
+            None => format!("{problem}: start it, or run `quorate node remove {:x}`", silent.member),
         });
 
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
@@ -344,7 +347,7 @@ impl<'a> Planner<'a> {
         }
 
         let Some(after) = self.desired.replace_after else {
-            return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace`"));
+            return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace {:x} CLIENT_HOST`", silent.member));
         };
         let is_overdue = is_late && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
         let plan = at_risk(format!("server {server} {cause}: start it, or a client replaces it after {after:?}"));
@@ -366,7 +369,8 @@ impl<'a> Planner<'a> {
         let server = stalled.label();
         let problem = format!("server {server} makes no progress in fetching the data");
         if self.desired.replace_after.is_none() {
-            return at_risk(format!("{problem}: check its disk and its network, or run `quorate node replace --even-alive`"));
+            let command = format!("quorate node replace --even-alive {:x} CLIENT_HOST", stalled.member);
+            return at_risk(format!("{problem}: check its disk and its network, or run `{command}`"));
         }
 
         let Some(client) = self.best_clients(1).pop() else {
@@ -379,12 +383,13 @@ impl<'a> Planner<'a> {
 
     fn grow(&self, voters: usize) -> Plan {
         let shortage = format!("the cluster has {voters} of {} servers", self.desired.servers);
-        let Some(after) = self.desired.replace_after else {
-            return at_risk(format!("{shortage}: run `quorate node grow`, or set KV_REPLACE_AFTER"));
-        };
-
         // A change must leave an odd number of voters.
         let needed = 1 + voters % 2;
+        let delay = if self.desired.is_recovering { Some(RECOVERY_DELAY) } else { self.desired.replace_after };
+        let Some(after) = delay else {
+            return at_risk(format!("{shortage}: run `quorate node grow{}`, or set KV_REPLACE_AFTER", " CLIENT_HOST".repeat(needed)));
+        };
+
         let clients = self.best_clients(needed);
         if clients.len() < needed {
             return at_risk(format!("{shortage}, and too few clients can be promoted: add {}", needed - clients.len()));

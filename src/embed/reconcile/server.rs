@@ -116,11 +116,13 @@ impl ServerCluster<'_> {
             self.node.merge_server_target(changed).await;
         }
 
-        let servers = setting.desired(target::newer(stored, changed), auto);
+        let target = target::newer(stored, changed);
+        let servers = setting.desired(target, auto);
         // The way down to one server passes through two, of which neither may fail. Only an operator takes it.
         let servers = if voters > 1 { servers.max(3) } else { servers };
         self.node.server.set_desired_servers(servers);
-        (Desired { servers, replace_after: self.config.replace_after }, observed)
+        let is_recovering = target.is_some_and(|target| target.is_recovering);
+        (Desired { servers, replace_after: self.config.replace_after, is_recovering }, observed)
     }
 
     pub(super) async fn execute(&self, step: &Step) -> Outcome {

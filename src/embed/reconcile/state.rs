@@ -18,6 +18,8 @@ pub(super) struct Desired {
     pub servers: usize,
     /// How long a server may be silent or missing before a client is promoted. `None` leaves that to an operator.
     pub replace_after: Option<Duration>,
+    /// Whether a recovery has created the cluster, and it has not had all its servers since.
+    pub is_recovering: bool,
 }
 
 /// The cluster as one server sees it.

@@ -58,7 +58,7 @@ impl Leader {
             clients: clients.iter().map(client).collect(),
             ..Observed::default()
         };
-        let desired = Desired { servers: servers as usize | 1, replace_after: Some(Duration::from_secs(AFTER)) };
+        let desired = Desired { servers: servers as usize | 1, replace_after: Some(Duration::from_secs(AFTER)), is_recovering: false };
         Leader { reconciler: Reconciler::default(), now, desired, observed }
     }
 
@@ -241,6 +241,17 @@ fn missing_servers_are_added_up_to_an_odd_number() {
     leader.desired.servers = 3;
     assert_eq!(leader.next_step(), None);
     assert!(leader.plan().assessment.pending.contains("1 of 3 servers"));
+}
+
+#[test]
+fn recovered_cluster_grows_without_replace_after() {
+    let mut leader = Leader::new(1, &[6, 7]);
+    leader.desired = Desired { servers: 3, replace_after: None, is_recovering: false };
+    assert_eq!(leader.next_step(), None);
+
+    let mut leader = Leader::new(1, &[6, 7]);
+    leader.desired = Desired { servers: 3, replace_after: None, is_recovering: true };
+    assert_eq!(leader.next_promotion(), Some((2, vec![6, 7], Purpose::Grow)));
 }
 
 #[test]

@@ -114,7 +114,7 @@ fn damaged_and_newer_files_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     assert_eq!(read(dir.path()).unwrap(), None);
     let record = Some(diverged()[0].clone());
-    let server_target = Some(ServerTarget { servers: 5, as_of: 8, setting: 3 });
+    let server_target = Some(ServerTarget { servers: 5, as_of: 8, setting: 3, is_recovering: false });
     let file = RecordFile {
         format: FORMAT,
         record,
