@@ -64,6 +64,11 @@ pub enum NodeCommand {
     Resume,
     /// Wait, for at most this long, until the cluster has all its servers.
     Wait(Duration),
+    /// Replace a cluster that has lost its quorum by a new one, with the newest data that is left.
+    Recover {
+        /// Whether to proceed without asking.
+        yes: bool,
+    },
 }
 
 const NOTES: &str = "A promoted node becomes a server when it restarts; a supervised node, such as `quorate embed`, restarts automatically.
@@ -111,6 +116,8 @@ pub(super) fn command() -> Command {
             command("token", "Print a new random token for KV_TOKEN."),
             command("rotate-ca", "Replace the CA of a cluster with TLS from KV_TOKEN."),
             command("resume", "Accept writes again in a cluster that became read-only when it met an older one."),
+            command("recover", "Bring back a cluster that has lost its quorum for good, from the newest data that is left.")
+                .arg(flag("yes", "Show the source and the possible loss, but do not ask.")),
         ])
 }
 
@@ -154,6 +161,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
         ("token", false, false) => NodeCommand::Token,
         ("rotate-ca", false, false) => NodeCommand::RotateCa,
         ("resume", false, false) => NodeCommand::Resume,
+        ("recover", false, false) => NodeCommand::Recover { yes: args.get_flag("yes") },
         ("wait", false, false) => NodeCommand::Wait(duration(args, "timeout")?),
         _ => {
             return Err(Error::Config("--json applies only to lists, and --even-alive only to `quorate node replace`".into()));

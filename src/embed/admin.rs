@@ -39,8 +39,10 @@ use crate::proto::node::{Command, Extension, ListedNode, Outcome};
 #[cfg(feature = "cli")]
 mod access;
 mod credentials;
+mod recover;
 
 pub use credentials::CredentialsSummary;
+pub use recover::{Rebuild, Recovered, RecoveryPlan, RecoverySource};
 
 pub use crate::config::credentials::CredentialsOptions;
 

@@ -16,5 +16,6 @@ mod life;
 mod loopback;
 mod machines;
 mod placement;
+mod recovery;
 mod roles;
 mod tls;

@@ -16,6 +16,8 @@ use super::backups::time;
 use super::output::{complain, table};
 use super::{block_on, report, unsupported};
 
+mod recover;
+
 /// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
@@ -51,6 +53,10 @@ async fn lost_quorum(cluster: &Cluster) -> Option<String> {
 /// Returns the command's output, or the message for its failure. A lost quorum is reported wherever it makes the outcome misleading.
 async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<String, String> {
     let admin = cluster.admin().map_err(|error| error.to_string())?;
+    if let NodeCommand::Recover { yes } = command {
+        return recover::run(admin, yes).await;
+    }
+
     let is_resume = command == NodeCommand::Resume;
     let is_wait = matches!(command, NodeCommand::Wait(_));
     if (is_resume || is_wait || matches!(command, NodeCommand::List { .. }))

@@ -8,6 +8,11 @@ pub fn complain(message: impl Display) {
     let _ = writeln!(std::io::stderr(), "quorate: {message}");
 }
 
+/// Replaces the control characters in a text from another node, so that they do not reach the terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, "?")
+}
+
 /// Formats a report with a label on each line.
 pub fn as_columns(lines: &[(&str, String)]) -> String {
     lines.iter().map(|(name, text)| format!("{name:<12} {text}\n")).collect()
@@ -15,8 +20,7 @@ pub fn as_columns(lines: &[(&str, String)]) -> String {
 
 /// Formats rows as aligned columns, without a final newline.
 pub fn table<const COLUMNS: usize>(head: [&str; COLUMNS], rows: impl Iterator<Item = [String; COLUMNS]>) -> String {
-    // These strings come from other nodes, so replace any control characters before they reach the terminal.
-    let cell = |text: String| if text.is_empty() { "-".into() } else { text.replace(char::is_control, "?") };
+    let cell = |text: String| if text.is_empty() { "-".into() } else { printable(&text) };
     let rows: Vec<_> = [head.map(String::from)].into_iter().chain(rows.map(|row| row.map(cell))).collect();
     let widths: [usize; COLUMNS] = std::array::from_fn(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0));
     let line =

@@ -219,13 +219,10 @@ impl Status {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
             NodeRole::Member => "start the remaining member with `--force-new-cluster` (docs/recovery.md)",
             _ if up == 0 => {
-                "stop a node, run `quorate restore FILE --node --rejoin` with its variables and the newest backup, and start it \
-                 (docs/recovery.md)"
+                "run `quorate node recover`. For a backup outside `KV_BACKUP_STORE`, instead stop a node, run \
+                 `quorate restore FILE --node --rejoin` with its variables, and start it (docs/recovery.md)"
             }
-            _ => {
-                "stop the last server, run `quorate inspect --data-dir DIR --save FILE` and `quorate restore FILE --node --rejoin` with its \
-                 variables, and start it (docs/recovery.md)"
-            }
+            _ => "run `quorate node recover` (docs/recovery.md)",
         };
         let action = format!(
             "Restart them with their data directories; writes resume automatically. If they are running, check this node's network \
