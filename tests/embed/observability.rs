@@ -58,7 +58,12 @@ async fn until_status(at: &str, problems: &[&str], holds: impl Fn(&Value) -> boo
 
 /// The arguments of each command of `program` in the remedy of the worst problem, with these placeholders replaced.
 fn commands(status: &Value, program: &str, placeholders: &[(&str, &str)]) -> Vec<Vec<String>> {
+    commands_in(column(&status["problems"], "action")[0], program, placeholders)
+}
+
+/// As [`commands`], for any text.
+fn commands_in(text: &str, program: &str, placeholders: &[(&str, &str)]) -> Vec<Vec<String>> {
     let replace = |word: &str| placeholders.iter().find(|(name, _)| *name == word).map_or(word, |(_, value)| *value).to_owned();
-    let code = column(&status["problems"], "action")[0].split('`').skip(1).step_by(2);
+    let code = text.split('`').skip(1).step_by(2);
     code.filter_map(|code| Some(code.strip_prefix(program)?.split_whitespace().map(replace).collect())).collect()
 }

@@ -1,5 +1,6 @@
 //! Runs the commands that the remedies print. Only the words in capitals are replaced.
 
+use std::fs::{self, File};
 use std::process::Command;
 
 use harness::nodes::start;
@@ -10,7 +11,7 @@ use quorate::proto::etcdserverpb::alarm_request::AlarmAction;
 use quorate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use serde_json::Value;
 
-use super::{column, commands, configs, fleet, page_of, quorate, until_status};
+use super::{column, commands, commands_in, configs, fleet, page_of, quorate, until_status};
 
 /// Runs the remedy's etcdctl commands in their order. Each is retried, because a cluster refuses changes just after an election.
 async fn run_etcdctl(status: &Value) {
@@ -43,7 +44,7 @@ async fn remedies_mend_the_faults_of_members() {
     let status = until_status(&at, &["corrupt"], |_| true).await;
     assert!(column(&status["problems"], "detail")[0].contains(&format!("m1 ({member_id:x})")), "{status:#}");
     trio[1].stop().await;
-    std::fs::rename(trio[1].data_dir().join("member/state"), trio.path("state")).unwrap();
+    fs::rename(trio[1].data_dir().join("member/state"), trio.path("state")).unwrap();
     trio[1].spawn();
     until("the member runs", async || http_get(&trio[1].url(), "/version").is_ok()).await;
     run_etcdctl(&status).await;
@@ -102,13 +103,24 @@ async fn until_problems(fleet: &Fleet, node: usize, problems: &[&str]) -> Value 
     .await
 }
 
-/// Runs the commands of a remedy with the variables of a stopped node, and starts that node.
-async fn restore(fleet: &mut Fleet, node: usize, status: &Value, file: &str) {
-    let dir = fleet.dir(node);
-    for args in commands(status, "quorate", &[("DIR", dir.to_str().unwrap()), ("FILE", file)]) {
-        run(fleet.node_command(node).args(args));
+/// Waits until a node reports a problem whose description has a command, among any others.
+async fn until_problem(fleet: &Fleet, node: usize, id: &str, command: &str) -> String {
+    until_some(&format!("{id} with `{command}` at n{node}"), async || {
+        let status = fleet.get_json(node, "/status.json").await;
+        let problem = status["problems"].as_array()?.iter().find(|problem| problem["id"] == id)?;
+        Some(format!("{} {}", problem["detail"].as_str()?, problem["action"].as_str()?)).filter(|text| text.contains(command))
+    })
+    .await
+}
+
+/// Runs the commands in a problem's description in their order, with a node's variables. Each is retried, as after an election.
+async fn run_remedy(fleet: &Fleet, node: usize, text: &str, placeholders: &[(&str, &str)]) {
+    for args in commands_in(text, "quorate", placeholders) {
+        eventually(&args.join(" "), TIMEOUT, async || try_run(fleet.node_command(node).args(&args))).await;
     }
-    fleet.start(&[node]);
+}
+
+async fn assert_serves_key(fleet: &Fleet, node: usize) {
     assert_has_key(&client_of(fleet, node)).await;
     put(&client_of(fleet, node)).await;
 }
@@ -129,9 +141,13 @@ async fn remedies_mend_the_loss_of_servers() {
 
     fleet.kill(&[1, 3]);
     let status = until_problems(&fleet, 0, &["no-quorum"]).await;
-    fleet.kill(&[0]);
+    let [recover] = &commands(&status, "quorate", &[])[..] else { panic!("{status:#}") };
     let dir = tempfile::tempdir().unwrap();
-    restore(&mut fleet, 0, &status, dir.path().join("saved").to_str().unwrap()).await;
+    fs::write(dir.path().join("answer"), "yes\n").unwrap();
+    run(fleet.node_command(0).args(recover).stdin(File::open(dir.path().join("answer")).unwrap()));
+    assert_serves_key(&fleet, 0).await;
+    fleet.start(&[1, 3]);
+    until_problems(&fleet, 0, &[]).await;
 }
 
 #[tokio::test]
@@ -147,6 +163,82 @@ async fn remedy_restores_a_cluster_without_servers() {
 
     fleet.wipe(&[0]);
     let status = until_problems(&fleet, 1, &["no-server"]).await;
-    restore(&mut fleet, 0, &status, backup.to_str().unwrap()).await;
+    let [recover, restore] = &commands(&status, "quorate", &[("FILE", backup.to_str().unwrap())])[..] else { panic!("{status:#}") };
+    let refused = try_run(fleet.node_command(1).args(recover)).unwrap_err();
+    assert!(refused.contains("KV_BACKUP_STORE"), "{refused}");
+    run(fleet.node_command(0).args(restore));
+    fleet.start(&[0]);
+    assert_serves_key(&fleet, 0).await;
     until_problems(&fleet, 1, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn remedies_replace_a_failed_server_and_refill_the_cluster() {
+    let mut fleet = fleet(4, 3);
+    fleet.start(&fleet.all());
+    until_problems(&fleet, 3, &[]).await;
+
+    fleet.kill(&[0]);
+    let member = fleet.dir(0).join("server/member");
+    fs::remove_dir_all(&member).unwrap();
+    fs::write(&member, "not a directory").unwrap();
+    fleet.start(&[0]);
+    let remedy = until_problem(&fleet, 0, "server-failed", "node replace").await;
+    run_remedy(&fleet, 0, &remedy, &[("CLIENT_HOST", &fleet.address(3).to_string())]).await;
+    until_problems(&fleet, 0, &[]).await;
+
+    eventually("the removal", TIMEOUT, async || fleet.command(&["remove", "n3"])).await;
+    let remedy = until_problem(&fleet, 1, "not-redundant", "node grow").await;
+    assert!(remedy.contains("`quorate node wait`"), "{remedy}");
+    run_remedy(&fleet, 1, &remedy, &[("CLIENT_HOST", &fleet.address(0).to_string())]).await;
+    until_problems(&fleet, 1, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn remedy_dismisses_a_forgotten_server() {
+    let mut fleet = fleet(4, 3);
+    let listed = [0, 1, 2];
+    fleet.start(&listed);
+    until_problems(&fleet, 0, &[]).await;
+    let forgotten = fleet.take_image(0);
+    fleet.wipe(&listed);
+    fleet.start(&listed);
+    until_problems(&fleet, 0, &[]).await;
+
+    fleet.install(3, &forgotten);
+    fleet.start(&[3]);
+    until_problem(&fleet, 0, "older-cluster", "node resume").await;
+    fleet.kill(&[3]);
+    let remedy = until_problem(&fleet, 0, "older-cluster-seen", "node resume").await;
+    run_remedy(&fleet, 0, &remedy, &[]).await;
+    until_problems(&fleet, 0, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn remedies_make_a_backup_and_restore_a_stranded_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = dir.path().join("store");
+    fs::write(&store, "not a directory").unwrap();
+    let mut fleet = fleet(1, 1);
+    fleet.set_all("KV_BACKUP_STORE", store.to_str().unwrap());
+    fleet.set_all("KV_BACKUP_SCHEDULE", "0 0 1 1 *");
+    fleet.start(&[0]);
+    put(&client_of(&fleet, 0)).await;
+
+    let remedy = until_problem(&fleet, 0, "backup-failed", "backup save").await;
+    fs::remove_file(&store).unwrap();
+    run_remedy(&fleet, 0, &remedy, &[("DIR", store.to_str().unwrap())]).await;
+    until_problems(&fleet, 0, &[]).await;
+
+    fleet.wipe(&[0]);
+    fleet.start(&[0]);
+    let remedy = until_problem(&fleet, 0, "stranded-backups", "quorate restore").await;
+    fleet.kill(&[0]);
+    run_remedy(&fleet, 0, &remedy, &[]).await;
+    fleet.start(&[0]);
+    assert_serves_key(&fleet, 0).await;
+    until_problems(&fleet, 0, &[]).await;
 }
