@@ -28,7 +28,7 @@ use crate::scenario::Report;
 use crate::{DETECTION_SEEDS_MAX, Suite, check_seeds, simulate};
 
 /// Seeds that have found a bug, each with a short description. They run every time.
-const FAILED_BEFORE: &[(u64, &str)] = &[];
+const FAILED_BEFORE: &[(u64, &str)] = &[(20_048, "a moved server counted as redundant before the membership had its address")];
 
 /// The guards that can be switched off, each with the invariant that must then fail.
 const BUILT_IN_BUGS: [(Fault, &str); 6] = [

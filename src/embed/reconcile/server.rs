@@ -67,6 +67,13 @@ impl ServerCluster<'_> {
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
+        // Until the membership has a server's new address, the next node on its machine would not be recognised as its successor.
+        let has_moved = |id: u64, listed: &MemberInfo| {
+            let contact = nodes.get(&id).and_then(|node| self.node.roster.get(*node)).filter(|contact| contact.report.member == id);
+            let url = if id == own { Some(self.node.me().peer_url.clone()) } else { contact.map(|contact| contact.who.peer_url) };
+            url.is_some_and(|url| listed.member.peer_urls.iter().all(|stored| host_port(stored) != host_port(&url)))
+        };
+
         let own_problem = (!(self.is_used)()).then_some("it does not serve its own node");
         let observe_server = |(&id, listed): (&u64, &MemberInfo)| {
             let is_linked = || id == own || member.transport().get(id).is_some_and(|link| link.is_connected());
@@ -76,6 +83,7 @@ impl ServerCluster<'_> {
             let problem = match member.fitness.problem_of(id) {
                 Some(problem) => Some(problem.description()),
                 None if id == own && own_problem.is_some() => own_problem,
+                None if has_moved(id, listed) => Some("it has moved, and its new address is not in the membership yet"),
                 None => lag.map(|_| "it is still fetching the data"),
             };
             ObservedServer {
