@@ -36,6 +36,9 @@ pub(crate) const FILE: &str = crate::storage::kind::NODE_STATE;
 /// Version of the format. A release reads its own version and older versions, and writes the oldest version that can represent the state.
 const FORMAT: u64 = 2;
 
+/// The oldest version that can represent a promoted node.
+const ENLISTED_FORMAT: u64 = 2;
+
 /// Reads the node's id and state from a directory; `None` if there is no state file.
 ///
 /// # Errors
@@ -49,13 +52,13 @@ pub(crate) fn read(dir: &Path) -> Result<Option<(NodeId, NodeState)>> {
 ///
 /// # Errors
 /// `Io`. The disk then holds either the old state or the new state.
-pub(crate) fn write(path: &Path, node: NodeId, state: &NodeState) -> Result<()> {
-    write_whole(path, FILE, encode(node, state).as_bytes())
+pub(crate) fn write(dir: &Path, node: NodeId, state: &NodeState) -> Result<()> {
+    write_whole(dir, FILE, encode(node, state).as_bytes())
 }
 
 pub(super) fn encode(node: NodeId, state: &NodeState) -> String {
     let mut whole = Map::new();
-    let format = if matches!(state, NodeState::Enlisted { .. }) { FORMAT } else { 1 };
+    let format = if matches!(state, NodeState::Enlisted { .. }) { ENLISTED_FORMAT } else { 1 };
     whole.insert("format".into(), format.into());
     whole.insert("node".into(), hex(node.0));
     whole.insert("state".into(), state_to_json(state));
@@ -70,18 +73,28 @@ fn seal(mut whole: Map<String, Value>) -> String {
 }
 
 fn text(whole: &Map<String, Value>) -> String {
-    // The map sorts its keys, so equal values have equal texts.
     format!("{:#}\n", Value::Object(whole.clone()))
+}
+
+/// Whether a file has the checksum of its text without the checksum's own line. That line is the first field, or the last in a host whose
+/// build of serde_json preserves the order of keys. So the text is not serialized again, which only the same build could do.
+fn is_sealed(text: &str, crc: &str) -> bool {
+    let Some((before, after)) = text.split_once(&format!("\n  \"crc32c\": \"{crc}\"")) else { return false };
+    let content = match (before.strip_suffix(','), after.strip_prefix(',')) {
+        (None, Some(after)) => [before, after].concat(),
+        (Some(before), None) => [before, after].concat(),
+        _ => return false,
+    };
+    format!("{:08x}", crc32c::crc32c(content.as_bytes())) == crc
 }
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {
     let damaged = |what: &str| Error::Corrupt { path: path.to_owned(), offset: None, what: what.to_owned() };
     let whole: Value = serde_json::from_slice(bytes).map_err(|err| damaged(&format!("the file is not JSON: {err}")))?;
-    let Value::Object(mut whole) = whole else { return Err(damaged("the file is not a JSON object")) };
+    let Value::Object(whole) = whole else { return Err(damaged("the file is not a JSON object")) };
 
-    // The whole text is compared, so that a change that parses to the same JSON, such as whitespace, is detected too.
-    whole.remove("crc32c");
-    if seal(whole.clone()).as_bytes() != bytes {
+    let crc = whole.get("crc32c").and_then(Value::as_str).unwrap_or_default();
+    if !str::from_utf8(bytes).is_ok_and(|text| is_sealed(text, crc)) {
         return Err(damaged("the checksum does not match: the file is damaged or was edited"));
     }
 
@@ -274,6 +287,15 @@ mod tests {
         assert!(matches!(decode(Path::new(FILE), text.as_bytes()), Ok((NodeId(9), read)) if read == state));
         // The state is still written in the same form.
         assert_eq!(encode(NodeId(9), &state), text);
+    }
+
+    #[test]
+    fn reads_the_file_of_a_host_that_preserves_the_order_of_keys() {
+        let state = states().swap_remove(4);
+        let fields = format!("{{\n  \"state\": {},\n  \"node\": {},\n  \"format\": 1", state_to_json(&state), hex(9));
+        let crc = crc32c::crc32c(format!("{fields}\n}}\n").as_bytes());
+        let text = format!("{fields},\n  \"crc32c\": \"{crc:08x}\"\n}}\n");
+        assert_eq!(decode(Path::new(FILE), text.as_bytes()).unwrap(), (NodeId(9), state));
     }
 
     #[test]
