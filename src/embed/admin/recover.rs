@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
@@ -10,7 +11,7 @@ use super::{Admin, LOOKUP_TIMEOUT, POLL_INTERVAL, REQUEST_TIMEOUT, Request, send
 use crate::embed::bootstrap::client::{self, Reply};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
 use crate::embed::bootstrap::wire;
-use crate::embed::cluster::refusal::{CHANGED, UNREACHABLE};
+use crate::embed::cluster::refusal::{CHANGED, NO_SOURCE, UNREACHABLE};
 use crate::embed::recovery::plan::{self, Answer, Choice, Decision, Progress};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
@@ -70,11 +71,19 @@ pub struct Rebuild {
 /// The result of [`Admin::plan_recovery`], to be shown to the operator.
 #[derive(Clone, Debug)]
 pub struct RecoveryPlan {
-    /// The Raft id of the cluster that has lost its quorum.
-    lost: u64,
     /// `None` if the recovery has already begun.
     choice: Option<Choice>,
     warnings: Vec<String>,
+    subject: Subject,
+}
+
+/// The recovery that a command follows.
+#[derive(Clone, Debug)]
+struct Subject {
+    /// The Raft id of the cluster that has lost its quorum.
+    lost: u64,
+    /// The node that builds the new cluster, if it is known.
+    builder: Option<NodeId>,
     /// The nodes that have answered, by the URL at which they did.
     nodes: BTreeMap<String, NodeInfo>,
 }
@@ -121,6 +130,16 @@ struct Census {
     unbound: BTreeSet<String>,
     /// The other addresses, each with its error.
     failures: Vec<String>,
+    /// Those among them at which a node has answered, but has not completed its survey.
+    incomplete: Vec<String>,
+}
+
+/// The outcome of a survey at one address.
+enum Surveyed {
+    Answer(Box<Answer>),
+    Unbound,
+    Silent(String),
+    Incomplete(String),
 }
 
 impl Census {
@@ -128,12 +147,34 @@ impl Census {
         self.answers.values().map(|(_, answer)| answer)
     }
 
+    fn nodes(&self) -> impl Iterator<Item = (String, NodeInfo)> {
+        self.answers.values().map(|(url, answer)| (url.clone(), answer.who.clone()))
+    }
+
+    /// The reasons that sources may be missing.
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.incomplete.clone();
+        for answer in self.answers() {
+            let found = answer.survey.iter().flat_map(|survey| &survey.warnings);
+            warnings.extend(found.map(|warning| format!("node {}: {warning}", answer.who.name)));
+        }
+        warnings
+    }
+
     fn decide(&self) -> Result<Decision> {
         if self.answers.is_empty() {
             let unbound = self.unbound.iter().map(|url| format!("{url}: it belongs to no cluster"));
             return Err(Error::Unavailable(unbound.chain(self.failures.iter().cloned()).collect::<Vec<_>>().join("; ")));
         }
-        plan::decide(&self.answers().cloned().collect::<Vec<_>>())
+
+        let warnings = self.warnings();
+        match plan::decide(&self.answers().cloned().collect::<Vec<_>>()) {
+            // Data that could not be read is not data that does not exist.
+            Err(Error::Ineligible { reason, .. }) if reason == NO_SOURCE && !warnings.is_empty() => {
+                Err(ineligible(NO_SOURCE, format!("no readable data of this cluster was found: {}", warnings.join("; "))))
+            }
+            decision => decision,
+        }
     }
 }
 
@@ -153,18 +194,11 @@ impl Admin {
     /// | `NotReady` | a server runs release 0.1.3 or earlier |
     pub async fn plan_recovery(&self) -> Result<RecoveryPlan> {
         let census = self.survey_sources(self.known_urls().await).await;
-        let (lost, choice) = match census.decide()? {
-            Decision::Rebuild(choice) => (choice.lost, Some(*choice)),
-            Decision::Complete(lost) => (lost, None),
+        let (lost, builder, choice) = match census.decide()? {
+            Decision::Rebuild(choice) => (choice.lost, Some(choice.node.node), Some(*choice)),
+            Decision::Complete { lost, builder } => (lost, builder, None),
         };
-
-        let mut warnings = Vec::new();
-        for answer in census.answers() {
-            let found = answer.survey.iter().flat_map(|survey| &survey.warnings);
-            warnings.extend(found.map(|warning| format!("node {}: {warning}", answer.who.name)));
-        }
-        let nodes = census.answers.into_values().map(|(url, answer)| (url, answer.who)).collect();
-        Ok(RecoveryPlan { lost, choice, warnings, nodes })
+        Ok(RecoveryPlan { choice, warnings: census.warnings(), subject: Subject { lost, builder, nodes: census.nodes().collect() } })
     }
 
     /// Replaces the cluster by a new one as planned, and waits until that has as many of its servers as the running nodes allow. Make sure
@@ -186,29 +220,28 @@ impl Admin {
     /// As [`plan_recovery`](Self::plan_recovery), and with the reason `Changed` if the plan is no longer the best one. `Failed` if the
     /// chosen node fails, and `OutcomeUnknown` if it stops answering.
     pub async fn recover(&self, plan: &RecoveryPlan) -> Result<Recovered> {
+        let mut subject = plan.subject.clone();
         if let Some(choice) = &plan.choice {
             let deadline = Instant::now() + PROGRESS_TIMEOUT;
             loop {
-                match self.order_rebuild(plan, choice).await {
-                    // Another operator is at work, or a node is restarting.
-                    Err(Error::Ineligible { reason, .. })
-                        if [reason::BUSY, UNREACHABLE].contains(&&*reason) && Instant::now() < deadline =>
-                    {
-                        sleep(POLL_INTERVAL).await;
-                    }
+                match self.order_rebuild(&mut subject, choice).await {
+                    Err(err) if may_pass(&err) && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                     ordered => break ordered?,
                 }
             }
         }
-        self.follow_recovery(plan).await
+        self.follow_recovery(&subject).await
     }
 
-    /// Checks that the plan still holds, because the operator may have taken long to confirm it, and gives the order.
-    async fn order_rebuild(&self, plan: &RecoveryPlan, planned: &Choice) -> Result<()> {
+    /// Checks that the plan still holds, because the operator may have taken long to confirm it, and gives the order. Updates `subject`
+    /// with the nodes that answer, and with the work of another operator. It can be repeated.
+    async fn order_rebuild(&self, subject: &mut Subject, planned: &Choice) -> Result<()> {
         let mut urls = self.known_urls().await;
-        urls.extend(plan.nodes.keys().cloned());
+        urls.extend(subject.nodes.keys().cloned());
         let census = self.survey_sources(urls).await;
-        if census.answers().any(|answer| answer.replaced_clusters().contains(&plan.lost)) {
+        subject.nodes.extend(census.nodes());
+        if census.answers().any(|answer| answer.replaced_clusters().contains(&subject.lost)) {
+            subject.builder = None;
             return Ok(());
         }
         let Some((chosen_url, _)) = census.answers.get(&planned.node.node) else {
@@ -216,8 +249,11 @@ impl Admin {
         };
 
         let choice = match census.decide()? {
-            Decision::Complete(_) => return Ok(()),
             Decision::Rebuild(choice) => choice,
+            Decision::Complete { builder, .. } => {
+                subject.builder = builder;
+                return Ok(());
+            }
         };
         let is_same_source = choice.node.node == planned.node.node && choice.source.name == planned.source.name;
         if !is_same_source || choice.source.end.map(LogEnd::rank) < planned.source.end.map(LogEnd::rank) {
@@ -236,19 +272,23 @@ impl Admin {
     }
 
     /// Waits for the new cluster, and has it invite the nodes of the old one.
-    async fn follow_recovery(&self, plan: &RecoveryPlan) -> Result<Recovered> {
+    async fn follow_recovery(&self, subject: &Subject) -> Result<Recovered> {
         let mut last_progress: Option<Progress> = None;
         let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
         loop {
             // The missing nodes are left out, because each would delay every round.
-            let census = self.survey(plan.nodes.keys().cloned().collect(), &SurveyRequest::default()).await;
-            let joined: Vec<_> = census.answers.values().filter(|(_, answer)| answer.replaced_clusters().contains(&plan.lost)).collect();
+            let census = self.survey(subject.nodes.keys().cloned().collect(), &SurveyRequest::default()).await;
+            let joined: Vec<_> = census.answers.values().filter(|(_, answer)| answer.replaced_clusters().contains(&subject.lost)).collect();
             let is_rebuilding = census.answers().any(|answer| answer.survey.as_ref().is_some_and(|survey| survey.is_rebuilding));
-            if joined.is_empty() && !is_rebuilding {
-                check_not_abandoned(&census, plan)?;
+            // A builder that has succeeded never answers under its old id again.
+            if let Some((_, builder)) = subject.builder.and_then(|builder| census.answers.get(&builder))
+                && joined.is_empty()
+                && !is_rebuilding
+            {
+                return Err(abandoned(builder));
             }
 
-            let waiting: Vec<_> = plan.nodes.iter().filter(|(url, _)| joined.iter().all(|(at, _)| at != *url)).collect();
+            let waiting: Vec<_> = subject.nodes.iter().filter(|(url, _)| joined.iter().all(|(at, _)| at != *url)).collect();
             if let Some((url, server)) = joined.iter().find(|(_, answer)| answer.is_server)
                 && !waiting.is_empty()
             {
@@ -312,12 +352,12 @@ impl Admin {
             while requests.len() < REQUESTS_IN_FLIGHT
                 && let Some(url) = queued.pop()
             {
-                requests.push(self.survey_one(url, request));
+                requests.push(self.survey_one(url.clone(), request).map(move |outcome| (url, outcome)));
             }
             let Some((url, outcome)) = requests.next().await else { return census };
 
             match outcome {
-                Ok(Some(answer)) => {
+                Surveyed::Answer(answer) => {
                     let servers = answer.view.servers.iter().map(|server| &server.peer_url);
                     for named in servers.chain(answer.survey.iter().flat_map(|survey| &survey.nodes)) {
                         if request.with_sources && seen.len() < ADDRESSES_MAX && seen.insert(named.clone()) {
@@ -326,43 +366,48 @@ impl Admin {
                     }
                     // A node may answer under several names. Its own URL is the one that stays with it.
                     if url == answer.who.peer_url || !census.answers.contains_key(&answer.who.node) {
-                        census.answers.insert(answer.who.node, (url, answer));
+                        census.answers.insert(answer.who.node, (url, *answer));
                     }
                 }
-                Ok(None) => {
+                Surveyed::Unbound => {
                     census.unbound.insert(url);
                 }
-                Err(failure) => census.failures.push(format!("{url}: {failure}")),
+                Surveyed::Silent(failure) => census.failures.push(format!("{url}: {failure}")),
+                Surveyed::Incomplete(failure) => {
+                    census.failures.push(format!("{url}: {failure}"));
+                    census.incomplete.push(format!("the node at {url} answers, but has not reported its data: {failure}"));
+                }
             }
         }
     }
 
-    /// Returns the URL, and the node's answer unless it belongs to no cluster.
-    async fn survey_one(&self, url: String, request: &SurveyRequest) -> (String, Result<Option<Answer>, String>) {
-        let mut client = self.dialer.client(url.clone());
+    async fn survey_one(&self, url: String, request: &SurveyRequest) -> Surveyed {
+        let mut client = self.dialer.client(url);
         let present = NodeRequest::Present { from: None };
-        let surveyed = async {
-            // A request with the usual timeout comes first, so that a node that hangs does not get the long timeout of a survey.
-            if request.with_sources {
-                client.request(None, &present).await?;
-            }
-            let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
-            let limit = if request.with_sources { REQUEST_TIMEOUT } else { client::REQUEST_TIMEOUT };
-            client.exchange(limit, None, &present, Extension { command, ..Extension::default() }).await
-        };
 
-        let outcome = match surveyed.await {
-            Ok(Reply { response: NodeResponse::Present { who, standing, known, .. }, extension, .. }) => Ok(Some(Answer {
-                who,
-                view: known,
-                is_server: standing == NodeStanding::Server,
-                report: extension.report.unwrap_or_default(),
-                survey: extension.outcome.and_then(|outcome| outcome.survey),
-            })),
-            Ok(_) => Ok(None),
-            Err(status) => Err(status.message().to_owned()),
-        };
-        (url, outcome)
+        // A request with the usual timeout comes first, so that a node that hangs does not get the long timeout for reading its sources.
+        if request.with_sources
+            && let Err(status) = client.request(None, &present).await
+        {
+            return Surveyed::Silent(status.message().to_owned());
+        }
+
+        let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
+        let limit = if request.with_sources { REQUEST_TIMEOUT } else { client::REQUEST_TIMEOUT };
+        match client.exchange(limit, None, &present, Extension { command, ..Extension::default() }).await {
+            Ok(Reply { response: NodeResponse::Present { who, standing, known, .. }, extension, .. }) => {
+                Surveyed::Answer(Box::new(Answer {
+                    who,
+                    view: known,
+                    is_server: standing == NodeStanding::Server,
+                    report: extension.report.unwrap_or_default(),
+                    survey: extension.outcome.and_then(|outcome| outcome.survey),
+                }))
+            }
+            Ok(_) => Surveyed::Unbound,
+            Err(status) if request.with_sources => Surveyed::Incomplete(status.message().to_owned()),
+            Err(status) => Surveyed::Silent(status.message().to_owned()),
+        }
     }
 
     /// Sends a command that needs a ticket to one node.
@@ -375,18 +420,19 @@ impl Admin {
     }
 }
 
-/// Fails if the chosen node has given up, or was restarted during its work. Call it only while no node works, and no new cluster answers.
-fn check_not_abandoned(census: &Census, plan: &RecoveryPlan) -> Result<()> {
-    let is_chosen = |answer: &&Answer| plan.choice.as_ref().is_none_or(|choice| choice.node.node == answer.who.node);
-    for answer in census.answers().filter(is_chosen) {
-        if let Some(survey) = answer.survey.as_ref().filter(|survey| !survey.failure.is_empty()) {
-            return Err(Error::Failed(format!("the recovery has failed at node {}: {}", answer.who.name, survey.failure)));
-        }
+/// Whether an order may succeed later: another operator is at work, or a node has closed its port for a moment.
+fn may_pass(err: &Error) -> bool {
+    match err {
+        Error::Ineligible { reason, .. } => [reason::BUSY, UNREACHABLE].contains(&reason.as_str()),
+        err => matches!(err, Error::OutcomeUnknown(_) | Error::Unavailable(_)),
     }
+}
 
-    // The node that did the work has a new id, or is silent while it restarts. If all still answer as before, none has done it.
-    if plan.nodes.values().all(|node| census.answers.contains_key(&node.node)) {
-        return Err(Error::Failed("the recovery was interrupted, and has changed nothing; run the command again".into()));
-    }
-    Ok(())
+/// The error for a builder that has given up, or was restarted during its work.
+fn abandoned(builder: &Answer) -> Error {
+    let name = &builder.who.name;
+    Error::Failed(match builder.survey.as_ref().filter(|survey| !survey.failure.is_empty()) {
+        Some(survey) => format!("the recovery has failed at node {name}: {}", survey.failure),
+        None => format!("node {name} was restarted during the recovery, and has changed nothing; run the command again"),
+    })
 }

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
+use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
 use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::refusal::{AMBIGUOUS, HAS_QUORUM, NO_SOURCE, NOT_SUPERVISED};
+use crate::embed::cluster::target;
 use crate::error::Result;
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::node::source::Kind;
@@ -64,8 +65,13 @@ impl LogEnd {
 pub(in crate::embed) enum Decision {
     /// The cluster has to be rebuilt.
     Rebuild(Box<Choice>),
-    /// A recovery of the cluster with this Raft id has begun, and only has to be completed.
-    Complete(u64),
+    /// A recovery has begun, and only has to be completed.
+    Complete {
+        /// The Raft id of the cluster that has lost its quorum.
+        lost: u64,
+        /// The node that is building the new cluster, unless that exists already.
+        builder: Option<NodeId>,
+    },
 }
 
 #[derive(Clone, Debug)]
@@ -91,14 +97,16 @@ pub(in crate::embed) fn decide(answers: &[Answer]) -> Result<Decision> {
     let newest = newest_view(&nodes)?;
     let lost = newest.cluster();
 
-    if nodes.iter().any(|node| node.survey.as_ref().is_some_and(|survey| survey.is_rebuilding)) {
-        return Ok(Decision::Complete(lost));
+    if let Some(builder) = nodes.iter().find(|node| node.survey.as_ref().is_some_and(|survey| survey.is_rebuilding)) {
+        return Ok(Decision::Complete { lost, builder: Some(builder.who.node) });
     }
 
     if has_majority(&nodes, &newest.view) {
-        let is_refilling = nodes.iter().any(|node| node.report.server_target.is_some_and(|target| target.is_recovering));
+        // The leader is the first to have a new target.
+        let target = nodes.iter().map(|node| node.report.server_target).fold(None, target::newer);
+        let is_refilling = target.is_some_and(|target| target.is_recovering);
         return match nodes.iter().find_map(|node| node.replaced_clusters().last()) {
-            Some(former) if is_refilling || !stragglers.is_empty() => Ok(Decision::Complete(*former)),
+            Some(former) if is_refilling || !stragglers.is_empty() => Ok(Decision::Complete { lost: *former, builder: None }),
             _ => Err(ineligible(HAS_QUORUM, "a majority of the servers answers, so there is nothing to recover; see `quorate status`")),
         };
     }

@@ -3,23 +3,25 @@
 //! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. It is
 //! only staged here. The node's lifecycle moves it into place once nothing else writes to the directory.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use tokio::time::Instant;
+use futures_util::future::join_all;
 
 use super::survey::blocking;
 use crate::backup::{self, BUMP_REVISION, InspectOptions, RestoreOptions};
 use crate::embed::backups::restore;
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::node_dir::NodeDir;
-use crate::embed::bootstrap::paxos::ClusterView;
+use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::recovery::{Offer, Order};
 use crate::embed::cluster::refusal::{HAS_QUORUM, NOT_SUPERVISED};
 use crate::embed::config::EmbedConfig;
 use crate::embed::exchange::announcement;
+use crate::embed::exchange::copies::identify;
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::ineligible;
 use crate::proto::node::source::Kind;
@@ -59,7 +61,6 @@ pub(in crate::embed) async fn stage(node: &NodeContext, config: &EmbedConfig, di
 }
 
 async fn try_stage(node: &NodeContext, config: &EmbedConfig, dir: Arc<NodeDir>, Order { offer, servers }: Order) -> Result<()> {
-    let began = Instant::now();
     let inherited = inherited_record(node, servers);
     let config = config.clone();
     let name = offer.source.name.clone();
@@ -74,12 +75,25 @@ async fn try_stage(node: &NodeContext, config: &EmbedConfig, dir: Arc<NodeDir>, 
         return Err(Error::Failed(format!("{name} is damaged: {detail}. Run the command again to see the best source that is left")));
     }
 
-    // The missing servers may have returned during the work, and their new writes would be lost.
-    let has_quorum = node.roster.recent_servers().iter().any(|server| server.last > began && server.report.has_quorum == Some(true));
-    if has_quorum || node.departure.borrow().is_some() {
-        return Err(Error::Failed("the cluster has a quorum again, or another recovery has replaced it".into()));
+    if reaches_quorum(node).await || node.departure.borrow().is_some() {
+        return Err(Error::Failed("this node reaches a server that has a quorum, or another recovery has replaced it".into()));
     }
     Ok(())
+}
+
+/// Whether a server of this node's cluster has a quorum now. It may have returned during the work, or be hidden only from the operator.
+async fn reaches_quorum(node: &NodeContext) -> bool {
+    let listed = node.known().into_iter().flat_map(|known| known.servers);
+    let servers: BTreeSet<NodeInfo> = listed.chain(node.roster.recent_servers().into_iter().map(|contact| contact.who)).collect();
+    let asked: Vec<_> = servers.iter().map(|server| has_quorum(node, server)).collect();
+    join_all(asked).await.contains(&true)
+}
+
+async fn has_quorum(node: &NodeContext, server: &NodeInfo) -> bool {
+    match identify(node, &server.peer_url).await {
+        Some((who, Some(report))) => who.node == server.node && report.has_quorum == Some(true),
+        _ => false,
+    }
 }
 
 /// The part of this node's record that the new cluster takes over.

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //! - Only data of the node's own cluster is offered, so all sources can be compared as Raft compares logs.
-//! - Data that may have forked from the cluster is not offered: that of an outdated server, and a copy with a state file.
+//! - Data that may have forked from the cluster is not offered: that of an outdated server, and a copy that has a `kv-state.json`.
 //! - A survey changes nothing on disk.
 
 use std::path::PathBuf;
@@ -67,17 +67,23 @@ async fn find_offers(node: &NodeContext, cluster: u64, damaged_elsewhere: &[Stri
     let mut offers = Vec::new();
 
     // The log of a server that does not run is read from the disk, like those of the copies.
-    let mut unread = None;
+    let mut stopped = None;
     let server = own_server(&config, id);
-    match (node.member(), node.server.failure()) {
-        (Some(member), _) => offers.extend(member.wal().log_state().last.map(|last| with_end(server, last.term, last.index))),
-        (None, Some(Failure::Outdated)) => warnings.push("its server's data is missing or outdated, and is no source".into()),
-        (None, _) if node.role() == Role::Server => unread = Some(server),
-        (None, _) => {}
+    match node.member() {
+        Some(member) => offers.extend(member.wal().log_state().last.map(|last| with_end(server, last.term, last.index))),
+        None if node.role() == Role::Server => stopped = Some(server),
+        None => {}
     }
-    match blocking(move || read_directories(&config, id, unread, cluster)).await {
+    match blocking(move || read_directories(&config, id, stopped, cluster)).await {
         Ok(found) => offers.extend(found),
         Err(err) => warnings.push(format!("failed to read its data: {err}")),
+    }
+
+    if node.server.failure() == Some(Failure::Outdated)
+        && let Some(at) = offers.iter().position(|offer| offer.source.kind() == Kind::Server)
+    {
+        offers.remove(at);
+        warnings.push("its server's data was rolled back, and is no source".into());
     }
 
     let damaged = node.recovery.damaged();
@@ -86,7 +92,7 @@ async fn find_offers(node: &NodeContext, cluster: u64, damaged_elsewhere: &[Stri
         Err(err) => warnings.push(format!("failed to read the backup store: {err}")),
     }
 
-    warnings.extend(damaged.keys().map(|name| format!("{name} is damaged")));
+    // A damaged source counts only up to its readable end, and is dropped if it has none.
     for offer in &mut offers {
         if let Some(end) = damaged.get(&offer.source.name) {
             offer.source.end = *end;
@@ -128,6 +134,7 @@ async fn newest_backup(node: &NodeContext, cluster: u64, damaged: Vec<String>) -
     let read = async {
         let listing = node.recovery.listing.clone().lock_owned().await;
         blocking(move || {
+            // The thread keeps the lock beyond the timeout, so that a store that hangs blocks no second thread.
             let _listing = listing;
             backup::last_of_cluster(&config, cluster, &damaged)
         })

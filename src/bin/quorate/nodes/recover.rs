@@ -16,6 +16,9 @@ pub async fn run(admin: &Admin, is_confirmed: bool) -> Result<String, String> {
             print(&describe(&rebuild, plan.warnings()));
             if !is_confirmed {
                 ask()?;
+            } else if rebuild.source != RecoverySource::Server && !plan.warnings().is_empty() {
+                // A server of the cluster is at least nearly current, but any other source may be far older than the unread data.
+                return Err("newer data may exist, so nothing was changed: mend the cause of the warnings, or run without --yes".into());
             }
         }
         None => print("A recovery has already begun; waiting for it to complete.\n"),

@@ -140,7 +140,7 @@ fn recovery_in_progress_is_only_completed() {
 
     // In the last case the old majority has returned.
     for answers in [vec![rebuilding], vec![refilling], vec![successor(), server(1, 3, 100), server(2, 3, 100)]] {
-        assert!(matches!(decide(&answers), Ok(Decision::Complete(cluster)) if cluster == lost), "{answers:?}");
+        assert!(matches!(decide(&answers), Ok(Decision::Complete { lost: cluster, .. }) if cluster == lost), "{answers:?}");
     }
     assert_eq!(refusal(&[successor()]), HAS_QUORUM);
 }
