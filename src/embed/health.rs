@@ -220,7 +220,10 @@ impl Report {
         let of_cluster = node.iter().flat_map(|node| warnings::all(node));
 
         let reports = node.iter().flat_map(|node| node.server_reports());
+        let assessment = node.as_ref().and_then(|node| warnings::assessment(node)).unwrap_or_default();
         NodeNotes {
+            surplus_member: assessment.surplus_member,
+            stalled_member: assessment.stalled_member,
             cluster,
             foreign_nodes: self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect(),
             zones: reports.map(|(member, report)| (member, report.zone)).filter(|(_, zone)| !zone.is_empty()).collect(),

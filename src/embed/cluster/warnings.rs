@@ -20,8 +20,8 @@ pub(in crate::embed) const UNASSESSED: &str = "no server has reported the state 
 
 /// The reconciler's assessment: a server's own, or for a client the latest that a server has reported. `None` if it is not known, as
 /// while the node starts, or with servers of an earlier release.
-fn assessment(node: &NodeContext) -> Option<Assessment> {
-    let at_risk = |pending: &str| Some(Assessment { pending: pending.into(), is_at_risk: true });
+pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
+    let at_risk = |pending: &str| Some(Assessment { pending: pending.into(), is_at_risk: true, ..Assessment::default() });
     if node.role() == Role::Server {
         return node.server.assessment();
     }
@@ -91,7 +91,7 @@ pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
         node.reachability.token_warning().map(NodeWarning::TokenRefused),
         tls_warning(node).map(NodeWarning::TlsIncomplete),
         pending.map(
-            |Assessment { pending, is_at_risk }| {
+            |Assessment { pending, is_at_risk, .. }| {
                 if is_at_risk { NodeWarning::NotRedundant(pending) } else { NodeWarning::ServersChanging(pending) }
             },
         ),

@@ -18,7 +18,7 @@ pub(in crate::embed) fn check(config: &EmbedConfig) -> Option<String> {
             dir.join(state_file::FILE).exists().then(|| {
                 format!(
                     "KV_BACKEND is etcd, but this node has used the embedded store, whose keys are not in etcd. To migrate them, restore \
-                     etcd from `etcdctl snapshot save` at an embedded server (docs/migration.md). Then move `{}` away",
+                     etcd from `etcdctl snapshot save FILE` at an embedded server (docs/migration.md). Then move `{}` away",
                     dir.display()
                 )
             })

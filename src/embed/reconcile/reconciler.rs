@@ -103,11 +103,11 @@ impl Tenure {
 }
 
 fn at_risk(pending: String) -> Plan {
-    Plan { assessment: Assessment { pending, is_at_risk: true }, ..Plan::default() }
+    Plan { assessment: Assessment { pending, is_at_risk: true, ..Assessment::default() }, ..Plan::default() }
 }
 
 fn in_progress(pending: String) -> Plan {
-    Plan { assessment: Assessment { pending, is_at_risk: false }, ..Plan::default() }
+    Plan { assessment: Assessment { pending, ..Assessment::default() }, ..Plan::default() }
 }
 
 impl Reconciler {
@@ -251,7 +251,9 @@ impl<'a> Planner<'a> {
         let can_swap = voters % 2 == 1;
 
         if can_swap && let Some(stalled) = self.observed.voters().find(|voter| voter.lag == Some(Lag::Stalled)) {
-            return self.relieve(stalled);
+            let mut plan = self.relieve(stalled);
+            plan.assessment.stalled_member = stalled.member;
+            return plan;
         }
         if let Some((server, problem)) = self.observed.voters().find_map(|voter| Some((voter.label(), voter.problem?))) {
             return at_risk(format!("server {server} cannot be relied on: {problem}"));
@@ -321,6 +323,7 @@ impl<'a> Planner<'a> {
             Some(after) => format!("{problem}: start it, or it is removed after {after:?}"),
             None => format!("{problem}: start it, or run `quorate node remove {:x}`", silent.member),
         });
+        plan.assessment.surplus_member = silent.member;
 
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         if is_overdue || self.successor(silent).is_some() {

@@ -17,6 +17,10 @@ pub(crate) struct NodeNotes {
     /// The zone of each server that has reported one, by member id.
     pub zones: BTreeMap<u64, String>,
     pub warnings: Vec<NodeWarning>,
+    /// The member id of a silent server that the cluster does not need; 0 if there is none.
+    pub surplus_member: u64,
+    /// The member id of a new server that has stopped making progress with the data; 0 if there is none.
+    pub stalled_member: u64,
     /// Whether the node's client avoids the server in this process.
     pub uses_other_servers: bool,
 }

@@ -235,6 +235,12 @@ impl Status {
 
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
         let name = server.label();
+        let id = server.member.id;
+        if id != 0 && id == self.notes.stalled_member {
+            let detail = "It was promoted, and makes no progress in fetching the data.";
+            let action = format!("Check its disk and its network, or run `quorate node replace --even-alive {id:x} CLIENT_HOST`.");
+            return Some(warning("server-lags", format!("Server {name} is lagging"), detail, action));
+        }
         if let Some(cause) = self.unfit_cause_of(server) {
             let effect =
                 if cause.may_lie_with_leader() { "Its clients are not served" } else { "It does not lead as long as another server can" };
@@ -263,6 +269,9 @@ impl Status {
         let (up, all) = self.voters();
         let risk = if up <= all / 2 + 1 { " If one more fails, writes stop." } else { "" };
         let replace = match self.role {
+            _ if id != 0 && id == self.notes.surplus_member => {
+                format!("remove it, because the others suffice: `quorate node remove {id:x}`")
+            }
             NodeRole::Server | NodeRole::Client => format!("promote a client in its place: {}", replace_command(&server.member.name)),
             _ if server.member.id == 0 => "remove it from `KV_ADDR`".into(),
             _ => format!("remove it with `etcdctl member remove {:x} {}`, and add a new member", server.member.id, self.endpoints()),

@@ -116,7 +116,12 @@ async fn until_problem(fleet: &Fleet, node: usize, id: &str, command: &str) -> S
 /// Runs the commands in a problem's description in their order, with a node's variables. Each is retried, as after an election.
 async fn run_remedy(fleet: &Fleet, node: usize, text: &str, placeholders: &[(&str, &str)]) {
     for args in commands_in(text, "quorate", placeholders) {
-        eventually(&args.join(" "), TIMEOUT, async || try_run(fleet.node_command(node).args(&args))).await;
+        let attempt = async || {
+            let mut command = fleet.node_command(node);
+            command.args(&args);
+            fleet.beside(node, move || try_run(&mut command))
+        };
+        eventually(&args.join(" "), TIMEOUT, attempt).await;
     }
 }
 
@@ -238,6 +243,73 @@ async fn remedies_make_a_backup_and_restore_a_stranded_one() {
     let remedy = until_problem(&fleet, 0, "stranded-backups", "quorate restore").await;
     fleet.kill(&[0]);
     run_remedy(&fleet, 0, &remedy, &[]).await;
+    fleet.start(&[0]);
+    assert_serves_key(&fleet, 0).await;
+    until_problems(&fleet, 0, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn remedy_removes_a_dead_surplus_server() {
+    let mut fleet = fleet(5, 5);
+    fleet.set_all("KV_SERVERS", "5");
+    fleet.start(&fleet.all());
+    until_problems(&fleet, 0, &[]).await;
+
+    fleet.kill(&fleet.all());
+    fleet.set_all("KV_SERVERS", "3");
+    fleet.start(&[0, 1, 2, 3]);
+    let remedy = until_problem(&fleet, 0, "server-away", "node remove").await;
+    run_remedy(&fleet, 0, &remedy, &[]).await;
+    until_problems(&fleet, 0, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn remedy_replaces_a_stalled_successor() {
+    let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), 4, 3);
+    fleet.set_all("KV_PROMOTE_TIMEOUT", "20s");
+    fleet.start(&fleet.all());
+    until_problems(&fleet, 0, &[]).await;
+    let url = fleet.client_url(0);
+    let ballast = move || try_run(Command::new(reference().etcdctl).args(["--endpoints", &url, "put", "ballast", &"x".repeat(100_000)]));
+    eventually("a put", TIMEOUT, async || fleet.beside(0, ballast.clone())).await;
+
+    // Small messages pass, so the successor is promoted and votes.
+    fleet.wipe(&[2]);
+    fleet.network().limit_packets(2, 1400);
+    fleet.start(&[2]);
+    let remedy = until_problem(&fleet, 0, "server-lags", "--even-alive").await;
+    run_remedy(&fleet, 0, &remedy, &[("CLIENT_HOST", &fleet.address(3).to_string())]).await;
+    until_problems(&fleet, 0, &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn remedies_carry_the_keys_across_a_switch_of_the_backend() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshot = dir.path().join("snapshot.db");
+    let placeholders = ["FILE", "SNAPSHOT"].map(|name| (name, snapshot.to_str().unwrap()));
+    let etcd = Member::start(Kind::Etcd(reference().etcd), &[]).await;
+    let mut fleet = fleet(1, 1);
+    let switch = async |fleet: &mut Fleet, backend: &str, address: &str, command: &str| {
+        fleet.kill(&[0]);
+        fleet.set_all("KV_BACKEND", backend);
+        fleet.set_all("KV_ADDR", address);
+        fleet.start(&[0]);
+        until_problem(fleet, 0, "backend-switched", command).await
+    };
+    fleet.start(&[0]);
+    put(&client_of(&fleet, 0)).await;
+    let to_etcd = switch(&mut fleet, "etcd", &etcd.url(), "snapshot save").await;
+    let from_etcd = switch(&mut fleet, "embedded", "", "quorate restore").await;
+
+    // The snapshot is in etcd's format, so it serves as the input of the other direction too.
+    let [save] = &commands_in(&to_etcd, "etcdctl", &placeholders)[..] else { panic!("{to_etcd}") };
+    let url = fleet.client_url(0);
+    eventually("a snapshot", TIMEOUT, async || try_run(Command::new(reference().etcdctl).env("ETCDCTL_ENDPOINTS", &url).args(save))).await;
+    fleet.kill(&[0]);
+    run_remedy(&fleet, 0, &from_etcd, &placeholders).await;
     fleet.start(&[0]);
     assert_serves_key(&fleet, 0).await;
     until_problems(&fleet, 0, &[]).await;

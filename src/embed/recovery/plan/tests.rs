@@ -148,7 +148,7 @@ fn recovery_in_progress_is_only_completed() {
 #[test]
 fn recovery_is_final_once_no_further_server_is_possible() {
     let mut founder = successor();
-    founder.report.assessment = Some(Assessment { pending: "1 of 3".into(), is_at_risk: true });
+    founder.report.assessment = Some(Assessment { pending: "1 of 3".into(), is_at_risk: true, ..Assessment::default() });
     let is_final = |joined: &[&Answer], waiting: &[&str]| assess(joined, waiting).map(|progress| progress.is_final);
 
     assert_eq!(is_final(&[&client(4)], &[]), None);
