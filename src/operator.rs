@@ -8,8 +8,8 @@
 //!
 //! # Invariants
 //! - Every command finds its cluster through [`Cluster::find`].
-//! - Nothing here judges health. [`ClusterStatus`] only selects among the reports that members and nodes
-//!   [publish](crate::telemetry::status).
+//! - Nothing here judges a member. [`ClusterStatus`] selects among the reports that members and nodes [publish](crate::telemetry::status),
+//!   and adds only the two problems that none of them can see: an endpoint that does not answer, and endpoints of different clusters.
 
 mod cluster;
 mod page;

@@ -24,8 +24,9 @@ impl Retention {
     /// of another timeline stays, as does an unreadable one, and one that is ahead of `new`.
     ///
     /// ```text
-    /// keep 2, for at most a week   9 days, 3 days, 2 days, new  ->  9 days, 3 days
-    /// no limit by number           9 days, 8 days (the new one) ->  9 days
+    /// policy                       ages of the stored backups      removed
+    /// keep 2, for at most a week   9 days, 3 days, 2 days, new     9 days, 3 days
+    /// for at most a week           9 days, 8 days (the new one)    9 days
     /// ```
     pub fn expired<'a>(&self, backups: &'a [BackupInfo], new: &BackupInfo, now: SystemTime) -> Vec<&'a BackupInfo> {
         let Some(own) = &new.lineage else { return Vec::new() };

@@ -11,7 +11,7 @@
 //! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
-//! | remove a voter | a quorum commits it, for an operator, after `KV_REPLACE_AFTER` under one leader, or for a successor on its machine | `reconcile` |
+//! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a successor on its machine, has stalled, is drained, or is being moved | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |
 //! | set data aside as replaced | the same | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |
@@ -19,13 +19,13 @@
 //! | set data aside for a restored cluster | the operator's `--rejoin` or `node recover` names this cluster | `exchange::foreign` |
 //! | set a damaged state aside | the log or a peer can replace it | `server::recovery` |
 //! | delete a node's old copy | a quorum of the same cluster has replaced the node's server three times since | `bootstrap::aside` |
-//! | turn read-only for good | an older cluster has a quorum; `quorate node resume` ends it | `exchange::foreign` |
+//! | turn read-only until `quorate node resume` | an older cluster has a quorum | `exchange::foreign` |
 //! | replace a cluster without a quorum | an operator, and no majority answers; the former data is kept | `recovery` |
 //! | restore, force a new cluster, ban a node | an operator | `backup`, `server::force_new_cluster`, `membership` |
 //!
 //! # Advice
 //! A message never tells the operator to delete data. It says to move a directory away or to use another one, and names the condition
-//! under which that is safe. A majority is no such condition: two members that have lost their disks are one too.
+//! under which that is safe. A majority does not make it safe: two members that have lost their disks also form a majority.
 //!
 //! # Caveats
 //! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a

@@ -329,7 +329,8 @@ impl StateRepair {
         self.fitness.announce();
     }
 
-    /// Gives the source time to reach an index, because an older snapshot is useless. A member without streams reports no progress.
+    /// Gives the source time to reach an index, because an older snapshot is useless. An earlier release reports its progress only on
+    /// streams.
     async fn wait_for_commit(&self, source: &Source, index: u64) {
         let deadline = Instant::now() + 2 * self.ctx.options.election_timeout;
         while Instant::now() < deadline && self.fitness.condition_of(source.client.id()).is_some_and(|now| now.committed < index) {

@@ -83,6 +83,7 @@ impl LeadershipTransfer {
                 continue;
             }
 
+            // This member looks healthy to itself in these cases, and would otherwise win the next election.
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {
                 self.election.stand_last();
             }

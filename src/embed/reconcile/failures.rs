@@ -39,13 +39,13 @@ impl FailedPromotions {
         for node in std::mem::take(&mut self.expected) {
             if servers.iter().all(|server| server.node != Some(node)) {
                 // No backoff, because the promotion may not have reached the log.
-                self.note(now, Duration::ZERO, node);
+                self.record_failure(now, Duration::ZERO, node);
             }
         }
 
         for (member, node) in std::mem::take(&mut self.waiting) {
             match servers.iter().find(|server| server.member == member) {
-                None => self.note(now, unit, node),
+                None => self.record_failure(now, unit, node),
                 Some(server) if server.is_established() => drop(self.failed.remove(&node)),
                 Some(_) => {}
             }
@@ -60,7 +60,7 @@ impl FailedPromotions {
         self.expected.push(node);
     }
 
-    pub fn note(&mut self, now: Instant, unit: Duration, node: NodeId) {
+    pub fn record_failure(&mut self, now: Instant, unit: Duration, node: NodeId) {
         let times = self.failed.get(&node).map_or(0, |(times, _)| *times).saturating_add(1);
         self.failed.insert(node, (times, now + backoff(times, unit)));
         if self.failed.len() > FAILED_MAX
@@ -70,7 +70,7 @@ impl FailedPromotions {
         }
     }
 
-    pub fn record(&self, now: Instant, node: NodeId) -> FailureRecord {
+    pub fn get(&self, now: Instant, node: NodeId) -> FailureRecord {
         let record = |(times, until): &(u32, Instant)| FailureRecord { times: *times, left: until.saturating_duration_since(now) };
         self.failed.get(&node).map(record).unwrap_or_default()
     }
@@ -97,7 +97,7 @@ mod tests {
             let now = start + Duration::from_secs(at);
             let servers: Vec<_> = members.iter().map(|&(id, stage)| ObservedServer { stage, ..server(id) }).collect();
             failures.update(now, UNIT, &servers);
-            let FailureRecord { times, left } = failures.record(now, NodeId(4));
+            let FailureRecord { times, left } = failures.get(now, NodeId(4));
             (times, left.as_secs())
         };
         assert_eq!(update(0, &[(4, Promoted)]), (0, 0));
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn clients_and_backoffs_are_bounded() {
         let mut failures = FailedPromotions::default();
-        (100..200).for_each(|node| failures.note(Instant::now(), UNIT, NodeId(node)));
+        (100..200).for_each(|node| failures.record_failure(Instant::now(), UNIT, NodeId(node)));
         assert_eq!(failures.failed.len(), FAILED_MAX);
         assert_eq!([backoff(1, Duration::from_secs(7200)), backoff(9, Duration::MAX)], [BACKOFF_MAX; 2]);
         assert_eq!(backoff(u32::MAX, Duration::from_millis(1)), Duration::from_millis(65_536));

@@ -7,9 +7,9 @@
 //! |---|---|
 //! | no quorum | none |
 //! | a promotion is in progress | inform the promoted nodes |
-//! | a server is not eligible, and the others that are fit are as many as desired | remove it |
-//! | a client runs on the machine of a silent server | promote it in that server's place, at once |
-//! | there are more servers than desired, and one has been silent for `replace_after` or is the fourth and has lost its data | remove it |
+//! | a server is not eligible, and the others that are fit are as many as desired, and at least three | remove it |
+//! | the voters are odd in number, and a client runs on the machine of a silent one | promote it in that server's place, after a second |
+//! | there are more servers than desired, and one has been silent for `replace_after` or has a successor on its machine | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
 //! | servers have been missing for `replace_after`, or since a recovery | promote the best clients, up to the next odd number |
 //! | a new server votes, and has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
@@ -150,11 +150,11 @@ impl Reconciler {
                 }
             }
             (_, Outcome::ClientGone(node, reason)) => {
-                self.failures.note(now, Duration::ZERO, node);
+                self.failures.record_failure(now, Duration::ZERO, node);
                 self.gone.insert(node, (now, reason));
             }
             (Step::Promote(promotion), Outcome::Conflict(reason)) => {
-                promotion.clients.iter().for_each(|client| self.failures.note(now, backoff_unit(desired), client.node));
+                promotion.clients.iter().for_each(|client| self.failures.record_failure(now, backoff_unit(desired), client.node));
                 self.refusal = Some(reason);
             }
             (_, Outcome::Postponed(reason)) => {
@@ -338,9 +338,9 @@ impl<'a> Planner<'a> {
         let cause = if successor.is_some() { "has lost its data" } else { "does not answer" };
 
         // A successor that has failed before yields to an untried client, once the server is due for replacement anyway.
-        let has_failed = |client: &ObservedClient| self.reconciler.failures.record(self.now, client.who.node).times > 0;
-        let is_late = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
-        let has_untried = is_late && self.best_clients(1).iter().any(|client| !has_failed(client));
+        let has_failed = |client: &ObservedClient| self.reconciler.failures.get(self.now, client.who.node).times > 0;
+        let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
+        let has_untried = is_overdue && self.best_clients(1).iter().any(|client| !has_failed(client));
         if let Some(successor) = successor
             && self.obstacle(successor).is_none()
             && !(has_failed(successor) && has_untried)
@@ -352,9 +352,9 @@ impl<'a> Planner<'a> {
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace {:x} CLIENT_HOST`", silent.member));
         };
-        let is_overdue = is_late && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
+        let may_replace = is_overdue && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
         let plan = at_risk(format!("server {server} {cause}: start it, or a client replaces it after {after:?}"));
-        if successor.is_none() && !is_overdue {
+        if successor.is_none() && !may_replace {
             return plan;
         }
 
@@ -412,7 +412,7 @@ impl<'a> Planner<'a> {
             let is_ready = |client: &&ObservedClient| client.is_supervised && self.now - client.up_since >= uptime;
             let mut clients: Vec<_> =
                 self.observed.clients.iter().filter(is_ready).filter(|client| self.obstacle(client).is_none()).collect();
-            clients.sort_by_key(|client| self.reconciler.failures.record(self.now, client.who.node).times);
+            clients.sort_by_key(|client| self.reconciler.failures.get(self.now, client.who.node).times);
             let candidates: Vec<Placement> = clients.iter().map(|client| client.placement.clone()).collect();
             next_move(&placements, &candidates, |server| servers[server].is_supervised).map(|(from, to)| (servers[from], clients[to]))
         };
@@ -438,7 +438,7 @@ impl<'a> Planner<'a> {
             let is_chosen = |client: &ObservedClient| chosen.iter().any(|other| other.who.peer_url == client.who.peer_url);
             let free = self.observed.clients.iter().filter(|client| !is_member(client) && !is_chosen(client));
             let best = free.filter(|client| self.obstacle(client).is_none()).min_by_key(|client| {
-                let failures = self.reconciler.failures.record(self.now, client.who.node).times;
+                let failures = self.reconciler.failures.get(self.now, client.who.node).times;
                 (failures, client.placement.rank(placements.iter().copied()), !client.is_listed, &client.who.peer_url)
             });
             let Some(best) = best else { break };
@@ -451,7 +451,7 @@ impl<'a> Planner<'a> {
     /// The reason that a client cannot be promoted now.
     fn obstacle(&self, client: &ObservedClient) -> Option<String> {
         let address = host_port(&client.who.peer_url);
-        let backoff = self.reconciler.failures.record(self.now, client.who.node).left;
+        let backoff = self.reconciler.failures.get(self.now, client.who.node).left;
         let is_willing = client.accepts_promotion || (client.is_listed && self.desired.replace_after.is_some());
 
         if !client.placement.is_eligible {

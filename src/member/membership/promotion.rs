@@ -12,7 +12,8 @@
 //!
 //! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. Its vote can then
 //! elect one of them if the leader is lost while it catches up, which the dead server's cannot. If it stalls after that, it is not removed,
-//! because its seat would be empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced.
+//! because its seat would be empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced. A
+//! single server that fills a free seat is promoted early too.
 //!
 //! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
 //! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
@@ -44,7 +45,7 @@
 //! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
 //!   members; a server that is replaced as dead has been silent for three election timeouts.
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
-//! - There are one, three or five voters, both before and after a change. A learner in a group cannot be promoted in any other way.
+//! - Adding servers leaves one, three or five voters. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed together with the rest of its group, which cannot be promoted
 //!   without it. Progress means that its log grows, that it is up and has the whole log, or that it accepts or installs a snapshot.
 //!   After three failed transfers to it, the steps of a snapshot no longer count, because each transfer starts from the first chunk.
@@ -258,6 +259,7 @@ impl MembershipView {
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
         let (up, down): (Vec<u64>, Vec<u64>) = learners.map(|(&id, _)| id).partition(|id| self.is_active(*id));
 
+        // One more voter does not raise the quorum then, so the learner need not even be up.
         if self.has_room_for_voter() {
             return up.first().or(down.first()).copied();
         }
