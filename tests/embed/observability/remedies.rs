@@ -265,10 +265,11 @@ async fn remedy_removes_a_dead_surplus_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs root"]
+#[ignore = "needs root, and etcd: set QUORATE_REFERENCE_DIR"]
 async fn remedy_replaces_a_stalled_successor() {
     let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), 4, 3);
-    fleet.set_all("KV_PROMOTE_TIMEOUT", "20s");
+    fleet.set_all("KV_PLAINTEXT", "true");
+    fleet.set_all("KV_PROMOTE_TIMEOUT", "8s");
     fleet.start(&fleet.all());
     until_problems(&fleet, 0, &[]).await;
     let url = fleet.client_url(0);

@@ -17,7 +17,7 @@ const RECOVER: [&str; 2] = ["recover", "--yes"];
 /// Starts the command on a node's machine, and waits until it has shown its plan.
 fn plan_recovery(fleet: &Fleet, node: usize) -> Child {
     let mut command = fleet.node_command(node);
-    command.args(["node", "recover"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+    command.args(["node", "recover"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = fleet.beside(node, move || command.spawn().unwrap());
 
     let mut first_line = String::new();
@@ -78,7 +78,7 @@ async fn two_operators_recover_one_cluster_and_the_old_majority_joins_it() {
     operators.iter_mut().for_each(confirm);
     for operator in operators {
         let output = operator.wait_with_output().unwrap();
-        assert!(output.status.success());
+        assert!(output.status.success(), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stdout).contains("has 3 servers"), "{output:?}");
     }
     until_role(&fleet, &survivors, "server").await;
