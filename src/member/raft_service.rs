@@ -11,6 +11,7 @@ use tonic::Code;
 
 use super::context::{BACKLOG_POLL_INTERVAL, MemberContext};
 use super::fitness::{Fitness, needs_space};
+use super::membership::outdated;
 use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::append_response::Outcome;
@@ -129,6 +130,8 @@ impl RaftService {
 
     async fn pass_to_raft(&self, request: AppendRequest) -> Result<AppendResponse> {
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
+        outdated::check_leader(&self.ctx, &request.vote)?;
+
         let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
         if !matches!(answer, Err(AppendError::HigherVote(_))) {
             // Only the leader sends appends, so this counts as contact with the leader.

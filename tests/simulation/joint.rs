@@ -180,3 +180,39 @@ fn membership_change_survives_the_leaders_death() {
         }
     }
 }
+
+/// The rolled-back member elects itself in the term in which it has grown the cluster, and its new entries get the ids of the lost ones.
+#[test]
+fn sole_voter_that_was_rolled_back_does_not_follow_its_grown_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    quorate::sim::run(1, None, dir.path(), |cluster| async move {
+        cluster.supervise_promotions(PROMOTION_TIMEOUT);
+        let config = Config::default().without_listeners();
+        cluster.add_founders(1, &config);
+        cluster.start(0);
+        put(&cluster, 0, "before").await;
+        cluster.end(0, End::Killed);
+        let image = cluster.image(0);
+        cluster.start(0);
+
+        until(&cluster, "the members are added", async || matches!(cluster.add_servers(0, &[1, 2], None, false).await, Some(Ok(())))).await;
+        for others in [[0, 2], [0, 1]] {
+            cluster.start(cluster.add_joiner(&others, &config));
+        }
+        until_voting(&cluster, &[0, 1, 2]).await;
+        cluster.end(0, End::Killed);
+        put(&cluster, 1, "grown").await;
+
+        [1, 2].into_iter().for_each(|member| cluster.pause(member));
+        cluster.install(0, &image);
+        cluster.start(0);
+        put(&cluster, 0, "forked").await;
+        [1, 2].into_iter().for_each(|member| cluster.resume(member));
+
+        until(&cluster, "the member stops", async || !cluster.is_running(0)).await;
+        let [failure] = &cluster.failures()[..] else { panic!("{:?}", cluster.failures()) };
+        assert!(failure.contains("may have been rolled back"), "{failure}");
+        put(&cluster, 1, "after").await;
+        assert!(has(&cluster, 1, "grown").await);
+    });
+}

@@ -2,12 +2,16 @@
 //!
 //! Any other voter with old data needs a peer to be elected, and catches up from it. A sole voter would elect itself, and start a second
 //! history. So it must be stopped before Raft runs, on evidence from outside its log.
+//!
+//! If no such evidence arrives in time, it must at least never follow the cluster's leader. It may have reused a term of the history that it
+//! has lost, so that its entries have the ids of other entries. Raft would take the two logs for equal, and the states would differ for good.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::ClusterMembership;
 use crate::error::{Error, Result};
-use crate::raft::Membership;
+use crate::member::context::MemberContext;
+use crate::raft::{Membership, Vote};
 use crate::util::environment::{Fault, has_fault};
 
 /// Part of the message with which such a member is stopped.
@@ -27,11 +31,49 @@ impl OtherVotersAt {
             return Ok(());
         }
 
-        Err(Error::Failed(format!(
-            "member {id:x} was the only server, but {OUTDATED}, which has other servers: the machine may have been rolled back. Start the \
-             other servers; if they are lost, restore a backup, or the output of `quorate inspect --save`"
-        )))
+        Err(outdated(id))
     }
+}
+
+fn outdated(id: u64) -> Error {
+    Error::Failed(format!(
+        "member {id:x} was the only server, but {OUTDATED}, which has other servers: the machine may have been rolled back. Start the \
+         other servers, and replace this one; if they are lost, restore a backup, or the output of `quorate inspect --save`"
+    ))
+}
+
+/// Whether this member is the only voter of the latest membership in its log. It then needs no other leader, and votes for none.
+pub(in crate::member) fn votes_alone(ctx: &MemberContext) -> bool {
+    ctx.raft.metrics().borrow_watched().membership_config.voter_ids().eq([ctx.id()])
+}
+
+/// Checks the sender of an append, given its vote, and stops this member if that proves its data outdated.
+///
+/// # Errors
+/// `Failed` if this member was stopped.
+pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Result<()> {
+    if !votes_alone(ctx) {
+        return Ok(());
+    }
+
+    let is_committed = ctx.raft.metrics().borrow_watched().committed_membership_config.voter_ids().eq([ctx.id()]);
+    let last_term = ctx.wal.log_state().last.map_or(0, |last| last.term);
+    if ctx.vote().is_some_and(|own| is_of_lost_history(leader, &own, last_term, is_committed)) {
+        ctx.fail(outdated(ctx.id()));
+        return Err(outdated(ctx.id()));
+    }
+    Ok(())
+}
+
+/// Whether a leader cannot exist in the history of a sole voter, which has cast `own` vote, and whose log ends in `last_term`.
+///
+/// One other leader is possible: the member that is removing itself, until that is committed. It needs this member's vote for each term,
+/// and has appended an entry of that term by the time of the commit.
+fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_committed: bool) -> bool {
+    let term = leader.leader_id.term;
+    let lacks_own_vote = term >= own.leader_id.term && (term, leader.leader_id.voted_for) != (own.leader_id.term, own.leader_id.voted_for);
+    // A response of a learner may have made this member adopt the leader's vote without granting it.
+    lacks_own_vote || (is_committed && term > last_term)
 }
 
 impl ClusterMembership {
@@ -54,5 +96,17 @@ mod tests {
         assert!(is_outdated(1, 11));
         assert!(!is_outdated(1, 10), "the cluster has shrunk since");
         assert!(!is_outdated(3, 11), "the member only lags");
+    }
+
+    #[test]
+    fn sole_voter_accepts_only_the_leader_that_removes_itself() {
+        let vote = Vote::new_committed;
+        assert!(!is_of_lost_history(&vote(3, 2), &vote(3, 2), 3, true));
+        assert!(!is_of_lost_history(&vote(3, 2), &vote(3, 2), 2, false), "it was elected again before the commit");
+        assert!(!is_of_lost_history(&vote(3, 2), &vote(4, 1), 4, true), "its message is late");
+
+        assert!(is_of_lost_history(&vote(3, 2), &vote(2, 1), 2, false));
+        assert!(is_of_lost_history(&vote(3, 2), &vote(3, 1), 3, true));
+        assert!(is_of_lost_history(&vote(3, 2), &vote(3, 2), 2, true));
     }
 }
