@@ -31,6 +31,7 @@ use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::wire;
 use super::config::{Backend, EmbedConfig};
+use super::exchange::start_check;
 use super::probe::nodes::NodeProber;
 use super::recovery::rebuild;
 use super::security::{KeyUse, Security, keep_finished_move};
@@ -312,6 +313,11 @@ impl Supervisor<'_> {
         let report = Arc::downgrade(&outputs.report);
         node.status.get_or_init(|| report);
 
+        start_check::yield_to_former_cluster(&node).await;
+        if matches!(*node.departure.borrow(), Some(Departure::Superseded(_))) {
+            return self.depart(&node).await;
+        }
+
         // The ports open before the join: the health port reports on the wait, and the bootstrap needs the peer port.
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
@@ -554,10 +560,7 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
             node.driver.demote().await
         }
         Departure::Superseded(cluster) => {
-            tracing::warn!(
-                cluster = format!("{cluster:032x}"),
-                "this node's cluster was restored elsewhere: the node joins the restored one"
-            );
+            tracing::warn!(cluster = format!("{cluster:032x}"), "another cluster takes the place of this node's: the node joins it");
             node.record.update_file(|file| file.successor = wire::id(cluster)).await
         }
         Departure::Copied => {

@@ -27,6 +27,9 @@ const REQUESTS_IN_FLIGHT: usize = 128;
 /// Maximum URLs in one invitation. The rest follow in the next.
 const INVITED_MAX: usize = 256;
 
+/// How long the outcome of a survey counts as current.
+const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);
+
 /// How long a recovery may go without visible progress. It outlasts a pledge to another node.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -75,6 +78,9 @@ pub struct RecoveryPlan {
     choice: Option<Choice>,
     warnings: Vec<String>,
     subject: Subject,
+    made: Instant,
+    /// The addresses that have not answered.
+    silent: BTreeSet<String>,
 }
 
 /// The recovery that a command follows.
@@ -129,7 +135,7 @@ struct Census {
     /// The URLs of the nodes that belong to none.
     unbound: BTreeSet<String>,
     /// The other addresses, each with its error.
-    failures: Vec<String>,
+    failures: BTreeMap<String, String>,
     /// Those among them at which a node has answered, but has not completed its survey.
     incomplete: Vec<String>,
 }
@@ -164,7 +170,8 @@ impl Census {
     fn decide(&self) -> Result<Decision> {
         if self.answers.is_empty() {
             let unbound = self.unbound.iter().map(|url| format!("{url}: it belongs to no cluster"));
-            return Err(Error::Unavailable(unbound.chain(self.failures.iter().cloned()).collect::<Vec<_>>().join("; ")));
+            let failures = self.failures.iter().map(|(url, failure)| format!("{url}: {failure}"));
+            return Err(Error::Unavailable(unbound.chain(failures).collect::<Vec<_>>().join("; ")));
         }
 
         let warnings = self.warnings();
@@ -193,12 +200,19 @@ impl Admin {
     /// | `NotSupervised` | the node with the newest data was started with [`Node::start`](crate::embed::Node::start) |
     /// | `NotReady` | a server runs release 0.1.3 or earlier |
     pub async fn plan_recovery(&self) -> Result<RecoveryPlan> {
-        let census = self.survey_sources(self.known_urls().await).await;
+        let census = self.survey_sources(self.known_urls().await, &BTreeSet::new()).await;
         let (lost, builder, choice) = match census.decide()? {
             Decision::Rebuild(choice) => (choice.lost, Some(choice.node.node), Some(*choice)),
             Decision::Complete { lost, builder } => (lost, builder, None),
         };
-        Ok(RecoveryPlan { choice, warnings: census.warnings(), subject: Subject { lost, builder, nodes: census.nodes().collect() } })
+        let subject = Subject { lost, builder, nodes: census.nodes().collect() };
+        Ok(RecoveryPlan {
+            choice,
+            warnings: census.warnings(),
+            subject,
+            made: Instant::now(),
+            silent: census.failures.into_keys().collect(),
+        })
     }
 
     /// Replaces the cluster by a new one as planned, and waits until that has as many of its servers as the running nodes allow. Make sure
@@ -224,7 +238,9 @@ impl Admin {
         if let Some(choice) = &plan.choice {
             let deadline = Instant::now() + PROGRESS_TIMEOUT;
             loop {
-                match self.order_rebuild(&mut subject, choice).await {
+                // A plan that is carried out at once need not wait for the silent nodes a second time.
+                let silent = if plan.made.elapsed() < ANSWER_AGE_MAX { plan.silent.clone() } else { BTreeSet::new() };
+                match self.order_rebuild(&mut subject, choice, &silent).await {
                     Err(err) if may_pass(&err) && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                     ordered => break ordered?,
                 }
@@ -235,10 +251,10 @@ impl Admin {
 
     /// Checks that the plan still holds, because the operator may have taken long to confirm it, and gives the order. Updates `subject`
     /// with the nodes that answer, and with the work of another operator. It can be repeated.
-    async fn order_rebuild(&self, subject: &mut Subject, planned: &Choice) -> Result<()> {
+    async fn order_rebuild(&self, subject: &mut Subject, planned: &Choice, silent: &BTreeSet<String>) -> Result<()> {
         let mut urls = self.known_urls().await;
         urls.extend(subject.nodes.keys().cloned());
-        let census = self.survey_sources(urls).await;
+        let census = self.survey_sources(urls, silent).await;
         subject.nodes.extend(census.nodes());
         if census.answers().any(|answer| answer.replaced_clusters().contains(&subject.lost)) {
             subject.builder = None;
@@ -277,7 +293,7 @@ impl Admin {
         let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
         loop {
             // The missing nodes are left out, because each would delay every round.
-            let census = self.survey(subject.nodes.keys().cloned().collect(), &SurveyRequest::default()).await;
+            let census = self.survey(subject.nodes.keys().cloned().collect(), &BTreeSet::new(), &SurveyRequest::default()).await;
             let joined: Vec<_> = census.answers.values().filter(|(_, answer)| answer.replaced_clusters().contains(&subject.lost)).collect();
             let is_rebuilding = census.answers().any(|answer| answer.survey.as_ref().is_some_and(|survey| survey.is_rebuilding));
             // A builder that has succeeded never answers under its old id again.
@@ -309,7 +325,10 @@ impl Admin {
             match progress {
                 Some(Progress { voters, pending, is_final }) if is_final || is_late => return Ok(Recovered { servers: voters, pending }),
                 None if is_late => {
-                    let problem = format!("the new cluster has no quorum after {PROGRESS_TIMEOUT:?}; see `quorate status`");
+                    let problem = format!(
+                        "no new cluster has answered for {PROGRESS_TIMEOUT:?}. The chosen node may have stopped: start it before the \
+                         missing servers, because it may have completed the recovery, and run the command again"
+                    );
                     return Err(Error::OutcomeUnknown(problem));
                 }
                 _ => sleep(POLL_INTERVAL).await,
@@ -329,24 +348,30 @@ impl Admin {
         urls
     }
 
-    /// Asks the nodes at these URLs, and all that they name, for their sources.
-    async fn survey_sources(&self, urls: Vec<String>) -> Census {
-        let census = self.survey(urls, &SurveyRequest { with_sources: true, damaged: Vec::new() }).await;
-        let damaged: Vec<String> = census.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
-        if damaged.is_empty() {
-            return census;
-        }
+    /// Asks the nodes at these URLs, and all that they name, for their sources. The `silent` addresses are left out.
+    async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
+        let began = Instant::now();
+        let first = self.survey(urls, silent, &SurveyRequest { with_sources: true, damaged: Vec::new() }).await;
 
-        // Otherwise every node that shares the store would have to fail with the same backup.
-        let urls = census.answers.into_values().map(|(url, _)| url).collect();
-        self.survey(urls, &SurveyRequest { with_sources: true, damaged }).await
+        // The nodes are asked again if their answers have aged during the wait for the silent ones. They are also told of damaged backups,
+        // or every node that shares the store would have to fail with the same one.
+        let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
+        if damaged.is_empty() && began.elapsed() < ANSWER_AGE_MAX {
+            return first;
+        }
+        let urls = first.nodes().map(|(url, _)| url).chain(first.unbound.iter().cloned()).collect();
+        let silent = silent.iter().chain(first.failures.keys()).cloned().collect();
+        let mut second = self.survey(urls, &silent, &SurveyRequest { with_sources: true, damaged }).await;
+        second.failures.extend(first.failures);
+        second.incomplete.extend(first.incomplete);
+        second
     }
 
-    /// Asks the nodes at these URLs. A request for sources also goes to all nodes that they name.
-    async fn survey(&self, urls: Vec<String>, request: &SurveyRequest) -> Census {
+    /// Asks the nodes at these URLs, except the `silent` ones. A request for sources also goes to all nodes that they name.
+    async fn survey(&self, urls: Vec<String>, silent: &BTreeSet<String>, request: &SurveyRequest) -> Census {
         let mut census = Census::default();
-        let mut seen: BTreeSet<String> = urls.into_iter().collect();
-        let mut queued: Vec<String> = seen.iter().cloned().collect();
+        let mut seen = silent.clone();
+        let mut queued: Vec<String> = urls.into_iter().filter(|url| seen.insert(url.clone())).collect();
         let mut requests = FuturesUnordered::new();
         loop {
             while requests.len() < REQUESTS_IN_FLIGHT
@@ -372,10 +397,12 @@ impl Admin {
                 Surveyed::Unbound => {
                     census.unbound.insert(url);
                 }
-                Surveyed::Silent(failure) => census.failures.push(format!("{url}: {failure}")),
+                Surveyed::Silent(failure) => {
+                    census.failures.insert(url, failure);
+                }
                 Surveyed::Incomplete(failure) => {
-                    census.failures.push(format!("{url}: {failure}"));
                     census.incomplete.push(format!("the node at {url} answers, but has not reported its data: {failure}"));
+                    census.failures.insert(url, failure);
                 }
             }
         }

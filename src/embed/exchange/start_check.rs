@@ -5,10 +5,11 @@
 //! and silence lets the server start: a restart needs no network.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copies::{HOLDER_TIMEOUT, twin_at};
@@ -19,6 +20,7 @@ use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, NodeResponse, Rol
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
+use crate::proto::node::Report;
 
 /// How long a server waits for the other nodes before it starts, and how often it asks them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -69,21 +71,45 @@ fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
     known.servers.iter().map(|server| server.peer_url.clone()).chain(node.join_urls()).collect()
 }
 
+/// Asks the servers and `JOIN` who they are, without announcing this node. Yields the view and the report of each that has a cluster.
+fn ask_around<'a>(node: &'a NodeContext, known: &ClusterView) -> impl Stream<Item = (ClusterView, Report)> + Unpin + use<'a> {
+    let ask = move |url: String| async move {
+        let reply = node.client(url).request(None, &NodeRequest::Present { from: None }).await.ok()?;
+        let NodeResponse::Present { known, .. } = reply.response else { return None };
+        Some((known, reply.extension.report?))
+    };
+    let others = known_urls(node, known).into_iter().filter(|url| *url != node.me().peer_url);
+    others.map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
+}
+
 /// Records a departure if a node of a successor answers. Stops early when a server of this cluster has a quorum, as in a rolling restart.
 async fn ask_for_successor(node: &NodeContext, known: &ClusterView) {
-    let ask = async |url: String| node.client(url).request(None, &NodeRequest::Present { from: None }).await;
-    let others = known_urls(node, known).into_iter().filter(|url| *url != node.me().peer_url);
-    let mut replies: FuturesUnordered<_> = others.map(&ask).collect();
-
-    while let Some(reply) = replies.next().await {
-        let Ok(reply) = reply else { continue };
-        let (NodeResponse::Present { known: theirs, .. }, Some(report)) = (reply.response, reply.extension.report) else { continue };
+    let mut answers = ask_around(node, known);
+    while let Some((theirs, report)) = answers.next().await {
         if is_successor(known, &report) {
             return node.depart(Departure::Superseded(theirs.decision.cluster));
         }
         if theirs.decision.cluster == known.decision.cluster && report.has_quorum == Some(true) {
             return;
         }
+    }
+}
+
+/// Abandons a recovery whose server has never run, if the cluster that it was to replace has a quorum again. The node may have been down
+/// for long, and that cluster has the later writes. Call this before the peer port opens, because any answer there ends that cluster.
+pub(in crate::embed) async fn yield_to_former_cluster(node: &NodeContext) {
+    let Some(known) = node.known() else { return };
+    let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
+    let is_recovering = node.record.server_target().is_some_and(|target| target.is_recovering);
+    if !is_founder || !is_recovering || node.record.started_member() != 0 {
+        return;
+    }
+
+    let own = node.report();
+    let is_serving = |(theirs, report): &(ClusterView, Report)| ready(is_successor(theirs, &own) && report.has_quorum == Some(true));
+    if let Ok(Some((former, _))) = timeout(SUCCESSOR_TIMEOUT, ask_around(node, &known).filter(is_serving).next()).await {
+        tracing::warn!("the recovery at this node is abandoned, because the former cluster has a quorum again");
+        node.depart(Departure::Superseded(former.decision.cluster));
     }
 }
 

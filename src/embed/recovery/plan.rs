@@ -107,7 +107,10 @@ pub(in crate::embed) fn decide(answers: &[Answer]) -> Result<Decision> {
         let is_refilling = target.is_some_and(|target| target.is_recovering);
         return match nodes.iter().find_map(|node| node.replaced_clusters().last()) {
             Some(former) if is_refilling || !stragglers.is_empty() => Ok(Decision::Complete { lost: *former, builder: None }),
-            _ => Err(ineligible(HAS_QUORUM, "a majority of the servers answers, so there is nothing to recover; see `quorate status`")),
+            _ => Err(ineligible(
+                HAS_QUORUM,
+                "a majority of the servers answers, or did a moment ago, so there is nothing to recover; see `quorate status`",
+            )),
         };
     }
 

@@ -170,3 +170,31 @@ async fn wiped_servers_are_recovered_from_the_newest_intact_backup() {
     until_settled(&fleet, &fleet.all()).await;
     assert_eq!(get(observer.node.client(), "key").await.as_deref(), Some("second"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn recovery_that_never_served_yields_to_the_old_cluster() {
+    let mut fleet = fleet(3, 3);
+    fleet.start(&fleet.all());
+    until_settled(&fleet, &fleet.all()).await;
+    let cluster = until_writable(&fleet, &fleet.all()).await;
+
+    // The new server listens for other nodes for three seconds before it starts.
+    fleet.kill(&[0, 1]);
+    until_read_only(&fleet, &[2]).await;
+    let mut interrupted = plan_recovery(&fleet, 2);
+    confirm(&mut interrupted);
+    until_logged(&fleet, &[2], "this node has recovered the cluster").await;
+    fleet.kill(&[2]);
+    interrupted.kill().unwrap();
+    interrupted.wait().unwrap();
+
+    fleet.start(&[0, 1]);
+    until_writable(&fleet, &[0, 1]).await;
+    let observer = Observer::join(&fleet);
+    put(observer.node.client(), "key", "later").await;
+    fleet.start(&[2]);
+    until_settled(&fleet, &fleet.all()).await;
+    assert_eq!(until_writable(&fleet, &fleet.all()).await, cluster);
+    assert_eq!(get(observer.node.client(), "key").await.as_deref(), Some("later"));
+}
