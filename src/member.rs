@@ -182,7 +182,7 @@ impl Member {
         let maintenance =
             Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
         let snapshot_receiver = SnapshotReceiver::new(ctx.clone(), fitness.clone());
-        let peer_store = options.member_dir.clone().map(PeerStore::new);
+        let peer_store = ctx.dir.clone().map(PeerStore::new);
         let scrubber = Scrubber::new(ctx.clone(), background.clone(), fitness.clone(), peer_store.clone());
         let repair = StateRepair {
             ctx: ctx.clone(),

@@ -31,6 +31,7 @@ use crate::raft::{LogId, Raft, Vote, log};
 use crate::state::auth::TokenProvider;
 use crate::state::mvcc::Store;
 use crate::storage::dir::Identity;
+use crate::storage::files::HeldDir;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
 use crate::telemetry::metrics::Counters;
@@ -139,6 +140,8 @@ pub(super) struct MemberContext {
     pub machine: Arc<StateMachine>,
     pub raft: Raft,
     pub wal: Arc<Wal>,
+    /// The `member` directory; `None` for an in-memory member.
+    pub dir: Option<Arc<HeldDir>>,
     pub network: Network,
     pub leadership: Arc<LeaderTracker>,
     pub runtime: Handle,
@@ -182,6 +185,7 @@ impl MemberContext {
 
         Arc::new(MemberContext {
             identity,
+            dir: options.member_dir.clone().map(HeldDir::open).map(Arc::new),
             options,
             machine,
             raft,
@@ -273,9 +277,12 @@ impl MemberContext {
     }
 
     /// Reads or writes a file of the `member` directory, on a thread that may block. Returns `None` for an in-memory member.
+    ///
+    /// # Errors
+    /// `Failed` if the directory's path leads elsewhere now; the errors of `work`.
     pub async fn with_dir<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> Result<T> + Send + 'static) -> Result<Option<T>> {
-        let Some(dir) = self.options.member_dir.clone() else { return Ok(None) };
-        self.blocking(move || work(&dir).map(Some)).await?
+        let Some(dir) = self.dir.clone() else { return Ok(None) };
+        self.blocking(move || work(dir.checked_path()?).map(Some)).await?
     }
 
     // ---- Checks

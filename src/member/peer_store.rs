@@ -7,8 +7,6 @@
 //! The file follows the latest membership in this member's log asynchronously, so its addresses may be stale and are only a starting point.
 //! Nothing waits for the write, and a failed write is not fatal. A directory that has since been mounted at the path is left alone.
 
-use std::fs::File;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use tokio::runtime::Handle;
@@ -16,7 +14,7 @@ use tokio::runtime::Handle;
 use crate::error::Result;
 use crate::raft::Membership;
 use crate::storage::dir;
-use crate::storage::files::check_in_place;
+use crate::storage::files::HeldDir;
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -24,17 +22,15 @@ type Peers = Vec<(u64, Vec<String>)>;
 
 /// Persists the other members' addresses in the background.
 pub(super) struct PeerStore {
-    dir: PathBuf,
-    /// The directory that was at the path when the member started.
-    handle: Option<File>,
+    dir: Arc<HeldDir>,
     newest: Mutex<Peers>,
     /// The file's contents; `None` if unknown. Locked during a write.
     stored: Mutex<Option<Peers>>,
 }
 
 impl PeerStore {
-    pub fn new(dir: PathBuf) -> Arc<PeerStore> {
-        Arc::new(PeerStore { handle: File::open(&dir).ok(), dir, newest: Mutex::default(), stored: Mutex::default() })
+    pub fn new(dir: Arc<HeldDir>) -> Arc<PeerStore> {
+        Arc::new(PeerStore { dir, newest: Mutex::default(), stored: Mutex::default() })
     }
 
     /// Stores the other members' addresses, if this member is in `membership`.
@@ -52,7 +48,7 @@ impl PeerStore {
 
     /// Verifies the file on the disk, and writes it again if it is damaged. Blocks on the disk.
     pub fn scrub(&self) -> Result<()> {
-        lock(&self.stored).as_ref().map_or(Ok(()), |peers| dir::scrub_peers(&self.dir, peers))
+        lock(&self.stored).as_ref().map_or(Ok(()), |peers| dir::scrub_peers(self.dir.checked_path()?, peers))
     }
 
     /// Always writes the latest peers, because concurrent calls may run out of order.
@@ -63,8 +59,7 @@ impl PeerStore {
             return;
         }
 
-        let in_place = self.handle.as_ref().map_or(Ok(()), |handle| check_in_place(handle, &self.dir));
-        match in_place.and_then(|()| dir::set_peers(&self.dir, &newest)) {
+        match self.dir.checked_path().and_then(|path| dir::set_peers(path, &newest)) {
             Ok(()) => *stored = Some(newest),
             Err(err) => tracing::warn!(error = %err, "failed to store the addresses of the other members"),
         }
@@ -82,7 +77,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("member");
         fs::create_dir(&path).unwrap();
-        let store = PeerStore::new(path.clone());
+        let store = PeerStore::new(Arc::new(HeldDir::open(path.clone())));
         let files_after_saving = |peer: u64| {
             *lock(&store.newest) = vec![(peer, vec!["http://127.0.0.1:2380".into()])];
             store.write();

@@ -10,8 +10,6 @@
 //! A pass without findings also clears the record of earlier damage, which a compaction may have removed. Such a pass reads the values
 //! through the page cache too, as the finder did. Damage to the history's structure is never cleared, because a pass does not check that.
 
-use std::fs::File;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -23,7 +21,7 @@ use super::fitness::Fitness;
 use super::peer_store::PeerStore;
 use crate::error::{Error, Result};
 use crate::member::background::BackgroundWriter;
-use crate::storage::files::check_in_place;
+use crate::storage::files::HeldDir;
 use crate::storage::wal::LogCursor;
 use crate::storage::{ScrubCursor, dir, log_dir};
 use crate::util::sync::read;
@@ -39,8 +37,8 @@ pub(crate) struct Scrubber {
     background: Arc<BackgroundWriter>,
     fitness: Arc<Fitness>,
     peer_store: Option<Arc<PeerStore>>,
-    /// The member's directory and that of its log, as they were at the start.
-    directories: Arc<[(File, PathBuf)]>,
+    /// The log's directory, which may be on a disk of its own.
+    wal_dir: Arc<HeldDir>,
     completed_at: AtomicU64,
     bytes: AtomicU64,
 }
@@ -52,9 +50,8 @@ impl Scrubber {
         fitness: Arc<Fitness>,
         peer_store: Option<Arc<PeerStore>>,
     ) -> Arc<Scrubber> {
-        let paths = ctx.options.member_dir.iter().cloned().chain([ctx.wal.dir()]);
-        let directories = paths.filter_map(|path| Some((File::open(&path).ok()?, path))).collect();
-        Arc::new(Scrubber { ctx, background, fitness, peer_store, directories, completed_at: AtomicU64::new(0), bytes: AtomicU64::new(0) })
+        let wal_dir = Arc::new(HeldDir::open(ctx.wal.dir()));
+        Arc::new(Scrubber { ctx, background, fitness, peer_store, wal_dir, completed_at: AtomicU64::new(0), bytes: AtomicU64::new(0) })
     }
 
     /// The end of the last complete pass, as Unix time in seconds; 0 if there has been none since startup.
@@ -109,16 +106,15 @@ impl Scrubber {
         // A running member upgrades its directory only for the first user or role.
         let is_upgraded = was_upgraded || !read(&self.ctx.machine.auth).is_unused();
         let identity = self.ctx.identity.clone();
-        let wal = self.ctx.wal.dir();
+        let wal_dir = self.wal_dir.clone();
         let peer_store = self.peer_store.clone();
-        let directories = self.directories.clone();
 
         let scrubbed = self.ctx.with_dir(move |member| {
             // The files of a disk that was mounted late differ from this member's without being damaged.
-            directories.iter().try_for_each(|(handle, path)| check_in_place(handle, path))?;
+            let wal = wal_dir.checked_path()?;
 
             dir::scrub_identity(member, &identity, is_upgraded)?;
-            log_dir::scrub(member, &wal, identity.as_log_owner())?;
+            log_dir::scrub(member, wal, identity.as_log_owner())?;
             peer_store.map_or(Ok(()), |peers| peers.scrub())
         });
         scrubbed.await?;

@@ -273,6 +273,28 @@ pub(crate) fn check_in_place(file: &File, path: &Path) -> Result<()> {
     }
 }
 
+/// A directory that was at its path when it was opened. A disk that is mounted there later holds another member's files.
+pub(crate) struct HeldDir {
+    path: PathBuf,
+    /// `None` if the directory could not be opened, as for a log in memory.
+    handle: Option<File>,
+}
+
+impl HeldDir {
+    pub fn open(path: PathBuf) -> HeldDir {
+        HeldDir { handle: File::open(&path).ok(), path }
+    }
+
+    /// The path, if it still leads to this directory.
+    ///
+    /// # Errors
+    /// As [`check_in_place`].
+    pub fn checked_path(&self) -> Result<&Path> {
+        self.handle.iter().try_for_each(|handle| check_in_place(handle, &self.path))?;
+        Ok(&self.path)
+    }
+}
+
 /// The error for a file that is open, but that a restart would not find.
 pub(crate) fn vanished(path: &Path) -> Error {
     Error::Failed(format!("{} was deleted, replaced or unmounted while in use, so further writes would be lost", path.display()))
