@@ -5,8 +5,8 @@ use std::io::Write as _;
 use quorate::Error;
 use quorate::embed::admin::{Admin, Rebuild, RecoverySource};
 
-use crate::backups::time;
-use crate::output::{as_columns, printable};
+use super::super::backups::time;
+use super::super::output::{as_columns, printable};
 
 /// Returns the command's last lines of output.
 pub async fn run(admin: &Admin, is_confirmed: bool) -> Result<String, String> {
