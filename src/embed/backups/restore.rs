@@ -50,7 +50,8 @@ use crate::telemetry::status::unix_ms;
 /// The staging directory for the new content.
 const RESTORING: &str = "restoring";
 
-/// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by themselves.
+/// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by
+/// themselves.
 const ADOPTED_MAX: usize = 64;
 
 /// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.

@@ -68,7 +68,8 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
     Ok(Some(dir.join(name(&time))))
 }
 
-/// The names of the copies that hold a server which a quorum has replaced. Unlike the other copies, they cannot have forked from their cluster.
+/// The names of the copies that hold a server which a quorum has replaced. Unlike the other copies, they cannot have forked from their
+/// cluster.
 ///
 /// # Errors
 /// `Io`.

@@ -151,7 +151,8 @@ fn save_server(offer: &Offer, file: &Path) -> Result<Option<Built>> {
     Ok((!is_complete).then(|| Built::Damaged { end, detail: found.damage.join("; ") }))
 }
 
-/// Announces this node's cluster at these peer URLs. A node of a cluster that it replaces then starts over, and one without a cluster joins.
+/// Announces this node's cluster at these peer URLs. A node of a cluster that it replaces then starts over, and one without a cluster
+/// joins.
 pub(in crate::embed) async fn invite(node: &NodeContext, urls: Vec<String>) {
     let Some(known) = node.known() else { return };
     let invitations: Vec<_> = urls.into_iter().map(|url| invite_one(node, &known, url)).collect();

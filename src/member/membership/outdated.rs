@@ -3,8 +3,9 @@
 //! Any other voter with old data needs a peer to be elected, and catches up from it. A sole voter would elect itself, and start a second
 //! history. So it must be stopped before Raft runs, on evidence from outside its log.
 //!
-//! If no such evidence arrives in time, it must at least never follow the cluster's leader. It may have reused a term of the history that it
-//! has lost, so that its entries have the ids of other entries. Raft would take the two logs for equal, and the states would differ for good.
+//! If no such evidence arrives in time, it must at least never follow the cluster's leader. It may have reused a term of the history that
+//! it has lost, so that its entries have the ids of other entries. Raft would take the two logs for equal, and the states would differ for
+//! good.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
