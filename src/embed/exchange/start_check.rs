@@ -19,6 +19,7 @@ use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, NodeResponse, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::Run;
+use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::config::EmbedConfig;
 use crate::proto::node::Report;
 
@@ -105,8 +106,11 @@ pub(in crate::embed) async fn yield_to_former_cluster(node: &NodeContext) {
         return;
     }
 
-    let own = node.report();
-    let is_serving = |(theirs, report): &(ClusterView, Report)| ready(is_successor(theirs, &own) && report.has_quorum == Some(true));
+    // Only the last of the replaced clusters counts. The earlier ones lack the writes that this node has recovered.
+    let lost = node.record.get(|record| record.origin.as_ref()?.adopts.last().copied());
+    let is_serving = |(theirs, report): &(ClusterView, Report)| {
+        ready(lost.is_some() && raft_cluster_id(&theirs.decision) == lost && report.has_quorum == Some(true))
+    };
     if let Ok(Some((former, _))) = timeout(SUCCESSOR_TIMEOUT, ask_around(node, &known).filter(is_serving).next()).await {
         tracing::warn!("the recovery at this node is abandoned, because the former cluster has a quorum again");
         node.depart(Departure::Superseded(former.decision.cluster));
