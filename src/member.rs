@@ -259,7 +259,7 @@ impl Member {
         ctx.spawn(log_retention::purge_log(ctx.clone(), self.pacer.background.clone(), durable));
 
         // The remaining tasks depend on the configuration.
-        if let Some(member_dir) = &self.options.member_dir
+        if let Some(member_dir) = &ctx.dir
             && !self.store().history().backend().is_in_memory()
         {
             ctx.spawn(self.repair.clone().run(member_dir.clone()));

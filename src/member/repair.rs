@@ -16,7 +16,6 @@
 //! - A state is removed first only if the other voters are a fit quorum, one of them has just read out its whole state, and that will fit.
 //! - A leader does not replace its state, because it would lose the clocks of the leases.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +32,7 @@ use crate::proto::stream::{Condition, Problem};
 use crate::raft::log::read_entries;
 use crate::raft::network::MemberClient;
 use crate::raft::transfer::fetch::FetchError;
+use crate::storage::files::HeldDir;
 use crate::util::backoff::Backoff;
 
 /// How often the state is examined.
@@ -99,7 +99,7 @@ impl StateRepair {
     }
 
     /// Replaces the state whenever that is needed. Snapshots are stored in `member_dir`.
-    pub async fn run(self: Arc<Self>, member_dir: PathBuf) {
+    pub async fn run(self: Arc<Self>, member_dir: Arc<HeldDir>) {
         let machine = &self.ctx.machine;
         let mut backoff = RETRY_BACKOFF;
         let mut retry_at = Instant::now();
@@ -236,7 +236,7 @@ impl StateRepair {
     }
 
     /// Replaces the state with the source's. If that fails, a halted state is reloaded from its own files.
-    async fn repair(&self, source: Option<Source>, member_dir: &Path) -> Result<(), FetchError> {
+    async fn repair(&self, source: Option<Source>, member_dir: &HeldDir) -> Result<(), FetchError> {
         let machine = &self.ctx.machine;
         let replaced = match source {
             Some(source) => self.replace(&source, member_dir).await,
@@ -267,7 +267,7 @@ impl StateRepair {
     }
 
     /// Fetches the source's state, and switches to it.
-    async fn replace(&self, source: &Source, member_dir: &Path) -> Result<(), FetchError> {
+    async fn replace(&self, source: &Source, member_dir: &HeldDir) -> Result<(), FetchError> {
         let machine = &self.ctx.machine;
         let _fetching = self.receiver.fetching.lock().await;
         self.check_room(source).await?;
@@ -280,7 +280,7 @@ impl StateRepair {
         let least = machine.required_index();
         self.wait_for_commit(source, least).await;
 
-        let (file, last) = source.client.fetch_snapshot(member_dir, least, &|| false).await?;
+        let (file, last) = source.client.fetch_snapshot(member_dir.checked_path()?, least, &|| false).await?;
         let prepared = self.receiver.prepare(file.path().to_owned(), last).await;
         // Remove the file whether or not the state could be built.
         self.ctx.blocking(move || drop(file)).await?;

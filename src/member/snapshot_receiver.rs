@@ -176,11 +176,11 @@ impl SnapshotReceiver {
 
     /// Creates the file for a new snapshot, replacing the old one.
     async fn begin(&self, request: &PutSnapshotRequest, old: Option<IncomingSnapshot>) -> Result<IncomingSnapshot> {
-        let dir = self.ctx.options.member_dir.clone();
+        let dir = self.ctx.dir.clone();
         let id = request.id;
         let file = self.ctx.blocking(move || {
             drop(old);
-            dir.map_or_else(SnapshotFile::in_memory, |dir| SnapshotFile::create(&dir, id))
+            dir.map_or_else(SnapshotFile::in_memory, |dir| SnapshotFile::create(dir.checked_path()?, id))
         });
         let file = Arc::new(file.await??);
 
