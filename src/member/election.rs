@@ -15,7 +15,7 @@
 //!   late are still counted.
 //! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be
 //!   the only member that can win.
-//! - The only voter refuses all candidates, because it may be [outdated](super::membership::outdated), and can elect itself.
+//! - The only voter refuses all candidates while it can lead itself, because it may be [outdated](super::membership::outdated).
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, for the same reason.
 //!
 //! # Invariants
@@ -307,7 +307,7 @@ impl Election {
 
         let (own_vote, last) = self.position().await?;
         let is_refused = self.fitness.lost_entries.is_missing(rpc.last_log_id)
-            || outdated::votes_alone(&self.ctx)
+            || (outdated::votes_alone(&self.ctx) && self.fitness.problem().may_lead())
             || (!request.transfer && prefers_another())
             || (request.ask_only && (rpc.last_log_id < last || !self.yield_to(rank, own_vote)));
         if is_refused {

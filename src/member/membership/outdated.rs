@@ -43,7 +43,7 @@ fn outdated(id: u64) -> Error {
     ))
 }
 
-/// Whether this member is the only voter of the latest membership in its log. It then needs no other leader, and votes for none.
+/// Whether this member is the only voter of the latest membership in its log.
 pub(in crate::member) fn votes_alone(ctx: &MemberContext) -> bool {
     ctx.raft.metrics().borrow_watched().membership_config.voter_ids().eq([ctx.id()])
 }
