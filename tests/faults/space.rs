@@ -130,7 +130,10 @@ async fn gets_out_of_its_own_garbage(kind: &str) {
             disk.cluster[0].kill();
             disk.cluster[0].spawn();
         }
-        eventually("the compaction", TIMEOUT, async || client.compact(revision).await).await;
+        // An attempt that has timed out may still have taken effect.
+        let is_done = |status: &tonic::Status| status.message().contains("has been compacted");
+        let compact = async || client.compact(revision).await.or_else(|status| if is_done(&status) { Ok(()) } else { Err(status) });
+        eventually("the compaction", TIMEOUT, compact).await;
         wait_for_large_put(&client).await;
         assert_eq!(client.get("key0").await.unwrap().map(|value| value.len()), Some(100_000));
     }
