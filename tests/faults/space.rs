@@ -124,7 +124,9 @@ async fn gets_out_of_its_own_garbage(kind: &str) {
     let mut disk = OnDisk::start(kind, 600 * MIB).await;
     let client = disk.cluster[0].client().clone();
     for (round, crashes) in [false, true].into_iter().enumerate() {
-        let revision = disk.fill_with_revisions().await;
+        // The disk may be full again at the first put, but each round needs a revision that is not compacted yet.
+        let first = eventually("a put", TIMEOUT, async || client.put("key0", vec![1; 100_000]).await).await;
+        let revision = disk.fill_with_revisions().await.max(first);
         disk::fill(&disk.mount.path.join(format!("ballast{round}")));
         if crashes {
             disk.cluster[0].kill();
