@@ -219,6 +219,8 @@ impl Machine for SimulatedMachine {
     }
 
     fn note(&self, event: &str) {
+        // An error may name a file, and the run's directory differs each time.
+        let event = event.replace(&*self.cluster.dir.to_string_lossy(), "");
         self.cluster.note(&format!("node {}: {event}", self.host));
     }
 }
