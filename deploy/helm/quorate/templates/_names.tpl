@@ -1,0 +1,80 @@
+{{/* Names, labels and URLs. They equal those of Bitnami's chart, because claims, peer URLs and clients depend on them. */}}
+
+{{- define "quorate.name" -}}
+{{ .Values.nameOverride | default .Chart.Name }}
+{{- end }}
+
+{{- define "quorate.fullname" -}}
+{{- $name := include "quorate.name" . -}}
+{{ .Values.fullnameOverride | default (contains $name .Release.Name | ternary .Release.Name (print .Release.Name "-" $name)) }}
+{{- end }}
+
+{{- define "quorate.serviceHost" -}}
+{{ include "quorate.fullname" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "quorate.servicePort" -}}
+{{ .Values.service.port | default .Values.service.ports.client }}
+{{- end }}
+
+{{- define "quorate.serviceUrl" -}}
+{{ include "quorate.scheme" .Values.auth.client }}://{{ include "quorate.serviceHost" . }}:{{ include "quorate.servicePort" . }}
+{{- end }}
+
+{{/* The domain in which each member has a name. */}}
+{{- define "quorate.domain" -}}
+{{ include "quorate.fullname" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Takes auth.client or auth.peer. */}}
+{{- define "quorate.scheme" -}}
+{{ .secureTransport | ternary "https" "http" }}
+{{- end }}
+
+{{- define "quorate.initialCluster" -}}
+{{- range $ordinal := until (int .Values.replicaCount) -}}
+{{- $pod := printf "%s-%d" (include "quorate.fullname" $) $ordinal -}}
+{{ if $ordinal }},{{ end }}{{ $pod }}={{ include "quorate.scheme" $.Values.auth.peer }}://{{ $pod }}.{{ include "quorate.domain" $ }}:2380
+{{- end }}
+{{- end }}
+
+{{/* Empty without authentication. */}}
+{{- define "quorate.passwordSecret" -}}
+{{- if or .Values.auth.rbac.create .Values.auth.rbac.enabled -}}
+{{ tpl .Values.auth.rbac.existingSecret . | default (include "quorate.fullname" .) }}
+{{- end }}
+{{- end }}
+
+{{- define "quorate.passwordKey" -}}
+{{ and .Values.auth.rbac.existingSecret .Values.auth.rbac.existingSecretPasswordKey | default "etcd-root-password" }}
+{{- end }}
+
+{{- define "quorate.serviceAccount" -}}
+{{ .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "quorate.fullname" .) "default") }}
+{{- end }}
+
+{{/* Selects the members, and the pods of the hooks. */}}
+{{- define "quorate.releaseSelector" -}}
+app.kubernetes.io/name: {{ include "quorate.name" . | quote }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end }}
+
+{{- define "quorate.memberSelector" -}}
+{{ include "quorate.releaseSelector" . }}
+app.kubernetes.io/component: etcd
+{{- end }}
+
+{{/* An object's metadata. Takes root, and optionally name or suffix, namespace, labels and annotations. */}}
+{{- define "quorate.metadata" -}}
+{{- $root := .root }}
+{{- $labels := include "quorate.releaseSelector" $root | fromYaml }}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" $root.Release.Service }}
+{{- $_ := set $labels "app.kubernetes.io/version" $root.Chart.AppVersion }}
+{{- $_ := set $labels "helm.sh/chart" (print "quorate-" $root.Chart.Version | replace "+" "_") -}}
+name: {{ .name | default (print (include "quorate.fullname" $root) (.suffix | default "")) | quote }}
+namespace: {{ .namespace | default $root.Release.Namespace | quote }}
+labels: {{- tpl (merge $labels (.labels | default dict) $root.Values.commonLabels | toYaml) $root | nindent 2 }}
+{{- with merge (dict) (.annotations | default dict) $root.Values.commonAnnotations }}
+annotations: {{- tpl (toYaml .) $root | nindent 2 }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,103 @@
+{{- /* Renders nothing. Refuses values that would leave the store less safe than they say, beyond the reach of values.schema.json. */}}
+{{- $name := include "quorate.fullname" . }}
+{{- $auth := .Values.auth }}
+
+{{- if gt (len $name) 52 }}
+  {{- fail (printf "the name %s is longer than the 52 characters that a StatefulSet allows: set fullnameOverride" $name) }}
+{{- end }}
+{{- if eq (base .Values.image.repository) "etcd" }}
+  {{- fail (printf "image.repository is %s, but this chart cannot run etcd: set image.registry, image.repository and image.tag to quorate's image" .Values.image.repository) }}
+{{- end }}
+
+{{- /* Bitnami's features that have a counterpart under another name. */}}
+{{- if (.Values.disasterRecovery).enabled }}
+  {{- fail "disasterRecovery is not supported: use backup.enabled" }}
+{{- end }}
+{{- if (.Values.startFromSnapshot).enabled }}
+  {{- fail "startFromSnapshot is not supported: take over the volumes, or restore from backup.store" }}
+{{- end }}
+{{- if or .Values.configuration .Values.existingConfigmap }}
+  {{- fail "configuration and existingConfigmap are not supported: use extraEnvVars" }}
+{{- end }}
+{{- if and (dig "token" "enabled" true $auth) (ne (($auth.token).type | toString) "simple") (omit ($auth.token | default dict) "enabled") }}
+  {{- fail "auth.token supports only the type simple: for JWT, set ETCD_AUTH_TOKEN in extraEnvVars, and mount its key with extraVolumes" }}
+{{- end }}
+{{- range .Values.extraEnvVars }}
+  {{- if regexMatch "^ETCD_(NAME|DATA_DIR|CONFIG_FILE|FORCE_NEW_CLUSTER|INITIAL_CLUSTER(_STATE)?|ROOT_PASSWORD(_FILE)?|DISASTER_RECOVERY|START_FROM_SNAPSHOT)$" .name }}
+    {{- fail (printf "extraEnvVars must not set %s: the chart's values decide on a member's identity, data and root password" .name) }}
+  {{- end }}
+{{- end }}
+
+{{- /* Authentication and TLS. */}}
+{{- if and (not (include "quorate.passwordSecret" .)) (or $auth.rbac.rootPassword $auth.rbac.existingSecret (not (dig "allowNoneAuthentication" true $auth.rbac))) }}
+  {{- fail "auth.rbac asks for a login, but auth.rbac.create is false, so the store would be open" }}
+{{- end }}
+{{- if and ($auth.tls).enabled (not $auth.client.secureTransport) }}
+  {{- fail "auth.tls.enabled configures only a parent chart's client: set auth.client.secureTransport too" }}
+{{- end }}
+{{- range $port, $tls := pick $auth "client" "peer" }}
+  {{- $verifies := or $tls.existingSecret $tls.enableAuthentication $tls.caFilename }}
+  {{- if and (not $tls.secureTransport) (or $verifies $tls.useAutoTLS) }}
+    {{- fail (printf "auth.%s has TLS settings, but auth.%s.secureTransport is false" $port $port) }}
+  {{- else if and $tls.useAutoTLS $verifies }}
+    {{- fail (printf "auth.%s.useAutoTLS verifies no certificate, and excludes existingSecret, enableAuthentication and caFilename" $port) }}
+  {{- else if and $tls.secureTransport (not (or $tls.existingSecret $tls.useAutoTLS $.Values.certManager.issuerRef)) }}
+    {{- fail (printf "auth.%s.secureTransport needs a certificate: set auth.%s.existingSecret or certManager.issuerRef" $port $port) }}
+  {{- end }}
+{{- end }}
+{{- if and .Values.certManager.issuerRef (not (or $auth.client.secureTransport $auth.peer.secureTransport)) }}
+  {{- fail "certManager.issuerRef has no effect without auth.client.secureTransport or auth.peer.secureTransport" }}
+{{- end }}
+{{- if not (or .Values.networkPolicy.enabled .Values.networkPolicy.allowExternal) }}
+  {{- fail "networkPolicy.allowExternal=false has no effect without networkPolicy.enabled" }}
+{{- end }}
+
+{{- /* Data. */}}
+{{- $stores := list .Values.backup.store .Values.backup.existingClaim | compact }}
+{{- if and .Values.backup.enabled (ne (len $stores) 1) }}
+  {{- fail "backup.enabled needs either backup.store or backup.existingClaim" }}
+{{- else if and $stores (not .Values.backup.enabled) }}
+  {{- fail "backup names a store, but backup.enabled is false, so no backups would be made" }}
+{{- end }}
+{{- if and .Values.exportToEtcd (or .Release.IsInstall (not .Values.persistence.enabled)) }}
+  {{- fail "exportToEtcd needs an installed release with persistence.enabled" }}
+{{- end }}
+
+{{- /* The rest compares the values with the installed release. Under `helm template`, lookups find nothing. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+  {{- $isEtcd := not (dig "labels" "helm.sh/chart" "" .metadata | hasPrefix "quorate-") }}
+  {{- $losesVolumes := or (not .spec.volumeClaimTemplates) (eq (dig "persistentVolumeClaimRetentionPolicy" "whenDeleted" "" .spec) "Delete") }}
+  {{- if and $losesVolumes (or $isEtcd $.Values.exportToEtcd) }}
+    {{- fail (printf "the StatefulSet %s would be deleted with its data: it needs persistence, and persistentVolumeClaimRetentionPolicy.whenDeleted=Retain" $name) }}
+  {{- else if and $isEtcd (toJson .spec.template.spec.containers | contains "prestop.sh") }}
+    {{- fail (printf "the pods of %s leave their cluster when they stop: first upgrade with the old chart and removeMemberOnContainerTermination=false" $name) }}
+  {{- else if $isEtcd }}
+    {{- fail (printf "etcd cannot be replaced one pod at a time: first run `kubectl --namespace %s delete statefulset %s --cascade=foreground`, which keeps the volumes" $.Release.Namespace $name) }}
+  {{- else if and $.Values.exportToEtcd (ne (int $.Values.replicaCount) (int .spec.replicas)) }}
+    {{- fail (printf "exportToEtcd must convert all members: set replicaCount to %d" (int .spec.replicas)) }}
+  {{- else if and (lt (int $.Values.replicaCount) (int .spec.replicas)) (not $.Values.preUpgradeJob.enabled) }}
+    {{- fail "a lower replicaCount needs preUpgradeJob.enabled, which removes the surplus members" }}
+  {{- end }}
+{{- end }}
+
+{{- with lookup "v1" "ConfigMap" .Release.Namespace (print $name "-members") }}
+  {{- $before := splitList "," .data.ETCD_INITIAL_CLUSTER | first }}
+  {{- if not (include "quorate.initialCluster" $ | hasPrefix $before) }}
+    {{- fail (printf "auth.peer.secureTransport and clusterDomain cannot change: the members know each other by URLs such as %s" $before) }}
+  {{- end }}
+{{- end }}
+
+{{- /* Under another name, or without persistence, the members would start an empty store beside the release's data. */}}
+{{- if .Release.IsUpgrade }}
+  {{- $claims := list }}
+  {{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
+    {{- $labels := .metadata.labels | default dict }}
+    {{- $isStore := list (get $labels "app.kubernetes.io/name") (get $labels "app.kubernetes.io/component") | has "etcd" }}
+    {{- if and $isStore (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch "^data-.+-[0-9]+$" .metadata.name) }}
+      {{- $claims = regexReplaceAll "^data-(.+)-[0-9]+$" .metadata.name "${1}" | append $claims }}
+    {{- end }}
+  {{- end }}
+  {{- if and $claims (not (and (has $name $claims) .Values.persistence.enabled)) }}
+    {{- fail (printf "this release has its data in the claims data-%s-N: set fullnameOverride=%s and persistence.enabled=true" (first $claims) (first $claims)) }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,62 @@
+{{- /*
+Removes the members beyond replicaCount while their pods still run and vote, and lets those that were removed earlier join again.
+
+An upgrade that is known to shrink fails unless the members answer. Otherwise a cluster that is down is no obstacle, because the change may
+be its repair. A rollback runs the hooks that were rendered with its target, and `helm template` sees no release: neither knows the size.
+*/}}
+{{- $job := .Values.preUpgradeJob }}
+{{- $size := int .Values.replicaCount }}
+{{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "quorate.fullname" .) | dig "spec" "replicas" 0 | int }}
+{{- $hooks := dict "rollback" (list "--allow-unreachable") }}
+{{- if lt $size $installed }}
+  {{- $_ := set $hooks "upgrade" list }}
+{{- else if or .Release.IsInstall (and $installed (gt $size $installed)) }}
+  {{- $_ := set $hooks "upgrade" (list "--allow-unreachable") }}
+{{- end }}
+
+{{- $secret := include "quorate.tlsSecret" (dict "root" . "port" "peer") }}
+{{- $settings := include "quorate.peerTlsSettings" . | fromYaml }}
+{{- $_ := set $settings "ETCD_INITIAL_CLUSTER" (include "quorate.initialCluster" .) }}
+{{- $_ := set $settings "ETCD_INITIAL_CLUSTER_TOKEN" .Values.initialClusterToken }}
+{{- /* For the certificate of useAutoTLS. */}}
+{{- $_ := set $settings "ETCD_DATA_DIR" "/tmp/data" }}
+
+{{- if and $job.enabled (not .Values.exportToEtcd) }}
+{{- range $event, $flags := $hooks }}
+{{- $hook := dict "helm.sh/hook" (print "pre-" $event) "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata: {{- include "quorate.metadata" (dict "root" $ "suffix" (print "-" $event) "annotations" (merge $hook $job.annotations)) | nindent 2 }}
+spec:
+  backoffLimit: 0
+  # A pod that starts late must not remove members after Helm's default timeout.
+  activeDeadlineSeconds: 280
+  template:
+    metadata:
+      labels: {{- include "quorate.podLabels" (dict "root" $ "component" "shrink" "labels" $job.podLabels) | nindent 8 }}
+      {{- with $job.podAnnotations }}
+      annotations: {{- tpl (toYaml .) $ | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "quorate.podSpec" $ | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        - name: shrink
+          {{- include "quorate.container" $ | nindent 10 }}
+          args: {{ concat (list "cluster" "shrink") $flags | toJson }}
+          env: {{- include "quorate.env" $settings | trim | nindent 12 }}
+          resources: {{- include "quorate.clientResources" $ | nindent 12 }}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+            {{- if $secret }}
+            - {name: peer-secret, mountPath: /etc/quorate/peer, readOnly: true}
+            {{- end }}
+      volumes:
+        - {name: tmp, emptyDir: {}}
+        {{- with $secret }}
+        - name: peer-secret
+          secret: {secretName: {{ quote . }}}
+        {{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,26 @@
+{{- /* Asks for the cluster's status as root, through the Service. With TLS it asks the metrics port: the chart has no client's certificate. */}}
+{{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+apiVersion: v1
+kind: Pod
+metadata: {{- include "quorate.metadata" (dict "root" . "suffix" "-test" "annotations" $hook) | nindent 2 }}
+spec:
+  {{- include "quorate.podSpec" . | nindent 2 }}
+  # Just after an installation, cached DNS answers can still hide one member from another.
+  restartPolicy: OnFailure
+  activeDeadlineSeconds: 120
+  containers:
+    - name: status
+      {{- include "quorate.container" . | nindent 6 }}
+      resources: {{- include "quorate.clientResources" . | nindent 8 }}
+      {{- if .Values.auth.client.secureTransport }}
+      args: [status, "--endpoints=http://{{ include "quorate.domain" . }}:2381"]
+      {{- else }}
+      args: [status, "--endpoints={{ include "quorate.serviceUrl" . }}"]
+      {{- with include "quorate.passwordSecret" . }}
+      env:
+        - {name: ETCDCTL_USER, value: root}
+        - name: ETCDCTL_PASSWORD
+          valueFrom:
+            secretKeyRef: {name: {{ quote . }}, key: {{ include "quorate.passwordKey" $ | quote }}}
+      {{- end }}
+      {{- end }}

@@ -1,0 +1,216 @@
+# See docs/kubernetes.md. Values have the names of Bitnami's etcd chart, where it has one for the same thing.
+
+# Members: 1, 3 or 5 are useful. Change it with `helm upgrade`, not with `kubectl scale`.
+replicaCount: 3
+
+# No image is published: build one, and push it to your registry.
+image:
+  registry: ""
+  repository: quorate
+  # Empty: the chart's appVersion.
+  tag: ""
+  digest: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+global:
+  imageRegistry: ""
+  imagePullSecrets: []
+  defaultStorageClass: ""
+
+# The members' peer URLs contain these three, so they are fixed once the cluster exists.
+nameOverride: ""
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+commonLabels: {}
+commonAnnotations: {}
+
+auth:
+  rbac:
+    # A new cluster gets the user root, and requires a login. The users of an existing cluster are never changed.
+    create: true
+    # Empty: generated once, and kept in the Secret that is named after the StatefulSet.
+    rootPassword: ""
+    existingSecret: ""
+    # Empty: etcd-root-password.
+    existingSecretPasswordKey: ""
+  client:
+    secureTransport: false
+    # The certificate comes from this Secret, from `certManager`, or with useAutoTLS from the member itself, unverifiable.
+    existingSecret: ""
+    useAutoTLS: false
+    # Require a client certificate, and take its common name as the user.
+    enableAuthentication: false
+    # The keys of existingSecret. If caFilename is set, clients need a certificate from that CA. Empty: ca.crt, where one is needed.
+    certFilename: cert.pem
+    certKeyFilename: key.pem
+    caFilename: ""
+  peer:
+    # Fixed once the cluster exists. Peers verify each other's certificates, except with useAutoTLS.
+    secureTransport: false
+    existingSecret: ""
+    useAutoTLS: false
+    certFilename: cert.pem
+    certKeyFilename: key.pem
+    caFilename: ""
+
+certManager:
+  # Issues the certificate of each port that has secureTransport and no other source, such as {name: store-ca, kind: Issuer}.
+  issuerRef: {}
+  # More names for the client port's certificate.
+  extraDnsNames: []
+
+persistence:
+  # Without it, the data is lost when a majority of the pods is deleted at once.
+  enabled: true
+  # Empty: the default class. "-": none.
+  storageClass: ""
+  accessModes: [ReadWriteOnce]
+  size: 8Gi
+  selector: {}
+  labels: {}
+  annotations: {}
+
+persistentVolumeClaimRetentionPolicy:
+  enabled: false
+  whenScaled: Retain
+  whenDeleted: Retain
+
+# An init container that runs as root, and gives the volume to the member's user. For volumes that ignore fsGroup, such as a hostPath.
+volumePermissions:
+  enabled: false
+  image:
+    registry: ""
+    repository: busybox
+    tag: 1.37.0
+    pullPolicy: IfNotPresent
+    pullSecrets: []
+
+# Bytes of live data until writes are refused. Empty: 2 GiB.
+quotaBackendBytes: ""
+# History to keep: `periodic` with a duration such as 1h, or `revision` with a number. Empty: all, until a client compacts it.
+autoCompactionMode: ""
+autoCompactionRetention: ""
+initialClusterToken: etcd-cluster-k8s
+logLevel: info
+
+backup:
+  enabled: false
+  # Either the URL of an object store, such as s3://bucket/prefix, or a claim that all members can mount. One for each release.
+  store: ""
+  existingClaim: ""
+  # A Secret with the object store's variables, such as AWS_ACCESS_KEY_ID.
+  credentialsSecret: ""
+  # A Secret whose entry `key` is a file from `quorate backup key`. Empty: backups are not encrypted.
+  keySecret: ""
+  # Full backups: cron, in UTC, and the number to keep.
+  schedule: "0 */12 * * *"
+  keep: 14
+  # The interval at which the log is shipped between them. Empty: never.
+  continuous: 5s
+  # If all members are empty, they restore the store's latest state instead of starting an empty cluster.
+  selfRestore: true
+
+metrics:
+  # Adds the annotations prometheus.io/scrape and prometheus.io/port. Port 2381 serves metrics in any case.
+  enabled: false
+  # These two need the Prometheus Operator. An empty namespace is the release's.
+  podMonitor:
+    enabled: false
+    namespace: ""
+    additionalLabels: {}
+    interval: 30s
+    scrapeTimeout: 10s
+    relabelings: []
+  prometheusRule:
+    enabled: false
+    namespace: ""
+    additionalLabels: {}
+    # Added to quorate's own alerts.
+    rules: []
+  # A ConfigMap for Grafana's sidecar. One release's serves all.
+  dashboards:
+    enabled: false
+    namespace: ""
+    additionalLabels: {grafana_dashboard: "1"}
+
+service:
+  type: ClusterIP
+  ports: {client: 2379}
+  nodePorts: {client: ""}
+  loadBalancerSourceRanges: []
+  annotations: {}
+
+networkPolicy:
+  # Admits only this release's pods to the peer port.
+  enabled: true
+  # If false, the client port admits only pods of the namespace with the label `NAME-client: "true"`, and those of extraIngress.
+  allowExternal: true
+  extraIngress: []
+
+pdb:
+  create: true
+  # If both are empty, one member may be unavailable.
+  minAvailable: ""
+  maxUnavailable: ""
+
+# One member on each node: `soft` prefers it, `hard` requires it. `affinity` replaces it.
+podAntiAffinityPreset: soft
+affinity: {}
+# Empty: spread over zones where possible.
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podLabels: {}
+podAnnotations: {}
+terminationGracePeriodSeconds: 30
+updateStrategy: {type: RollingUpdate}
+
+# Avoid a limit on the CPU: a throttled leader misses its heartbeats.
+resources:
+  requests: {cpu: 100m, memory: 256Mi}
+
+# The user is Bitnami's, so that volumes can move in both directions. Disable this where the platform assigns users, as OpenShift does.
+podSecurityContext:
+  enabled: true
+  runAsUser: 1001
+  runAsGroup: 1001
+  fsGroup: 1001
+  fsGroupChangePolicy: OnRootMismatch
+containerSecurityContext:
+  enabled: true
+  runAsNonRoot: true
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+  seccompProfile: {type: RuntimeDefault}
+
+# It gets no rights. Its annotations can give the members an identity at an object store.
+serviceAccount:
+  create: true
+  name: ""
+  annotations: {}
+
+# A start may take any time: it reads the data, and may wait for other members. One that fails ends the process.
+startupProbe: {enabled: true, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 1000000000}
+livenessProbe: {enabled: true, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
+readinessProbe: {enabled: true, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 3}
+
+# Any other setting of docs/configuration.md#a-member, as a variable.
+extraEnvVars: []
+extraEnvVarsCM: ""
+extraEnvVarsSecret: ""
+extraVolumes: []
+extraVolumeMounts: []
+
+# Removes surplus members before an upgrade or a rollback. Without it, replicaCount cannot be lowered.
+preUpgradeJob:
+  enabled: true
+  annotations: {}
+  podLabels: {}
+  podAnnotations: {}
+
+# Stops all members, and converts their volumes to etcd's format.
+exportToEtcd: false
