@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [format dependencies, lint, test, availability, supervised, simulation, host defaults]
+        stages: [format dependencies, scripts chart, lint, test, availability, supervised, simulation, host defaults]
     uses: ./.github/workflows/stages.yml
     with:
       script: run
@@ -44,6 +44,34 @@ jobs:
     with:
       script: long
       stages: ${{ matrix.stages }}
+
+  kind:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install tools
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -y -qq skopeo umoci
+          rustup update --no-self-update stable
+      - uses: azure/setup-helm@v4
+        with:
+          version: v4.2.0
+      - uses: Swatinem/rust-cache@v2
+      - name: Build the image
+        run: |
+          cargo build --locked --release
+          QUORATE_FEATURES="" deploy/package/image --with-libraries target/release/quorate "$RUNNER_TEMP"
+          skopeo copy "oci-archive:$(echo "$RUNNER_TEMP"/*.oci.tar)" "docker-archive:$RUNNER_TEMP/image.tar:quorate:test"
+      - uses: helm/kind-action@v1
+        with:
+          cluster_name: kind
+          config: tests/chart/kind.yaml
+      - run: kind load image-archive "$RUNNER_TEMP/image.tar"
+      - run: KUBECONFIG="$HOME/.kube/config" tests/chart/run
 
   rust-version:
     runs-on: ubuntu-latest

@@ -44,7 +44,7 @@ jobs:
           cache: false
       - if: contains(inputs.stages, 'fuzz')
         run: rustup toolchain install nightly --profile minimal
-      - if: contains(inputs.stages, 'kubernetes')
+      - if: contains(inputs.stages, 'kubernetes') || contains(inputs.stages, 'chart')
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -1,0 +1,237 @@
+"""The chart under Kubernetes' controllers."""
+
+import shutil
+
+from gateway import encode
+from release import ETCD_IMAGE, HERE, CommandError, ReleaseTest, Writer, run, until
+
+
+class Lifecycle(ReleaseTest):
+    def test_no_write_is_lost(self):
+        self.start_client()
+        self.deploy(replicaCount=1)
+        self.user = self.root()
+        self.settle(1)
+        self.assert_needs_login()
+        writer = Writer(self)
+
+        with writer.step("scale 1 to 3", 3, may_pause=True):
+            self.deploy(replicaCount=3)
+        self.assertEqual(len({pod["spec"]["nodeName"] for pod in self.pods()}), 3)
+
+        before = self.pod_ids()
+        with writer.step("upgrade", 3):
+            self.deploy(quotaBackendBytes=3 << 30)
+        self.assertFalse(before & self.pod_ids())
+
+        for ordinal in range(3):
+            with writer.step(f"delete pod {ordinal} with its volume", 3):
+                self.wipe(ordinal)
+
+        before = self.pod_ids()
+        with writer.step("scale 3 to 5", 5):
+            self.deploy(replicaCount=5)
+        with writer.step("scale 5 to 3", 3):
+            self.deploy(replicaCount=3)
+        self.assertEqual(before, self.pod_ids())
+
+        with writer.step("roll back to 5, over the old volumes", 5):
+            self.helm("rollback", "store", "--wait")
+        with writer.step("roll back to 3, and undo the upgrade", 3):
+            self.helm("rollback", "store", "2", "--wait")
+        self.assertFalse(before & self.pod_ids())
+
+        self.assertEqual(self.root(), self.user)
+        writer.verify()
+
+
+class Installation(ReleaseTest):
+    def test_data_and_password_outlive_mistakes_and_the_release(self):
+        self.start_client()
+        self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce=restricted")
+        self.deploy()
+        self.user = self.root()
+        self.settle(3)
+        self.put("key", "kept")
+        before = self.contents()
+        self.assertIn("Healthy", self.helm("test", "store", "--logs"))
+
+        self.refuses("has its data in the claims", fullnameOverride="other")
+        self.refuses("has its data in the claims", persistence={"enabled": False})
+        self.refuses("cannot change", auth={"peer": {"secureTransport": True, "useAutoTLS": True}})
+        self.refuses("needs preUpgradeJob", replicaCount=1, preUpgradeJob={"enabled": False})
+        self.refuses("must convert all members", replicaCount=1, exportToEtcd=True)
+
+        self.helm("uninstall", "store", "--wait", "--cascade=foreground")
+        self.deploy()
+        self.assertEqual(self.root(), self.user)
+        self.assertEqual(self.contents(), before)
+
+        self.kubectl("delete", "secret", self.name)
+        self.refuses("a generated password would not apply")
+
+
+class Tls(ReleaseTest):
+    scheme = "https"
+
+    def certificate(self, name, *hosts):
+        """Returns a directory with Bitnami's file names. The gateway refuses certificates that have a common name."""
+        request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
+        ca, ca_key, files = (self.directory / file for file in ("ca.crt", "ca.key", name))
+        if not ca.exists():
+            run(*request, "-subj", "/CN=ca", "-out", ca, "-keyout", ca_key)
+
+        files.mkdir()
+        shutil.copy(ca, files)
+        request += ["-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=" + ",".join(f"DNS:{host}" for host in hosts)]
+        run(*request, "-CA", ca, "-CAkey", ca_key, "-subj", f"/O={name}", "-out", files / "cert.pem", "-keyout", files / "key.pem")
+        return files
+
+    def test_members_are_replaced_and_removed(self):
+        domain = f"{self.name}-headless.{self.namespace}.svc.cluster.local"
+        self.kubectl("create", "secret", "generic", "tls", "--from-file", self.certificate("member", self.name, f"*.{domain}"))
+        self.kubectl("create", "secret", "generic", "login", "--from-literal=word=$(a) b: c")
+        self.user = "root:$(a) b: c"
+        self.start_client(self.certificate("client", "client"))
+        tls = {"secureTransport": True, "existingSecret": "tls", "enableAuthentication": True}
+        self.deploy(auth={"client": tls, "peer": tls, "rbac": {"existingSecret": "login", "existingSecretPasswordKey": "word"}})
+        self.settle(3)
+        self.assertIn("Healthy", self.helm("test", "store", "--logs"))
+
+        def refuses_a_client_as_peer():
+            self.attempt("maintenance/status", {}, url=f"https://{self.name}-0.{domain}:2380")
+            return "rejected connection on peer endpoint" in self.kubectl("logs", f"{self.name}-0")
+
+        until("the peer port refuses a client's certificate", refuses_a_client_as_peer)
+
+        writer = Writer(self)
+        with writer.step("delete pod 0 with its volume", 3):
+            self.wipe(0)
+        with writer.step("scale 3 to 1", 1, may_pause=True):
+            self.deploy(replicaCount=1)
+        writer.verify()
+
+
+class LostQuorum(ReleaseTest):
+    def test_one_command_recovers(self):
+        self.start_client()
+        self.deploy()
+        self.user = self.root()
+        self.settle(3)
+        self.put("key", "kept")
+        _, before = self.contents()
+
+        self.wipe(0, 1)
+        until("all pods run", lambda: [pod["status"]["phase"] for pod in self.pods()] == ["Running"] * 3)
+        until("no pod is ready", lambda: not any(self.readiness()))
+        with self.assertRaisesRegex(CommandError, "Phase: +Failed"):
+            self.helm("test", "store", "--timeout=15s")
+
+        self.kubectl("exec", f"{self.name}-0", "--", "quorate", "cluster", "recover", "--yes")
+        self.settle(3)
+        self.assertEqual(self.contents()[1], before)
+        self.assert_needs_login()
+
+
+class Backups(ReleaseTest):
+    def saved_revision(self):
+        script = "import sys, urllib.request as web; [print(web.urlopen(url).read().decode()) for url in sys.argv[1:]]"
+        urls = [f"http://{pod['status']['podIP']}:2381/metrics" for pod in self.pods()]
+        lines = self.kubectl("exec", "client", "--", "python3", "-c", script, *urls).splitlines()
+        return max((float(line.split()[1]) for line in lines if line.startswith("quorate_backup_saved_revision ")), default=0)
+
+    def test_the_store_returns_after_the_loss_of_all_volumes(self):
+        self.start_client()
+        # On one node the members can share a claim of any storage class.
+        node = self.get("node", self.get("pod", "client")["spec"]["nodeName"])["metadata"]["labels"]["kubernetes.io/hostname"]
+        self.create("PersistentVolumeClaim", "backups", {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}})
+        self.deploy(backup={"enabled": True, "existingClaim": "backups"}, nodeSelector={"kubernetes.io/hostname": node})
+        self.user = self.root()
+        self.settle(3)
+
+        # All that follows the first backup has to come from the shipped log.
+        until("the first backup is made", self.saved_revision)
+        self.call("auth/role/add", name="reader")
+        self.call("auth/role/grant", name="reader", perm={"permType": "READ", "key": encode("key")})
+        self.call("auth/user/add", name="app", password="secret")
+        self.call("auth/user/grant", user="app", role="reader")
+        self.put("key", "kept")
+        revision, before = self.contents()
+        until("the log is shipped", lambda: self.saved_revision() >= revision)
+
+        self.wipe(0, 1, 2)
+        self.settle(3)
+        restored, after = self.contents()
+        self.assertEqual(after, before)
+        self.assertGreater(restored, revision)
+        self.assert_needs_login()
+        self.user = "app:secret"
+        self.assertEqual(self.call("kv/range", key=encode("key"))["kvs"], before)
+        self.assertIn("permission denied", self.attempt("kv/put", {"key": encode("key")})["error"])
+
+
+class Bitnami(ReleaseTest):
+    name = "store-etcd"
+
+    def install_etcd(self):
+        self.helm("install", "store", HERE / "bitnami", f"--set=image={ETCD_IMAGE}", "--wait")
+
+    def state(self):
+        members = self.read("cluster/member/list")["members"]
+        return self.contents(), self.contents(revision=3), {member["name"]: member["ID"] for member in members}
+
+    def test_volumes_are_taken_over_and_given_back(self):
+        self.start_client()
+        self.install_etcd()
+        self.contents()
+        self.call("auth/user/add", name="root", password=self.root().removeprefix("root:"))
+        self.call("auth/user/grant", user="root", role="root")
+        self.call("auth/enable")
+        self.user = self.root()
+        for number in range(5):
+            self.put(f"key/{number % 3}", f"from etcd {number}")
+        self.call("kv/deleterange", key=encode("key/1"))
+        before = self.state()
+
+        self.refuses("delete statefulset store-etcd", nameOverride="etcd")
+        self.kubectl("delete", "statefulset", self.name, "--cascade=foreground")
+        self.refuses("set fullnameOverride=store-etcd")
+        self.deploy(nameOverride="etcd")
+        self.settle(3)
+        self.assertEqual(self.state(), before)
+        self.assertEqual(self.root(), self.user)
+        self.assert_needs_login()
+
+        # A member that etcd never knew goes back too.
+        self.wipe(1)
+        self.settle(3)
+        self.put("key/0", "from quorate")
+        before = self.state()
+
+        self.deploy(exportToEtcd=True)
+        self.helm("rollback", "store", "1", "--wait")
+        self.assertEqual(self.get("pod", "store-etcd-0")["spec"]["containers"][0]["name"], "etcd")
+        self.assertEqual(self.state(), before)
+        self.assert_needs_login()
+        self.put("key/0", "from etcd again")
+
+
+class Parents(ReleaseTest):
+    name = "store-etcd"
+
+    def serves(self, parent, **changes):
+        self.start_client()
+        self.deploy(f"--values={HERE}/parents/{parent}.yaml", nameOverride="etcd", **changes)
+        self.settle(3)
+        self.put("key", parent)
+        self.assertEqual(self.contents()[1][0]["value"], encode(parent))
+
+    def test_mayastor(self):
+        # Its storage class comes with the parent chart.
+        self.serves("mayastor", persistence={"storageClass": ""})
+
+    def test_apisix(self):
+        self.serves("apisix")
+
+    def test_milvus(self):
+        self.serves("milvus")

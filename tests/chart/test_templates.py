@@ -1,0 +1,153 @@
+"""The chart without a cluster: its objects, and the values that it refuses."""
+
+import json
+import tempfile
+import tomllib
+import unittest
+from pathlib import Path
+
+import yaml
+from kubernetes_validate.utils import validate
+from release import CHART, HERE, CommandError, run
+
+ROOT = HERE.parents[1]
+VERSIONS = ["1.30", "1.37"]
+CUSTOM_KINDS = {"Certificate", "PodMonitor", "PrometheusRule"}
+MONITORING = "metrics.enabled=true,metrics.podMonitor.enabled=true,metrics.prometheusRule.enabled=true,metrics.dashboards.enabled=true"
+CERT_MANAGER = "auth.client.secureTransport=true,auth.peer.secureTransport=true,certManager.issuerRef.name=ca"
+BACKUPS = "backup.enabled=true,backup.store=s3://bucket/a,backup.credentialsSecret=aws,backup.keySecret=key"
+OPTIONS = (
+    "volumePermissions.enabled=true,podAntiAffinityPreset=hard,networkPolicy.allowExternal=false,pdb.minAvailable=51%,"
+    "service.type=NodePort,service.nodePorts.client=31379,image.pullSecrets={pull},persistentVolumeClaimRetentionPolicy.enabled=true,"
+    "commonLabels.team=a,commonAnnotations.note=b,extraEnvVarsCM=more,tolerations[0].operator=Exists,persistence.storageClass=-"
+)
+
+
+def render(settings="", *flags, chart=CHART, values=None):
+    text = run(
+        "helm", "template", "store", chart, "--namespace=apps", f"--set={settings}", *flags, "--values=-", stdin=json.dumps(values or {})
+    )
+    return [item for item in yaml.load_all(text, yaml.CSafeLoader) if item]
+
+
+def find(objects, kind, name="store-quorate"):
+    (found,) = (item for item in objects if (item["kind"], item["metadata"]["name"]) == (kind, name))
+    return found
+
+
+def pod_template(objects):
+    return find(objects, "StatefulSet")["spec"]["template"]
+
+
+def variables(objects):
+    return [(entry["name"], entry.get("value")) for entry in pod_template(objects)["spec"]["containers"][0]["env"]]
+
+
+class Objects(unittest.TestCase):
+    def test_they_fit_the_schemas_of_kubernetes(self):
+        objects = render() + render(f"{MONITORING},{CERT_MANAGER},{BACKUPS},{OPTIONS}")
+        objects += render("replicaCount=1,exportToEtcd=true", "--is-upgrade")
+        objects += render("persistence.enabled=false,backup.enabled=true,backup.existingClaim=shared,auth.rbac.create=false")
+        for item in {json.dumps(item): item for item in objects if item["kind"] not in CUSTOM_KINDS}.values():
+            for version in VERSIONS:
+                self.assertEqual(validate(item, version, strict=True), version)
+
+    def test_the_version_is_the_crates(self):
+        version = tomllib.loads((ROOT / "Cargo.toml").read_text())["package"]["version"]
+        chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
+        self.assertEqual((chart["version"], chart["appVersion"]), (version, version))
+
+    def test_only_members_and_hooks_reach_the_peer_port(self):
+        objects = render()
+        (rule,) = (rule for rule in find(objects, "NetworkPolicy")["spec"]["ingress"] if {"port": 2380} in rule["ports"])
+        admitted = {"app.kubernetes.io/name": "quorate", "app.kubernetes.io/instance": "store"}
+        self.assertEqual(rule["from"], [{"podSelector": {"matchLabels": admitted}}])
+        hook = find(objects, "Job", "store-quorate-upgrade")["spec"]["template"]
+        for pod in hook, pod_template(objects):
+            self.assertLessEqual(admitted.items(), pod["metadata"]["labels"].items())
+            self.assertFalse(pod["spec"]["automountServiceAccountToken"])
+        self.assertFalse(find(objects, "Service")["spec"]["selector"].items() <= hook["metadata"]["labels"].items())
+
+    def test_large_numbers_keep_their_digits(self):
+        settings = dict(variables(render(values={"quotaBackendBytes": 8 << 30, "autoCompactionRetention": 1000000})))
+        self.assertEqual(settings["ETCD_QUOTA_BACKEND_BYTES"], "8589934592")
+        self.assertEqual(settings["ETCD_AUTO_COMPACTION_RETENTION"], "1000000")
+
+    def test_an_extra_variable_replaces_the_charts(self):
+        settings = variables(render("extraEnvVars[0].name=ETCD_LOG_LEVEL,extraEnvVars[0].value=warn"))
+        self.assertEqual([value for name, value in settings if name == "ETCD_LOG_LEVEL"], ["warn"])
+
+    def test_issued_certificates_are_mounted(self):
+        objects = render(CERT_MANAGER)
+        mounted = [volume.get("secret", {}).get("secretName") for volume in pod_template(objects)["spec"]["volumes"]]
+        for port, variable in ("client", "ETCD_CERT_FILE"), ("peer", "ETCD_PEER_CERT_FILE"):
+            certificate = find(objects, "Certificate", f"store-quorate-{port}-tls")["spec"]
+            self.assertIn(certificate["secretName"], mounted)
+            self.assertIn("*.store-quorate-headless.apps.svc.cluster.local", certificate["dnsNames"])
+            self.assertIn((variable, f"/etc/quorate/{port}/tls.crt"), variables(objects))
+
+
+class Package(unittest.TestCase):
+    """The packaged chart, as a dependency with the alias `etcd`."""
+
+    def setUp(self):
+        self.parent = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        dependencies = [{"name": "quorate", "alias": "etcd", "version": "*"}]
+        (self.parent / "Chart.yaml").write_text(
+            json.dumps({"apiVersion": "v2", "name": "a", "version": "1.0.0", "dependencies": dependencies})
+        )
+        run("helm", "package", CHART, "--destination", self.parent / "charts")
+
+    def test_parents_change_only_the_image(self):
+        for name in "apisix", "mayastor", "milvus":
+            values = yaml.safe_load((HERE / f"parents/{name}.yaml").read_text())
+            objects = render("etcd.image.repository=quorate", chart=self.parent, values={"etcd": values})
+            for service in "store-etcd", "store-etcd-headless":
+                self.assertEqual(find(objects, "Service", service)["spec"]["ports"][0]["port"], 2379)
+
+    def test_it_has_the_current_alerts_and_dashboard(self):
+        objects = render(MONITORING.replace("metrics.", "etcd.metrics."), chart=self.parent)
+        dashboard = find(objects, "ConfigMap", "store-etcd-dashboards")["data"]["quorate-cluster.json"]
+        self.assertEqual(dashboard, (ROOT / "deploy/monitoring/dashboards/cluster.json").read_text())
+
+        source = yaml.safe_load((ROOT / "deploy/monitoring/alerts.yml").read_text())
+        rules = [rule for group in find(objects, "PrometheusRule", "store-etcd")["spec"]["groups"] for rule in group["rules"]]
+        self.assertEqual(
+            [rule.get("annotations") for rule in rules], [rule.get("annotations") for group in source["groups"] for rule in group["rules"]]
+        )
+        for rule in rules:
+            self.assertIn('cluster="apps/store-etcd"', rule["expr"])
+
+
+class Refusals(unittest.TestCase):
+    def test_no_value_for_security_or_data_is_dropped(self):
+        reasons = {
+            "replicaCount=0": "replicaCount",
+            "persistance.enabled=true": "persistance",
+            "persistence.existingClaim=a": "existingClaim",
+            "networkPolicy.allowExternalEgress=false": "allowExternalEgress",
+            "networkPolicy.enabled=false,networkPolicy.allowExternal=false": "has no effect",
+            "readinessProbe.enabled=false": "readinessProbe",
+            "peer.secureTransport=true": "secureTransport",
+            "image.repository=bitnami/etcd": "cannot run etcd",
+            "disasterRecovery.enabled=true": "use backup.enabled",
+            "startFromSnapshot.enabled=true": "startFromSnapshot is not supported",
+            "existingConfigmap=a": "use extraEnvVars",
+            "auth.token.type=jwt": "only the type simple",
+            "auth.token.privateKey.existingSecret=a": "only the type simple",
+            "auth.rbac.create=false,auth.rbac.rootPassword=a": "would be open",
+            "auth.rbac.create=false,auth.rbac.allowNoneAuthentication=false": "would be open",
+            "auth.tls.enabled=true": "set auth.client.secureTransport",
+            "auth.client.enableAuthentication=true": "secureTransport is false",
+            "auth.peer.secureTransport=true": "needs a certificate",
+            "auth.peer.secureTransport=true,auth.peer.useAutoTLS=true,auth.peer.enableAuthentication=true": "verifies no certificate",
+            "certManager.issuerRef.name=ca": "has no effect",
+            "extraEnvVars[0].name=ETCD_INITIAL_CLUSTER_STATE": "must not set",
+            "backup.enabled=true": "needs either",
+            "backup.enabled=true,backup.store=/tmp": "backup.store",
+            "backup.existingClaim=a": "no backups would be made",
+            "exportToEtcd=true": "needs an installed release",
+        }
+        for settings, reason in reasons.items():
+            with self.subTest(settings), self.assertRaisesRegex(CommandError, reason):
+                render(settings)
