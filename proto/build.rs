@@ -8,6 +8,8 @@
 //! - maps are `BTreeMap`s, so that equal messages have equal encodings;
 //! - `Command.timeline` is boxed, because every write pays for the size of a command;
 //! - fields such as `peerURLs` become `peer_urls` instead of `peer_ur_ls`.
+//!
+//! The script also selects the implementation of `src/system.rs`.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -30,6 +32,28 @@ const PRIVATE: [&str; 5] =
     ["quorate/internal.proto", "quorate/peer.proto", "quorate/stream.proto", "quorate/founding.proto", "quorate/node.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
+    select_system()?;
+    generate()
+}
+
+/// Sets `cfg(portable)` for systems other than Linux, and on request.
+fn select_system() -> Result<(), env::VarError> {
+    let system = env::var("CARGO_CFG_TARGET_OS")?;
+    if env::var_os("CARGO_CFG_UNIX").is_none() {
+        // Unlike `compile_error!`, this stops the build before the compiler reports every use of `std::os::unix`.
+        println!("cargo::error=quorate needs Linux or macOS, and cannot be built for {system}. On Windows, use WSL 2 or a container.");
+    }
+
+    // A cargo feature would not do: `--all-features`, or any other dependant, could then take Linux's guarantees away.
+    println!("cargo:rerun-if-env-changed=QUORATE_PORTABLE");
+    println!("cargo:rustc-check-cfg=cfg(portable)");
+    if system != "linux" || env::var("QUORATE_PORTABLE").is_ok_and(|value| value == "1") {
+        println!("cargo:rustc-cfg=portable");
+    }
+    Ok(())
+}
+
+fn generate() -> Result<(), Box<dyn Error>> {
     let root = Path::new(&env::var("CARGO_MANIFEST_DIR")?).join("proto");
     let out = PathBuf::from(env::var("OUT_DIR")?);
     for file in PUBLIC.iter().chain(&PRIVATE) {

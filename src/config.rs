@@ -40,7 +40,6 @@ pub(crate) mod backup;
 pub(crate) mod credentials;
 mod discovery;
 mod duration;
-mod memory;
 mod proxy;
 #[cfg(test)]
 mod tests;
@@ -410,7 +409,7 @@ impl Config {
     /// less memory than etcd, whose memory use grows with the size of its database file.
     pub fn value_cache(&self) -> usize {
         self.value_cache_bytes.unwrap_or_else(|| {
-            let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(memory::allowed() / 4);
+            let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(crate::system::available_memory() / 4);
             usize::try_from(bytes).unwrap_or(usize::MAX).max(VALUE_CACHE_BYTES_MIN)
         })
     }

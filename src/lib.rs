@@ -63,6 +63,9 @@ pub mod proxy;
 mod raft;
 mod server;
 mod state;
+// For the binary and the test harness. Not part of the API.
+#[doc(hidden)]
+pub mod system;
 mod telemetry;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.

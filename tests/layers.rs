@@ -5,6 +5,8 @@
 //!
 //! At every level, sibling modules do not import each other in a cycle. A module includes its descendants, and an item belongs to the
 //! module that defines it, even if it is imported through a re-export. A child may use the items of its parent. Test code is exempt.
+//!
+//! Only the module `system` depends on the operating system.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -84,6 +86,57 @@ fn cycles_are_found_in_every_form_of_import() {
     {
         assert!(!has_cycle(code), "{code}");
     }
+}
+
+#[test]
+fn only_one_module_depends_on_the_system() {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let mut violations = Vec::new();
+    for file in rust_files(&src) {
+        let module = file.strip_prefix(&src).unwrap().with_extension("");
+        if module == Path::new("system") || module.starts_with("system/linux") {
+            continue;
+        }
+
+        let source = fs::read_to_string(&file).unwrap();
+        // Tests may measure their process through `/proc`.
+        let is_test = module.iter().any(|name| name == "tests");
+        let found = system_dependencies(&source).into_iter().filter(|token| !(is_test && token.starts_with('"')));
+        violations.extend(found.map(|token| format!("{}: {token}", file.display())));
+    }
+    assert!(violations.is_empty(), "move these into src/system, and give them a portable form:\n{}", violations.join("\n"));
+}
+
+#[test]
+fn system_dependencies_are_found_in_every_form() {
+    for (code, expected) in [
+        ("#[cfg(all(not(test),\n target_os = \"linux\"))] fn f() {}", &["target_os"][..]),
+        ("#![cfg_attr(unix, allow(unused))]", &["unix"]),
+        ("if cfg!(portable) {}", &["portable"]),
+        ("use rustix::fs::{fadvise, flock};", &["fadvise"]),
+        ("read(\"/proc/stat\")", &["\"/proc/stat\""]),
+        ("#[cfg(test)] use std::os::unix; // cfg(windows)", &[]),
+    ] {
+        assert_eq!(system_dependencies(code), expected, "{code}");
+    }
+}
+
+/// The conditions on the system in a source file, and its uses of Linux's best-known extensions. `tests/platforms/macos` finds the others.
+fn system_dependencies(source: &str) -> Vec<&str> {
+    // `target_env` is allowed: it selects the binary's allocator, which must stay out of the library.
+    const CONDITIONS: [&str; 7] = ["portable", "target_arch", "target_family", "target_os", "target_vendor", "unix", "windows"];
+    const EXTENSIONS: [&str; 7] = ["fadvise", "fallocate", "linux", "memfd_create", "renameat_with", "statx", "sysinfo"];
+
+    let tokens = tokenize(source);
+    let mut found = Vec::new();
+    for (at, token) in tokens.iter().enumerate() {
+        if let ["cfg" | "cfg_attr", "(", rest @ ..] | ["cfg" | "cfg_select", "!", _, rest @ ..] = &tokens[at..] {
+            found.extend(rest[..item_len(rest)].iter().copied().filter(|name| CONDITIONS.contains(name)));
+        } else if EXTENSIONS.contains(token) || token.starts_with("\"/proc/") || token.starts_with("\"/sys/") {
+            found.push(*token);
+        }
+    }
+    found
 }
 
 /// Pairs of sibling modules of which the first imports from the second, each with one such import.

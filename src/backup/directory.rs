@@ -23,7 +23,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::{Advice, fadvise};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -221,7 +220,7 @@ impl BackupWriter for FileWriter {
     fn finish(mut self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
         self.file.sync_all().map_err(|err| Error::io("sync", &self.path, err))?;
         // Read back from the disk rather than the page cache, where the system supports it.
-        let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
+        crate::system::evict(&self.file, 0, 0);
         let (head, Summary { header, size, .. }) = format::verify(open_file(&self.path)?, &self.path)?;
         check_revision(header.revision, min_revision)?;
         let name = free_name(self.begun, header.revision, |name| Ok(self.dir.join(name).exists()))?;

@@ -24,6 +24,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::storage::dir;
+use crate::system::{self, TransientPath};
 use crate::util::environment;
 
 use super::LogId;
@@ -113,7 +114,8 @@ impl OutgoingSnapshot {
 pub(crate) struct SnapshotFile {
     path: PathBuf,
     file: File,
-    is_in_memory: bool,
+    /// Set if the file is outside the data directory, and disappears by itself.
+    transient: Option<TransientPath>,
 }
 
 impl SnapshotFile {
@@ -124,14 +126,14 @@ impl SnapshotFile {
         let mut options = OpenOptions::new();
         let opened = options.create(true).truncate(true).write(true).mode(0o600).open(&path);
         let file = opened.map_err(|err| Error::io("create the snapshot file", &path, err))?;
-        Ok(SnapshotFile { path, file, is_in_memory: false })
+        Ok(SnapshotFile { path, file, transient: None })
     }
 
     /// # Errors
     /// `Io`.
     pub fn in_memory() -> Result<SnapshotFile> {
-        let (file, path) = crate::storage::files::in_memory("snapshot")?;
-        Ok(SnapshotFile { path, file, is_in_memory: true })
+        let (file, path) = system::transient_file("snapshot")?;
+        Ok(SnapshotFile { path: path.to_path_buf(), file, transient: Some(path) })
     }
 
     pub fn path(&self) -> &Path {
@@ -149,7 +151,7 @@ impl SnapshotFile {
 
 impl Drop for SnapshotFile {
     fn drop(&mut self) {
-        if !self.is_in_memory
+        if self.transient.is_none()
             && let Err(err) = std::fs::remove_file(&self.path)
             && err.kind() != std::io::ErrorKind::NotFound
         {

@@ -13,6 +13,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 
 use crate::error::{Error, Result};
+use crate::system;
 use crate::util::sync::lock;
 
 /// An I/O error counts as damage if a read fails with it this many times in a row.
@@ -23,12 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Whether the system reports that stored data is unreadable, as opposed to a lack of resources or permissions.
 pub(crate) fn is_unreadable(error: &io::Error) -> bool {
-    match Errno::from_io_error(error) {
-        Some(Errno::IO | Errno::BADMSG | Errno::ILSEQ) => true,
-        #[cfg(target_os = "linux")]
-        Some(Errno::NODATA | Errno::UCLEAN) => true,
-        _ => false,
-    }
+    Errno::from_io_error(error).is_some_and(|errno| system::UNREADABLE.contains(&errno))
 }
 
 /// Runs a read, and repeats it after an I/O error that may be damage.

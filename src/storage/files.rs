@@ -10,6 +10,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::uncached;
 use crate::error::{Error, Result};
+use crate::system;
 
 /// How long a start waits for a locked directory, and how often it tries. A server that was dropped first hands over its leadership and
 /// drains its connections.
@@ -229,26 +230,7 @@ pub(crate) fn set_owner(path: &Path, user: u32, group: u32) -> Result<()> {
 
 /// Whether a path exists, and is on another mount than its parent.
 pub(crate) fn is_mount_point(path: &Path) -> bool {
-    use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
-    let mount = |path: &Path| {
-        let found = statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).ok()?;
-        Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
-    };
-    mount(path).is_some_and(|own| Some(own) != mount(&path.join("..")))
-}
-
-/// Makes btrfs overwrite an empty file's future content in place, so that allocated space is really reserved. This also turns off btrfs'
-/// checksums, so the file needs its own. Does nothing on other file systems.
-pub(crate) fn disable_copy_on_write(file: &File) {
-    #[cfg(target_os = "linux")]
-    {
-        use rustix::fs::{IFlags, fstatfs, ioctl_getflags, ioctl_setflags};
-        const BTRFS_MAGIC: u32 = 0x9123_683e;
-        if fstatfs(file).is_ok_and(|stat| stat.f_type as u32 == BTRFS_MAGIC) && file.metadata().is_ok_and(|meta| meta.len() == 0) {
-            // Without the flag, a full disk is merely noticed later.
-            let _ = ioctl_getflags(file).and_then(|flags| ioctl_setflags(file, flags | IFlags::NOCOW));
-        }
-    }
+    system::mount_id(path).is_some_and(|own| Some(own) != system::mount_id(&path.join("..")))
 }
 
 /// The device and inode of a file.
@@ -313,18 +295,6 @@ pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, 
         Ok(paths.into_iter().filter_map(|path| Some((rest(&path)?, path))).collect())
     };
     list().map_err(|err| Error::io("list", dir, err))
-}
-
-/// Creates a file in memory, and returns it together with a path that this user's processes can open. The file disappears when it is
-/// closed.
-///
-/// # Errors
-/// `Io`.
-pub(crate) fn in_memory(name: &str) -> Result<(fs::File, PathBuf)> {
-    let file = rustix::fs::memfd_create(name, rustix::fs::MemfdFlags::CLOEXEC).map_err(|err| Error::io("create", name, err.into()))?;
-    let process = fs::canonicalize("/proc/self").map_err(|err| Error::io("resolve", "/proc/self", err))?;
-    let path = process.join(format!("fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file)));
-    Ok((file.into(), path))
 }
 
 /// Moves files into a directory. Creates the directory if needed, unless `paths` is empty.

@@ -24,12 +24,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use chrono::{DateTime, Utc};
-use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
 use super::dir::DataDir;
 use super::{files, log_dir};
 use crate::error::{Error, Result};
+use crate::system;
 
 mod contents;
 
@@ -218,7 +218,7 @@ enum ExchangeError {
 
 /// Exchanges the names of two directories.
 fn exchange(restored: &Path, member: &Path) -> std::result::Result<(), ExchangeError> {
-    match renameat_with(CWD, restored, CWD, member, RenameFlags::EXCHANGE) {
+    match system::exchange(restored, member) {
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => exchange_in_steps(restored, member, |from, to| fs::rename(from, to)),
         other => other.map_err(|err| ExchangeError::Unchanged(err.into())),
     }

@@ -4,16 +4,15 @@
 
 use std::fs::File;
 use std::io;
-use std::num::NonZeroU64;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::Errno;
 
 use super::damage::{damaged, retry_read};
 use crate::error::{Error, Result};
+use crate::system;
 
 /// The alignment of offsets, lengths and memory for direct I/O.
 const BLOCK: usize = 4096;
@@ -48,10 +47,9 @@ fn read_blocks(path: &Path, offset: u64, len: usize, is_direct: bool) -> io::Res
     let start = offset - skipped as u64;
     let padded = (skipped + len).next_multiple_of(BLOCK);
 
-    let flags = if is_direct { OFlags::DIRECT } else { OFlags::empty() };
-    let file = File::options().read(true).custom_flags(flags.bits() as i32).open(path)?;
+    let file = if is_direct { system::open_for_direct_reads(path) } else { File::open(path) }?;
     if !is_direct {
-        let _ = fadvise(&file, start, NonZeroU64::new(padded as u64), Advice::DontNeed);
+        system::evict(&file, start, padded as u64);
     }
 
     let mut buffer = vec![0; padded + BLOCK];

@@ -1,9 +1,10 @@
-//! A CA with certificates for the members and for a client. The files are kept in memory, so that a killed process leaves nothing on disk.
+//! A CA with certificates for the members and for a client. On Linux the files are in memory, so a killed process leaves nothing on disk.
 
 use std::fs::File;
 
 use crate::config::{TlsFiles, TransportSecurity};
 use crate::error::{Error, Result};
+use crate::system::TransientPath;
 
 /// The TLS mode for client connections. The certificates are issued by a generated CA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub enum TestTls {
 pub(super) struct Certificates {
     pub server: TransportSecurity,
     pub client: TlsFiles,
-    _files: Vec<File>,
+    _files: Vec<(File, TransientPath)>,
 }
 
 impl Certificates {
@@ -57,9 +58,10 @@ impl Certificates {
         // A path is valid only while its file is open.
         let mut files = Vec::new();
         let mut save = |pem: String| {
-            let (mut file, path) = crate::storage::files::in_memory("certificate")?;
+            let (mut file, transient) = crate::system::transient_file("certificate")?;
+            let path = transient.to_path_buf();
             file.write_all(pem.as_bytes()).map_err(|err| Error::io("write", &path, err))?;
-            files.push(file);
+            files.push((file, transient));
             Ok::<_, Error>(Some(path))
         };
 

@@ -8,11 +8,12 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use tokio::net::TcpSocket;
 
 use crate::error::{Error, Result};
+use crate::system::PortReservation;
 use crate::util::listening::Listening;
 
 pub(super) struct Port {
     pub address: SocketAddr,
-    _reservation: TcpSocket,
+    _reservation: PortReservation,
 }
 
 impl Port {
@@ -28,7 +29,7 @@ impl Port {
             socket.bind(address)?;
             // Allow a listener to bind beside the reservation.
             socket.set_reuseaddr(true)?;
-            Ok(Port { address: socket.local_addr()?, _reservation: socket })
+            Ok(Port { address: socket.local_addr()?, _reservation: PortReservation::new(socket)? })
         };
         reserve().map_err(|err| Error::io("listen on", address.to_string(), err))
     }

@@ -1,4 +1,4 @@
-//! A listening socket that releases its port as soon as it is dropped.
+//! A listening socket that releases its port as soon as it is dropped, if the system allows that.
 //!
 //! Closing the descriptor is not enough. While the host process spawns a child, the child briefly holds a copy of every descriptor, so the
 //! socket would keep listening, and a restart on the same port would fail.
@@ -6,7 +6,7 @@
 use std::ops::Deref;
 use std::os::fd::AsFd;
 
-use rustix::net::{Shutdown, shutdown};
+use crate::system;
 
 #[derive(Debug)]
 pub(crate) struct Listening<T: AsFd> {
@@ -37,8 +37,7 @@ impl<T: AsFd> Deref for Listening<T> {
 impl<T: AsFd> Drop for Listening<T> {
     fn drop(&mut self) {
         if self.is_owner {
-            // If this fails, the port is released when the last descriptor is closed.
-            let _ = shutdown(&self.socket, Shutdown::Both);
+            system::stop_listening(&self.socket);
         }
     }
 }

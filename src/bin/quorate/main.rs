@@ -26,7 +26,6 @@ use std::time::{Duration, SystemTime};
 use quorate::cli::{self, Action, Invocation, PrintLog, Run};
 use quorate::embed::EmbedConfig;
 use quorate::{Error, Server};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
@@ -42,16 +41,8 @@ const EXIT_USAGE: u8 = 2;
 /// on disk.
 const START_GRACE: Duration = Duration::from_secs(10);
 
-/// Raises the open file limit to the hard limit, as the Go runtime does for etcd, because each client needs a file descriptor. The library
-/// leaves this to the host program.
-fn raise_open_files() {
-    let limit = getrlimit(Resource::Nofile);
-    // On failure, fewer clients can be served.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-}
-
 fn main() -> ExitCode {
-    raise_open_files();
+    quorate::system::raise_open_file_limit();
     let invocation = cli::parse_invocation(std::env::args_os().skip(1), std::env::vars_os(), cli::read_config_file);
     // Servers install the log that their settings describe.
     let is_server =

@@ -51,7 +51,6 @@ use std::time::Duration;
 
 use ::sled::{Db, IVec, Tree};
 use bytes::Bytes;
-use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
 use super::cache::CacheTrimmer;
@@ -61,7 +60,8 @@ use super::retained::RetainedCopy;
 use super::retired::Retired;
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, retry_read};
-use crate::storage::files::{check_in_place, disable_copy_on_write, free_bytes, list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::storage::files::{check_in_place, free_bytes, list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::system;
 use crate::util::throttle::yield_if_throttled;
 
 /// Size of sled's log segments. A page larger than a quarter of a segment goes to a blob file; see the module docs.
@@ -224,7 +224,7 @@ impl Generation {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&db_path).map_err(|e| Error::io("open", &db_path, e))?;
-        disable_copy_on_write(&file);
+        system::disable_copy_on_write(&file);
         let mut tries = 0;
         let mut reserve_released = false;
         let db = loop {
@@ -421,7 +421,7 @@ impl Generation {
         } else if !self.fsync {
             Ok(())
         } else {
-            rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, size, wanted)
+            system::allocate_past_end(&self.file, size, wanted)
         };
         match result {
             // If the file system cannot reserve space, sled hits the full disk itself.
@@ -493,7 +493,7 @@ fn remove_unfinished(path: &Path) {
 /// Allocates up to [`RESERVE_BYTES`] past the end of the file, as far as there is space.
 fn extend_reserve(file: &File) {
     let len = file.metadata().map_or(0, |meta| meta.len());
-    let fits = |bytes: &u64| rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, len, *bytes).is_ok();
+    let fits = |bytes: &u64| system::allocate_past_end(file, len, *bytes).is_ok();
     let _ = (1..=RESERVE_BYTES / SEGMENT_BYTES as u64).rev().map(|segments| segments * SEGMENT_BYTES as u64).find(fits);
 }
 

@@ -15,11 +15,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
 use super::generation::SMALL_BATCH_BYTES;
 use crate::storage::files::free_bytes;
+use crate::system;
 use crate::util::sync::lock;
 
 /// The base is a quarter of the size of the value files, in units of `UNIT_BYTES`, and within these bounds. It is never larger than the
@@ -106,7 +106,7 @@ impl Reserve {
         let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(self.dir.join("reserve")).map_err(errno)?;
         if to < from {
             file.set_len(to).map_err(errno)?;
-        } else if let Err(errno) = fallocate(&file, FallocateFlags::empty(), from, to - from) {
+        } else if let Err(errno) = system::allocate(&file, from, to - from) {
             // A part of the range may have been allocated.
             let _ = file.set_len(from);
             return Err(errno);

@@ -18,7 +18,6 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
@@ -32,6 +31,7 @@ use crate::error::{Error, Result};
 use crate::storage::damage::retry_read;
 use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
 use crate::storage::{VALUE_BYTES_MAX, uncached};
+use crate::system;
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::yield_if_throttled;
 
@@ -197,7 +197,7 @@ impl ValueFiles {
             if buffer.len() >= WRITE_BYTES || index + 1 == values.len() {
                 file.write_all_at(&buffer, offset)?;
                 if self.fsync && index + 1 < values.len() {
-                    start_writeback(file, offset, buffer.len());
+                    system::start_writeback(file, offset, buffer.len() as u64);
                 }
                 offset += buffer.len() as u64;
                 buffer.clear();
@@ -264,10 +264,4 @@ impl ValueFiles {
     fn damaged(&self, pointer: Pointer, what: &str) -> Error {
         Error::Corrupt { path: self.path(pointer.file), offset: Some(pointer.offset), what: what.to_owned() }
     }
-}
-
-/// Makes the kernel start writing a range, so that the disk works while the next one is copied. Linux does that for this advice, and keeps
-/// the pages that are not yet on disk.
-fn start_writeback(file: &File, offset: u64, len: usize) {
-    let _ = rustix::fs::fadvise(file, offset, NonZeroU64::new(len as u64), rustix::fs::Advice::DontNeed);
 }

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use rustix::io::Errno;
 
 use crate::storage::files::{self, FileId};
+use crate::system;
 use crate::util::sync::lock;
 
 /// The unit of direct writes: the largest block size of common disks, and the size of a page.
@@ -128,7 +129,7 @@ impl Disk for Directory {
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(self.path.join(name))?;
-        files::disable_copy_on_write(&file);
+        system::disable_copy_on_write(&file);
         Ok(self.file(name, file, true))
     }
 
@@ -183,16 +184,9 @@ struct DirectFile {
 }
 
 impl DirectFile {
-    #[cfg(target_os = "linux")]
     fn open(path: &Path, buffer: &SharedBuffer) -> Option<DirectFile> {
-        let flags = rustix::fs::OFlags::DIRECT | rustix::fs::OFlags::DSYNC;
-        let file = OpenOptions::new().write(true).custom_flags(flags.bits() as i32).open(path).ok()?;
+        let file = system::open_for_direct_writes(path).ok()?;
         Some(DirectFile { file, len: 0, buffer: buffer.clone(), end: 0, tail: Vec::with_capacity(BLOCK) })
-    }
-
-    #[cfg(not(target_os = "linux"))]
-    fn open(_: &Path, _: &SharedBuffer) -> Option<DirectFile> {
-        None
     }
 
     /// Whether a direct write is possible: it must be within the size limit, and its last block must lie within the file.
@@ -298,22 +292,15 @@ impl DiskFile for RealFile {
         if is_written { Ok(()) } else { write_cached_zeros(self, from, to) }
     }
 
-    #[cfg(any(target_os = "linux", target_os = "android"))]
     fn reserve(&self, len: u64) -> io::Result<()> {
         if !self.fsync {
             return self.file.set_len(len);
         }
-        match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
+        match system::allocate(&self.file, 0, len) {
             Ok(()) => Ok(()),
-            // EOPNOTSUPP and ENOTSUP have the same value on Linux.
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.file.set_len(len),
             Err(errno) => Err(errno.into()),
         }
-    }
-
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    fn reserve(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
     }
 
     // fdatasync makes the data and the length durable, but not the timestamps.

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 /// The available memory in bytes.
-pub(super) fn allowed() -> u64 {
+pub(crate) fn available_memory() -> u64 {
     let info = rustix::system::sysinfo();
     let machine = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
