@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 
-use nix::sched::{CloneFlags, unshare};
+use crate::system::enter_new_namespaces;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -29,7 +29,7 @@ impl Host {
     /// A host with its own network and mount namespaces.
     pub fn isolated() -> Host {
         let host = Host::shared();
-        host.run(|| unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS))
+        host.run(enter_new_namespaces)
             .unwrap_or_else(|error| panic!("failed to create network and mount namespaces, which needs root: {error}"));
         host.exec("mount", ["--make-rprivate", "/"]);
         host.exec("ip", ["link", "set", "lo", "up"]);

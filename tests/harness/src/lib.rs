@@ -81,6 +81,7 @@ pub mod raw;
 pub mod render;
 pub mod secure;
 mod syncs;
+mod system;
 mod test_process;
 mod test_server;
 mod tls_client;

@@ -1,9 +1,7 @@
 //! Ports for members that must know each other's addresses before they listen.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::sync::Mutex;
 
 use tokio::net::TcpSocket;
@@ -16,6 +14,11 @@ const BLOCK: u16 = 100;
 ///
 /// Other tests bind other addresses, and outgoing connections use 127.0.0.1, so the ports remain free while a member restarts.
 pub fn free_addresses(count: usize) -> Vec<SocketAddr> {
+    // macOS has only one loopback address.
+    if quorate::system::IS_PORTABLE {
+        return (0..count).map(|_| (Ipv4Addr::LOCALHOST, free_port()).into()).collect();
+    }
+
     let ip = Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), rand::random_range(1..255));
     let probes: Vec<_> = (0..count).map(|_| probe((ip, 0).into()).expect("loopback has a free port")).collect();
     probes.iter().map(|probe| probe.local_addr().expect("the socket is bound")).collect()
@@ -43,14 +46,11 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Reserves ports by binding an abstract socket, which is released when the process exits. The search starts at a different block in each
+/// Reserves ports by binding the first one for UDP until the process exits. The search starts at a different block in each
 /// process, so that late requests meant for an earlier test's members rarely reach a new member.
 fn reserve_block() -> Range<u16> {
     let blocks = PORTS.step_by(BLOCK.into());
-    let reserve = |first: u16| {
-        let name = UnixAddr::from_abstract_name(format!("quorate-test-ports-{first}")).ok()?;
-        UnixDatagram::bind_addr(&name).map(std::mem::forget).ok().map(|()| first..first + BLOCK)
-    };
+    let reserve = |first: u16| UdpSocket::bind((Ipv4Addr::LOCALHOST, first)).map(std::mem::forget).ok().map(|()| first..first + BLOCK);
     let count = blocks.len();
     blocks.cycle().skip(std::process::id() as usize % count).take(count).find_map(reserve).expect("no free port on loopback")
 }

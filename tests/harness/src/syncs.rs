@@ -1,22 +1,16 @@
 //! Slow and stalled disks.
 //!
-//! A [`seccomp`] filter suspends the member's durable writes until a supervisor thread lets them continue: `fsync`, `fdatasync`, and
+//! A seccomp filter suspends the member's durable writes until a supervisor thread lets them continue: `fsync`, `fdatasync`, and
 //! positioned writes to files opened with `O_DSYNC`. This works for Go and Rust alike, needs no root, and leaves the member killable.
 //!
 //! Buffered writes and reads are not delayed, as if the page cache absorbed them all. `sync_file_range` is not durable: a stall blocks it,
 //! but it does not count as a slow sync.
 
-#[allow(unsafe_code, reason = "no crate wraps seccomp notifications without linking libseccomp")]
-mod seccomp;
-
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use crate::host::Host;
-use seccomp::{Call, Listener};
-
-const SYNCS: [libc::c_long; 3] = [libc::SYS_fsync, libc::SYS_fdatasync, libc::SYS_sync_file_range];
-const WRITES: [libc::c_long; 3] = [libc::SYS_pwrite64, libc::SYS_pwritev, libc::SYS_pwritev2];
+use crate::system::{Call, Listener};
 
 /// The resolution of delays.
 const TICK: Duration = Duration::from_millis(5);
@@ -54,7 +48,7 @@ pub struct Syncs {
 impl Syncs {
     /// Supervises all processes that `host` starts from now on.
     pub(crate) fn install(host: &Host) -> Syncs {
-        let listener = host.run(|| Listener::install(&[SYNCS, WRITES].concat()));
+        let listener = host.run(Listener::install);
         let listener = listener.unwrap_or_else(|error| panic!("failed to install a seccomp listener, which needs Linux 5.19: {error}"));
         let state = Arc::default();
         let supervised = Arc::downgrade(&state);
@@ -97,9 +91,7 @@ fn supervise(listener: &Listener, state: &Weak<Mutex<State>>) {
                 None => listener.resume(&call),
             }
         }
-        let is_due = |sync: &mut Suspended| {
-            *stalled != Some(sync.disk) && (sync.call.number == libc::SYS_sync_file_range || sync.since.elapsed() >= *delay)
-        };
+        let is_due = |sync: &mut Suspended| *stalled != Some(sync.disk) && (sync.call.is_range_sync || sync.since.elapsed() >= *delay);
         suspended.extract_if(.., is_due).for_each(|sync| listener.resume(&sync.call));
         timeout = if suspended.is_empty() { IDLE_TIMEOUT } else { TICK };
     }
@@ -108,7 +100,7 @@ fn supervise(listener: &Listener, state: &Weak<Mutex<State>>) {
 /// The disk that `call` waits for, or `None` for a buffered write.
 fn synced_disk(call: &Call) -> Option<Disk> {
     let (thread, fd) = (call.thread, call.first_argument);
-    if WRITES.contains(&call.number) {
+    if call.is_write {
         let info = std::fs::read_to_string(format!("/proc/{thread}/fdinfo/{fd}")).ok()?;
         let flags = info.lines().find_map(|line| line.strip_prefix("flags:"))?;
         if i32::from_str_radix(flags.trim(), 8).ok()? & libc::O_DSYNC == 0 {

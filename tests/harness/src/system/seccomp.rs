@@ -8,20 +8,26 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+const SYNCS: [libc::c_long; 3] = [libc::SYS_fsync, libc::SYS_fdatasync, libc::SYS_sync_file_range];
+const WRITES: [libc::c_long; 3] = [libc::SYS_pwrite64, libc::SYS_pwritev, libc::SYS_pwritev2];
+
 /// A suspended system call.
-pub(super) struct Call {
+pub(crate) struct Call {
     id: u64,
     pub thread: u32,
-    pub number: libc::c_long,
     pub first_argument: u64,
+    pub is_write: bool,
+    /// Whether the call is `sync_file_range`.
+    pub is_range_sync: bool,
 }
 
 /// Receives the calls that a filter suspends. Once the listener is dropped, those calls fail with `ENOSYS`.
-pub(super) struct Listener(OwnedFd);
+pub(crate) struct Listener(OwnedFd);
 
 impl Listener {
-    /// Suspends the given system calls in the calling thread and its future children. This cannot be undone.
-    pub fn install(numbers: &[libc::c_long]) -> io::Result<Listener> {
+    /// Suspends the syncs and positioned writes in the calling thread and its future children. This cannot be undone.
+    pub fn install() -> io::Result<Listener> {
+        let numbers = [SYNCS, WRITES].concat();
         let instruction = |code: u32, jump: usize, k: u32| libc::sock_filter { code: code as u16, jt: jump as u8, jf: 0, k };
         // Load the call's number; each match jumps to the last instruction.
         let mut filter = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
@@ -58,7 +64,9 @@ impl Listener {
         // SAFETY: this request writes one `seccomp_notif`.
         let result = unsafe { libc::ioctl(self.0.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, &raw mut notification) };
         let libc::seccomp_notif { id, pid, data, .. } = notification;
-        (result == 0).then(|| Call { id, thread: pid, number: data.nr.into(), first_argument: data.args[0] })
+        let number = libc::c_long::from(data.nr);
+        let is_range_sync = number == libc::SYS_sync_file_range;
+        (result == 0).then(|| Call { id, thread: pid, first_argument: data.args[0], is_write: WRITES.contains(&number), is_range_sync })
     }
 
     /// Lets the kernel execute the call. Does nothing if its thread was killed.
