@@ -1,8 +1,9 @@
 //! Purges the log once the durable state includes its entries, and bounds the part that is retained for other members.
 //!
-//! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and `snapshot-catchup-entries` of them for any
-//! member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags further is sent a snapshot, which is then
-//! smaller than the log that it replaces. A damaged segment, and those before it, are never retained.
+//! Entries are retained for a follower that is catching up, for the receiver of a snapshot, for continuous backups, and
+//! `snapshot-catchup-entries` of them for any member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags
+//! further is sent a snapshot, which is then smaller than the log that it replaces. A damaged segment, and those before it, are never
+//! retained.
 //!
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
@@ -92,7 +93,7 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
 
     let over_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = over_limit.saturating_sub(1).min(durable);
-    let upto = unneeded(ctx, durable).max(forced);
+    let upto = unneeded(ctx, durable).min(ctx.machine.transfers.unneeded_by_backup()).max(forced);
 
     if upto > ctx.wal.log_state().purged.map_or(0, |id| id.index)
         && let Err(err) = ctx.raft.trigger().purge_log(upto).await

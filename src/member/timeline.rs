@@ -38,6 +38,14 @@ impl Member {
         }
     }
 
+    /// Begins a new timeline at the present state, because backups of the current one have writes that this cluster lacks.
+    ///
+    /// # Errors
+    /// Those of a write.
+    pub async fn fork_timeline(&self) -> Result<()> {
+        self.proposer.propose_command(command(Change::ForcedFrom(self.identity.cluster_id))).await.map(drop)
+    }
+
     async fn propose_timeline(&self) -> Result<()> {
         self.reads.barrier().await?;
         let mut own = self.timeline();

@@ -76,6 +76,11 @@ const ENTRY_WORK_MAX: u64 = 16 << 20;
 impl StateMachine {
     /// Applies an entry. Returns the outcomes of its commands if `wants_outcomes` is set.
     pub(crate) fn apply_entry(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
+        self.apply_until(entry, wants_outcomes, None)
+    }
+
+    /// As [`apply_entry`](Self::apply_entry), but drops the commands after the one that writes `last_revision`. Only a restore may do that.
+    pub(crate) fn apply_until(&self, entry: &RaftEntry, wants_outcomes: bool, last_revision: Option<i64>) -> Result<Vec<Outcome>> {
         self.expose(entry.log_id);
         let began = self.now();
 
@@ -92,6 +97,10 @@ impl StateMachine {
                 // replay.
                 let mut response_bytes = 0;
                 for command in proposal.commands() {
+                    if last_revision.is_some_and(|last| self.store().revision() >= last) {
+                        break;
+                    }
+
                     let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
                     let outcome = if is_full && reads(command) {
                         Err(ApplyError::TooManyRequests)

@@ -21,9 +21,10 @@ use crate::error::{Error, Result};
 use crate::proto::internal;
 use crate::state::auth::store::{META_AUTH, META_FENCE};
 use crate::state::lease::Lease;
+use crate::state::mvcc::META_COMPACTED;
 
-use super::machine::{META_LEASE, META_VERSION};
-use super::seed::Seed;
+use super::machine::{META_LEASE, META_VERSION, StateMachine};
+use super::seed::{Meta, Seed, applied};
 use super::{LogId, Membership, log_id};
 
 /// The term and index at which the log begins.
@@ -62,6 +63,34 @@ pub(crate) fn renewed(name: &[u8], value: Bytes) -> std::result::Result<Bytes, S
     }
     let lease = Lease::decode(&value)?;
     Ok(Bytes::copy_from_slice(&Lease { remaining_ttl: 0, ..lease }.encode()))
+}
+
+/// Turns a state onto which the old cluster's log was replayed into the initial state of the new one, with its `metas` and at its first
+/// `revision`. Only the stored state changes, so the machine must be closed afterwards.
+///
+/// # Errors
+/// `Io` if the state cannot be written.
+pub(crate) fn reset(machine: &StateMachine, metas: &[Meta], revision: i64) -> Result<()> {
+    let store = machine.store();
+    let history = store.history();
+
+    // The log has brought back members, alarms and the remaining times of leases.
+    for (name, value) in machine.metas() {
+        if is_kept(&name) {
+            let renewed = renewed(&name, value.clone()).map_err(|what| history.damaged(what))?;
+            if renewed != value {
+                history.put_meta(&name, Some(renewed));
+            }
+        } else if name != META_COMPACTED {
+            history.put_meta(&name, None);
+        }
+    }
+
+    for (name, value) in metas {
+        history.put_meta(name, Some(value.clone()));
+    }
+    history.commit(applied(last(), revision));
+    history.sync().map(drop)
 }
 
 #[cfg(test)]

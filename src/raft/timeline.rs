@@ -17,7 +17,7 @@
 //!   metadata entry. So a member that has run one may lack the timeline; it then adopts that of its peers.
 //!
 //! # Caveats
-//! - Copies of a data directory share their timeline, even if they go on separately.
+//! - Copies of a data directory share their timeline, even if they go on separately, until continuous backups notice it.
 
 use super::StoredChange;
 use crate::proto::internal::command::Op;

@@ -33,11 +33,23 @@ pub(crate) struct SnapshotTransfers {
     running: AtomicUsize,
     /// The time until which the log is retained for members that have received a snapshot.
     keep_log_until: Mutex<Duration>,
+    /// The first entry that continuous backups need. Their store is one more receiver of a snapshot, and of the log after it.
+    backup_from: Mutex<Option<u64>>,
 }
 
 impl SnapshotTransfers {
     pub fn new(clock: Clock) -> Self {
-        SnapshotTransfers { clock, running: AtomicUsize::new(0), keep_log_until: Mutex::default() }
+        SnapshotTransfers { clock, running: AtomicUsize::new(0), keep_log_until: Mutex::default(), backup_from: Mutex::default() }
+    }
+
+    /// Retains the log from this index on for continuous backups, within the limit for a follower that lags.
+    pub fn retain_for_backup(&self, from: Option<u64>) {
+        *lock(&self.backup_from) = from;
+    }
+
+    /// The index up to which continuous backups no longer need the log.
+    pub fn unneeded_by_backup(&self) -> u64 {
+        lock(&self.backup_from).map_or(u64::MAX, |from| from.saturating_sub(1))
     }
 
     /// Whether the log must be retained, because a member would otherwise need another snapshot.
