@@ -207,6 +207,15 @@ groups:
           summary: A backup has failed on {{ $labels.instance }}.
           description: The node's log has the cause. Check that the backup store is reachable, writable and not full.
 
+      - alert: quorateBackupLags
+        # Only the leader reports an age. A new leader counts it from its election.
+        expr: quorate_backup_unsaved_age_seconds{job=~".*quorate.*"} > 2 * quorate_backup_interval_seconds + 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Continuous backups on {{ $labels.instance }} lack the writes of the last {{ humanizeDuration $value }}.
+          description: Its /status page has the cause. Check that the backup store is reachable, writable and not full.
+
   - name: quorate-embedded
     rules:
       - alert: quorateNodeReadOnly

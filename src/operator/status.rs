@@ -197,6 +197,10 @@ impl ClusterStatus {
             None if self.0["backups"].is_null() => "unknown".into(),
             None => "none".into(),
         };
+        let backup = match self.0["backups"]["continuous"]["savedRevision"].as_i64() {
+            Some(revision) if revision > 0 => format!("{backup}, and the log up to revision {revision}"),
+            _ => backup,
+        };
         [("space", space), ("last backup", backup), ("reported by", printable(text(&self.0["name"])))]
     }
 }

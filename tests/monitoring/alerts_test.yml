@@ -664,6 +664,30 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: Continuous backups lag, measured against their interval
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_backup_unsaved_age_seconds{job="quorate", cluster="x", instance="a"}
+        values: 4+0x4 60+60x4 4+0x4
+      - series: quorate_backup_interval_seconds{job="quorate", cluster="x", instance="a"}
+        values: 5+0x14
+      - series: quorate_backup_unsaved_age_seconds{job="quorate", cluster="y", instance="a"}
+        values: 0+60x14
+      - series: quorate_backup_interval_seconds{job="quorate", cluster="y", instance="a"}
+        values: 900+0x14
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="quorateBackupLags", severity="warning", cluster="x", instance="a"}', value: 1}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: []
+
   - name: A failed backup
     interval: 1m
     input_series:

@@ -29,6 +29,7 @@ TIMING_ALERTS = {
     "etcdMembersDown",
     "etcdNoLeader",
     "quorateBackupFailed",
+    "quorateBackupLags",
     "quorateBackupTooOld",
     "quorateBootstrapStuck",
     "quorateClientWithoutServer",

@@ -126,6 +126,20 @@ def backups(cluster):
 
 
 @scenario
+def continuous_backups(cluster):
+    store = Path("small-log-store")
+    store.mkdir()
+    faults.mount_memory(store, "size=4m")
+    # The schedule keeps the shortened quorateBackupTooOld silent.
+    [node] = cluster.start(embedded(cluster.name, 1, KV_BACKUP_CONTINUOUS="1s", **backups_into(store)))
+    until("a base", lambda: list(store.glob("*.base")))
+    cluster.is_healthy()
+    with faults.full_disk(store), repeating(node.put, 0.5):
+        cluster.fires("quorateBackupLags", node)
+    cluster.is_silent()
+
+
+@scenario
 def slow_disk(cluster):
     [node] = cluster.start(members(cluster.name, 1))
     with load(node):

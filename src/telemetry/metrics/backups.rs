@@ -1,8 +1,10 @@
-//! Backup metrics: the number of successes and failures, and the time of the newest good backup.
+//! Backup metrics: the number of successes and failures, the time of the newest good backup, and the progress of continuous backups.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
 
 use super::Counter;
 use crate::util::sync::lock;
@@ -11,14 +13,50 @@ use crate::util::timetable::Timetable;
 /// How long a scheduled backup may take before it counts as missed, unless the next backup is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);
 
-/// The state of backups, for the status page.
+/// How long a write may stay unsaved, beyond two intervals of continuous backups, before health reports it.
+const SHIPPING_GRACE: Duration = Duration::from_secs(10);
+
+/// The progress of continuous backups, on the member that ships the log.
 #[derive(Clone, Debug)]
+pub(crate) struct Shipping {
+    pub interval: Duration,
+    /// The store has all writes up to this revision; 0 until that is known.
+    pub saved_revision: i64,
+    /// When the oldest unsaved entry was committed, or when this member took over, if that is later.
+    pub unsaved_since: Option<Instant>,
+    /// The error of the last attempt, if it has failed.
+    pub failure: Option<String>,
+}
+
+impl Shipping {
+    pub fn new(interval: Duration) -> Shipping {
+        Shipping { interval, saved_revision: 0, unsaved_since: None, failure: None }
+    }
+
+    pub fn unsaved_age(&self) -> Duration {
+        self.unsaved_since.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    pub fn is_late(&self) -> bool {
+        self.unsaved_age() > 2 * self.interval + SHIPPING_GRACE
+    }
+
+    pub fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({ "savedRevision": self.saved_revision, "unsavedSeconds": self.unsaved_age().as_secs(), "error": self.failure })
+    }
+}
+
+/// The state of backups, for the status page.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct BackupState {
     pub newest: Option<SystemTime>,
     /// The first scheduled time after the newest backup, if the backup for that time is overdue.
     pub missed: Option<SystemTime>,
     /// The error of this process's last attempt, unless a backup has been made since.
     pub failure: Option<String>,
+    pub shipping: Option<Shipping>,
+    /// A problem that the leader has found in the store.
+    pub store_problem: Option<String>,
 }
 
 /// Backup counters and timestamps. All times are seconds since the Unix epoch; 0 means never.
@@ -34,6 +72,8 @@ pub struct Backups {
     /// The schedule, and the maximum delay until a scheduled backup has started and is visible to this node.
     expected: Mutex<Option<(Timetable, Duration)>>,
     failure: Mutex<Option<(SystemTime, String)>>,
+    shipping: Mutex<Option<Shipping>>,
+    store_problem: Mutex<Option<String>>,
 }
 
 impl Backups {
@@ -63,6 +103,30 @@ impl Backups {
         *lock(&self.expected) = schedule.map(|schedule| (schedule, delay));
     }
 
+    /// The progress of continuous backups; `None` unless this member ships the log.
+    pub(crate) fn shipping(&self) -> MutexGuard<'_, Option<Shipping>> {
+        lock(&self.shipping)
+    }
+
+    pub(crate) fn store_problem(&self) -> Option<String> {
+        lock(&self.store_problem).clone()
+    }
+
+    /// Records the result of a check of the store, and logs the beginning of a problem.
+    pub(crate) fn set_store_problem(&self, problem: Option<String>) {
+        let before = std::mem::replace(&mut *lock(&self.store_problem), problem.clone());
+        if let (None, Some(problem)) = (before, problem) {
+            tracing::warn!("the backup store has a problem: {problem}");
+        }
+    }
+
+    /// Withdraws all reports about the store, because another member is responsible for it.
+    pub(crate) fn stand_down(&self) {
+        self.expect(None, Duration::ZERO);
+        self.set_store_problem(None);
+        *lock(&self.failure) = None;
+    }
+
     /// Returns the state for the status page, or `None` if backups are not enabled.
     pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
         let time = |seconds: u64| if seconds == 0 { None } else { SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)) };
@@ -74,7 +138,8 @@ impl Backups {
             (now > late + *delay).then_some(due)
         });
         let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
-        Some(BackupState { newest, missed, failure })
+        let shipping = self.shipping().clone();
+        Some(BackupState { newest, missed, failure, shipping, store_problem: self.store_problem() })
     }
 
     /// Records the newest backup found in the store. Other members may have made that backup, or removed older backups.

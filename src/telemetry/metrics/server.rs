@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 
-use super::backups::Backups;
+use super::backups::{Backups, Shipping};
 use super::instruments::{
     COMPACTION_BUCKETS, COMPACTION_STEP_BUCKETS, Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS,
 };
@@ -240,5 +240,12 @@ pub(super) fn encode_backups(page: &mut Page<'_>, backups: &Backups) -> fmt::Res
     page.counter("quorate_backups_failed", "Backups that failed", backups.failed.get())?;
     page.gauge("quorate_backup_newest_timestamp_seconds", "Unix time of the newest backup; 0 if there is none", backups.newest())?;
     let help = "Age of the newest backup; if there is none, time since backups were enabled; 0 if they are not enabled";
-    page.gauge("quorate_backup_newest_age_seconds", help, backups.age(SystemTime::now()))
+    page.gauge("quorate_backup_newest_age_seconds", help, backups.age(SystemTime::now()))?;
+
+    let shipping = backups.shipping().clone().unwrap_or(Shipping::new(std::time::Duration::ZERO));
+    let help = "Interval of continuous backups; 0 unless this member ships the log";
+    page.gauge("quorate_backup_interval_seconds", help, shipping.interval.as_secs_f64())?;
+    page.gauge("quorate_backup_saved_revision", "Revision up to which continuous backups have saved all writes", shipping.saved_revision)?;
+    let help = "Age of the oldest write that continuous backups have not saved; 0 if there is none";
+    page.gauge("quorate_backup_unsaved_age_seconds", help, shipping.unsaved_age().as_secs_f64())
 }

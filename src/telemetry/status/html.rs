@@ -97,13 +97,25 @@ impl Status {
     }
 
     fn backups_html(&self) -> String {
+        if let Some(shipping) = self.backups.as_ref().and_then(|backups| backups.shipping.as_ref()) {
+            return match (shipping.saved_revision, shipping.unsaved_since) {
+                (0, _) => "<p>Continuous backups are starting.</p>".into(),
+                (revision, None) => format!("<p>All writes are saved, up to revision {revision}.</p>"),
+                (revision, Some(_)) => {
+                    let age = shipping.unsaved_age().as_secs();
+                    format!("<p>Writes are saved up to revision {revision}. The oldest unsaved one is {age} s old.</p>")
+                }
+            };
+        }
+
         match self.backups.as_ref().map(|backups| backups.newest) {
             None if self.role == NodeRole::Starting => "<p>Unknown until the node has started.</p>".into(),
             None if self.role == NodeRole::Member => {
-                "<p>This member makes no automatic backups: run <code>quorate backup save</code>.</p>".into()
+                "<p>This member makes no automatic backups: set <code>--backup-store</code>, or run <code>quorate backup save</code>.</p>"
+                    .into()
             }
             None => "<p>Not configured: set <code>KV_BACKUP_STORE</code> and <code>KV_BACKUP_SCHEDULE</code>.</p>".into(),
-            Some(None) => "<p>This node sees no backups. If each node has its own directory, check the leader's page.</p>".into(),
+            Some(None) => "<p>This node sees no backups. The leader makes them: check its page.</p>".into(),
             Some(Some(newest)) => format!("<p>The newest backup that this node sees was made at {}.</p>", past(newest, self.at)),
         }
     }

@@ -16,9 +16,14 @@ impl Status {
             NodeRole::Client | NodeRole::EtcdClient => Some("client"),
             NodeRole::Starting => None,
         };
-        let backups = self.backups.as_ref().map(
-            |backups| json!({ "newestAt": backups.newest.map(unix_ms), "missedAt": backups.missed.map(unix_ms), "error": backups.failure }),
-        );
+        let backups = self.backups.as_ref().map(|backups| {
+            json!({
+                "newestAt": backups.newest.map(unix_ms),
+                "missedAt": backups.missed.map(unix_ms),
+                "error": backups.failure,
+                "continuous": backups.shipping.as_ref().map(|shipping| shipping.to_json()),
+            })
+        });
         json!({
             "at": unix_ms(self.at),
             "name": self.name,

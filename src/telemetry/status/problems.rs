@@ -93,7 +93,7 @@ fn node_problem(node: &str, found: &NodeWarning) -> Problem {
             warning(id, "The cluster started empty beside earlier backups", detail, action)
         }
         NodeWarning::BackupStore(_) => {
-            let action = "Check `KV_BACKUP_STORE`, and the permissions that this node has there (docs/backup-and-restore.md).";
+            let action = "Check `KV_BACKUP_STORE`, its content, and the permissions that this node has there (docs/backup-and-restore.md).";
             warning(id, "The backup store has a problem", detail, action)
         }
         NodeWarning::ClockOffset(_) => {
@@ -131,6 +131,7 @@ impl Status {
         };
         let has_server_problem = !problems.is_empty();
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
+        problems.extend([self.shipping_problem(), self.store_problem()].into_iter().flatten());
         let is_effect = |found: &NodeWarning| matches!(found, NodeWarning::NotRedundant(_)) && has_server_problem;
         problems.extend(self.notes.warnings.iter().filter(|found| !is_effect(found)).map(|found| node_problem(&self.name, found)));
         if problems.iter().all(|found| found.severity != Severity::Critical) {
@@ -206,8 +207,11 @@ impl Status {
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
         if self.role == NodeRole::Starting {
-            let action = "Start the missing nodes. All need the same `JOIN` and the same token or CA, and must be able to reach each \
-                          other's peer port.";
+            let action = if reason.starts_with("KV_RESTORE") {
+                "Nothing is needed while a node checks the store or restores. Otherwise do as the reason says (docs/recovery.md)."
+            } else {
+                "Start the missing nodes. All need the same `JOIN` and the same token or CA, and must be able to reach each other's peer port."
+            };
             return Some(critical("starting", "This node is waiting for its cluster", format!("Reason: {reason}."), action));
         }
         let (up, all) = self.voters();
@@ -337,6 +341,25 @@ impl Status {
         let title = if backups.newest.is_some() { "The newest backup is too old" } else { "There is no backup" };
         let cause = failure.map(|failure| format!(" {failure}")).unwrap_or_default();
         Some(warning("backup-overdue", title, format!("One was due at {}.{cause}", past(missed, self.at)), action))
+    }
+
+    fn shipping_problem(&self) -> Option<Problem> {
+        let shipping = self.backups.as_ref()?.shipping.as_ref().filter(|shipping| shipping.is_late())?;
+        let cause = match &shipping.failure {
+            Some(why) => format!("The last attempt failed: {why}"),
+            None => "An upload is in progress, or the store does not answer".into(),
+        };
+        let detail = format!("The oldest unsaved write is {} s old. {cause}.", shipping.unsaved_age().as_secs());
+        let action = "Check that the backup store is reachable and writable, and has free space. The leader then catches up by itself.";
+        Some(warning("backup-lags", "Recent writes are not backed up", detail, action))
+    }
+
+    /// An embedded node reports this among its own warnings.
+    fn store_problem(&self) -> Option<Problem> {
+        let reason = self.backups.as_ref()?.store_problem.as_ref()?;
+        let action = "Check `--backup-store`, its content, and the permissions that this member has there (docs/backup-and-restore.md).";
+        (self.role == NodeRole::Member)
+            .then(|| warning("backup-store", "The backup store has a problem", format!("Reason: {reason}."), action))
     }
 
     fn foreign_cluster(&self) -> Option<Problem> {

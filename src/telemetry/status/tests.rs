@@ -130,7 +130,7 @@ fn untrusted_text_is_escaped() {
     let text = String::from("`\"><script>");
     let member = Member { name: text.clone(), client_urls: vec![text.clone()], ..Member::default() };
     status.servers[2] = ServerStatus { member, answer: Err(text.clone()) };
-    status.backups = Some(BackupState { newest: None, missed: None, failure: Some(text.clone()) });
+    status.backups = Some(BackupState { failure: Some(text.clone()), ..BackupState::default() });
     (status.name, status.access.refusal, status.notes.foreign_nodes) = (text.clone(), Some(text.clone()), vec![text]);
     let page = status.to_html(false);
     assert!(!page.contains("<script") && page.matches("&lt;script&gt;").count() >= 8, "{page}");
