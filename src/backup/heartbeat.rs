@@ -1,0 +1,47 @@
+//! The heartbeat of a cluster with continuous backups: a small object that its leader rewrites as long as it has a quorum.
+//!
+//! A heartbeat that changes shows that the cluster still runs, even if it is idle. One that is ahead of the log shows that the last
+//! segments were lost. It holds no data, and is not encrypted.
+
+use std::time::Duration;
+
+/// The longest time between two heartbeats. An idle cluster makes few other requests to its store.
+pub(super) const PERIOD_MAX: Duration = Duration::from_secs(20);
+
+/// A cluster that ships its log more often than once a second has a heartbeat after this many intervals.
+const INTERVALS_PER_BEAT: u32 = 20;
+
+/// A larger heartbeat is ignored.
+pub(super) const BYTES_MAX: u64 = 4096;
+
+/// The time between two heartbeats of a cluster that ships its log at `interval`.
+pub(super) fn period(interval: Duration) -> Duration {
+    interval.saturating_mul(INTERVALS_PER_BEAT).min(PERIOD_MAX)
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Heartbeat {
+    /// The writer's clock, in milliseconds since 1970. It is never compared with the reader's.
+    pub at_ms: u64,
+    pub period: Duration,
+    /// The last entry that the store has, and a revision that it reaches.
+    pub index: u64,
+    pub revision: i64,
+}
+
+impl Heartbeat {
+    pub fn encode(&self) -> String {
+        let period_ms = self.period.as_millis() as u64;
+        format!("{}\n", serde_json::json!({ "at": self.at_ms, "periodMs": period_ms, "index": self.index, "revision": self.revision }))
+    }
+
+    pub fn parse(bytes: &[u8]) -> Option<Heartbeat> {
+        let fields: serde_json::Value = serde_json::from_slice(bytes).ok()?;
+        Some(Heartbeat {
+            at_ms: fields["at"].as_u64()?,
+            period: Duration::from_millis(fields["periodMs"].as_u64()?).min(PERIOD_MAX),
+            index: fields["index"].as_u64()?,
+            revision: fields["revision"].as_i64()?,
+        })
+    }
+}
