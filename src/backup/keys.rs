@@ -1,0 +1,218 @@
+//! The keys that encrypt backups. A key file is an identity file of [age](https://age-encryption.org), and an encrypted object is an
+//! ordinary age file, so the standard tools can read both.
+//!
+//! # Invariants
+//! - The first key of the file encrypts, and all of them decrypt.
+//! - An object whose name ends with [`ENCRYPTED`] is never read as plain text.
+//! - No error quotes the key file.
+//!
+//! # Caveats
+//! - age does not authenticate the sender: anyone who has a key's public half can forge a backup. That half is therefore never printed
+//!   or stored.
+
+use std::io::{self, Cursor, Read, Write};
+use std::path::Path;
+
+use super::format::BackupSource;
+use super::owner::Owner;
+use crate::config::BackupConfig;
+use crate::error::{Error, Result};
+use crate::storage::files;
+
+#[cfg(feature = "encryption")]
+mod cipher;
+#[cfg(not(feature = "encryption"))]
+#[path = "keys/off.rs"]
+mod cipher;
+
+pub(super) use cipher::Encryptor;
+use cipher::Key;
+
+/// The suffix of an encrypted object's name.
+pub(super) const ENCRYPTED: &str = ".age";
+
+/// The first bytes of an age file, and of the last line of its header.
+const MAGIC: &[u8] = b"age-encryption.org/";
+const HEADER_END: &[u8] = b"\n--- ";
+
+/// Maximum size of an age header, enough for 40 recipients. A longer one counts as damage, because the library sets no limit.
+const HEADER_BYTES_MAX: u64 = 64 << 10;
+
+/// Maximum size of a key file. A larger one is refused.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The keys of a key file; none if backups are not encrypted.
+#[derive(Clone, Default)]
+pub(super) struct Keys(Vec<Key>);
+
+impl Keys {
+    /// Reads a key file, if there is one.
+    ///
+    /// # Errors
+    /// `Config` if the file is unreadable or invalid, or if this build cannot encrypt.
+    pub fn load(file: Option<&Path>) -> Result<Keys> {
+        let Some(file) = file else { return Ok(Keys::default()) };
+        BackupConfig::check_encryption()?;
+        let invalid = |why: String| Error::Config(format!("the key file of backups, {}, {why}", file.display()));
+
+        let mut bytes = Vec::new();
+        let read = std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+        if read.map_err(|err| invalid(format!("cannot be read: {err}")))? as u64 > FILE_BYTES_MAX {
+            return Err(invalid(format!("is larger than {FILE_BYTES_MAX} bytes")));
+        }
+        Keys::parse(&bytes).map_err(|why| invalid(format!("{why}; `quorate backup key FILE` creates a key file")))
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Keys, String> {
+        // Keys are ASCII and have a checksum. Dropping all other bytes handles byte order marks and UTF-16 alike.
+        let text: String = bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
+        let text = text.replace("\r\n", "\n");
+
+        let mut keys = Vec::new();
+        for (line, number) in text.split(['\n', '\r']).map(str::trim).zip(1..) {
+            if !line.is_empty() && !line.starts_with('#') {
+                keys.push(Key::parse(line).ok_or_else(|| format!("has something other than a secret key of age in line {number}"))?);
+            }
+        }
+        if keys.is_empty() { Err("has no key".into()) } else { Ok(Keys(keys)) }
+    }
+
+    pub fn encrypts(&self) -> bool {
+        !self.0.is_empty()
+    }
+
+    /// Only the key that encrypts.
+    pub fn current(&self) -> Keys {
+        Keys(self.0.iter().take(1).cloned().collect())
+    }
+
+    /// Wraps `output`, so that everything written to it is encrypted. Fails if there is no key.
+    pub fn encryptor<W: Write>(&self, output: W) -> io::Result<Encryptor<W>> {
+        self.0.first().ok_or_else(|| io::Error::other("there is no key"))?.encrypt(output)
+    }
+
+    /// Encrypts a whole object, if there is a key.
+    pub fn encrypt(&self, plain: Vec<u8>) -> io::Result<Vec<u8>> {
+        if !self.encrypts() {
+            return Ok(plain);
+        }
+        let mut encryptor = self.encryptor(Vec::with_capacity(plain.len() + HEADER_BYTES_MAX as usize))?;
+        encryptor.write_all(&plain)?;
+        encryptor.finish()
+    }
+
+    /// Returns the plain text of an object, which need not be encrypted. Pass the reader's errors through [`as_damage`].
+    ///
+    /// # Errors
+    /// `Format` if no key fits; `Corrupt` if the header is damaged; `Io`.
+    pub fn decrypt(&self, mut source: BackupSource, path: &Path) -> Result<BackupSource> {
+        let mut start = Vec::new();
+        source.by_ref().take(HEADER_BYTES_MAX).read_to_end(&mut start).map_err(|err| Error::io("read", path, err))?;
+        let is_encrypted = start.starts_with(MAGIC) || path.to_string_lossy().ends_with(ENCRYPTED);
+        let has_header = is_encrypted && start.starts_with(MAGIC) && start.windows(HEADER_END.len()).any(|bytes| bytes == HEADER_END);
+        let source = Box::new(Cursor::new(start).chain(source));
+
+        if !is_encrypted {
+            return Ok(source);
+        }
+        if !has_header {
+            return Err(Error::Corrupt { path: path.to_owned(), offset: None, what: "it lacks the header of an encrypted file".into() });
+        }
+        if self.0.is_empty() {
+            let what = "it is encrypted, and no key file is set (--key-file, --backup-key-file or KV_BACKUP_KEY_FILE)".into();
+            return Err(Error::Format { path: path.to_owned(), what });
+        }
+        cipher::decrypt(&self.0, source, path)
+    }
+}
+
+/// Turns a failed decryption, which a reader can only report as an I/O error, into `Corrupt`.
+pub(super) fn as_damage(error: Error) -> Error {
+    match error {
+        Error::Io { path, source, .. } if source.kind() == io::ErrorKind::InvalidData => {
+            Error::Corrupt { path, offset: None, what: source.to_string() }
+        }
+        error => error,
+    }
+}
+
+/// Creates a file with a new key for [`BackupConfig::key_file`], which only its owner can read.
+///
+/// # Errors
+/// `Config` if the file exists, or without the cargo feature `encryption`; `Io`.
+pub fn create_key_file(path: impl AsRef<Path>) -> Result<()> {
+    BackupConfig::check_encryption()?;
+    let path = path.as_ref();
+    let dir = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+
+    let write = || {
+        let mut file = tempfile::NamedTempFile::new_in(dir)?;
+        writeln!(file, "# A key for quorate's backups. They cannot be restored without it, so keep a copy outside the cluster.")?;
+        cipher::write_new_key(&mut file)?;
+        file.as_file().sync_all()?;
+        file.persist_noclobber(path).map_err(|err| err.error)
+    };
+    write().map_err(|err| match err.kind() {
+        io::ErrorKind::AlreadyExists => Error::Config(format!("{} exists, and backups may depend on it; name a new file", path.display())),
+        _ => Error::io("write", path, err),
+    })?;
+
+    Owner::of(dir).give(path);
+    files::sync_dir(dir)
+}
+
+#[cfg(all(test, feature = "encryption"))]
+mod tests {
+    use super::*;
+
+    fn new_key() -> String {
+        let mut line = Vec::new();
+        cipher::write_new_key(&mut line).unwrap();
+        String::from_utf8(line).unwrap()
+    }
+
+    fn decrypt(keys: &Keys, bytes: &[u8]) -> Result<Vec<u8>> {
+        let path = Path::new("object.age");
+        let mut plain = Vec::new();
+        let read = keys.decrypt(Box::new(Cursor::new(bytes.to_vec())), path)?.read_to_end(&mut plain);
+        read.map(|_| plain).map_err(|err| as_damage(Error::io("read", path, err)))
+    }
+
+    #[test]
+    fn first_key_encrypts_and_all_decrypt() {
+        let [old, new] = [new_key(), new_key()];
+        let both = Keys::parse(format!("{new}{old}").as_bytes()).unwrap();
+        let old = Keys::parse(old.as_bytes()).unwrap();
+
+        assert_eq!(decrypt(&both, &old.encrypt(b"text".into()).unwrap()).unwrap(), b"text");
+        let newer = both.encrypt(b"text".into()).unwrap();
+        assert_eq!(decrypt(&both.current(), &newer).unwrap(), b"text");
+        assert!(matches!(decrypt(&old, &newer), Err(Error::Format { .. })));
+        assert!(matches!(decrypt(&Keys::default(), &newer), Err(Error::Format { .. })));
+    }
+
+    #[test]
+    fn truncated_or_plain_object_is_damaged() {
+        let keys = Keys::parse(new_key().as_bytes()).unwrap();
+        let whole = keys.encrypt(vec![7; 100]).unwrap();
+        for bytes in
+            [&b""[..], b"plain text", &whole[..100], &whole[..whole.len() - 120], &whole[..whole.len() - 116], &whole[..whole.len() - 1]]
+        {
+            assert!(matches!(decrypt(&keys, bytes), Err(Error::Corrupt { .. })), "{} bytes", bytes.len());
+        }
+    }
+
+    #[test]
+    fn key_file_may_come_from_any_editor() {
+        let clean = format!("# caf\u{e9}\n{}", new_key());
+        let utf16: Vec<u8> = format!("\u{feff}{clean}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let texts = [format!("\u{feff}{clean}"), clean.replace('\n', " \r\n\r\n"), clean.replace('\n', "\r"), clean.trim().into()];
+        for bytes in texts.map(String::into_bytes).into_iter().chain([utf16]) {
+            assert_eq!(Keys::parse(&bytes).unwrap().0.len(), 1);
+        }
+
+        let error = Keys::parse(&clean.as_bytes()[..clean.len() - 2]).err().unwrap();
+        assert!(error.contains("line 2"), "{error}");
+        assert!(!error.contains("AGE-SECRET"), "{error}");
+    }
+}
