@@ -1,0 +1,262 @@
+//! The content of a store: its backups, and the shipped log of each timeline.
+//!
+//! ```text
+//! quorate-20261123T044012.345Z-r900.base                  has the state at entry 310
+//! continuous/
+//!   1bca27333af0b449-5e0c77d1a2b3c4d5/                    a cluster and its timeline
+//!     0000000000000311-0000000000000340-t2-r951.log       entries 311 to 340
+//!     0000000000000335-0000000000000360-t3-r970.log       the next leader may repeat some
+//!     heartbeat
+//!   reserved-r1000000970                                  a restored cluster has started at this revision
+//! ```
+//!
+//! Any backup of a timeline begins a [`Chain`]: the segments that follow it without a gap. Only [`Catalog::read`] and
+//! [`StoredSegment::read`] do I/O.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use super::heartbeat::{self, Heartbeat};
+use super::keys::{ENCRYPTED, as_damage};
+use super::lineage::readable;
+use super::revision::REVISION_MAX;
+use super::segment::{Segment, Span, TimelineKey};
+use super::store::{BackupInfo, BackupKind, BackupStore, LOG_FOLDER, is_missing};
+use crate::error::{Error, Result};
+use crate::proto::internal::TimelinePoint;
+
+const HEARTBEAT: &str = "heartbeat";
+const RESERVED: &str = "reserved-r";
+
+/// Maximum size of a segment, far above the shipper's target plus the largest entry. A larger object counts as damaged.
+const SEGMENT_BYTES_MAX: u64 = 256 << 20;
+
+/// The log is retained for this many of the newest bases at most, so that its objects stay few enough to list.
+const CHAINS_MAX: usize = 10;
+
+/// The folder of a timeline's log.
+pub(super) fn folder((cluster, timeline): TimelineKey) -> String {
+    format!("{LOG_FOLDER}/{cluster:016x}-{timeline:016x}")
+}
+
+pub(super) fn heartbeat_name(timeline: TimelineKey) -> String {
+    format!("{}/{HEARTBEAT}", folder(timeline))
+}
+
+pub(super) fn reservation_name(revision: i64) -> String {
+    format!("{LOG_FOLDER}/{RESERVED}{revision}")
+}
+
+/// A segment, as a listing shows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StoredSegment {
+    pub timeline: TimelineKey,
+    pub span: Span,
+    pub is_encrypted: bool,
+    pub bytes: u64,
+}
+
+impl StoredSegment {
+    pub fn name(&self) -> String {
+        format!("{}/{}{}", folder(self.timeline), self.span.name(), if self.is_encrypted { ENCRYPTED } else { "" })
+    }
+
+    /// Reads and verifies the segment.
+    ///
+    /// # Errors
+    /// `Corrupt` if it is damaged, or is not the one that its name promises; `Format` if no key fits; `Io`.
+    pub fn read(&self, store: &dyn BackupStore) -> Result<Segment> {
+        let name = self.name();
+        let path = store.path(&name);
+        let damaged = |what| Error::Corrupt { path: path.clone(), offset: None, what };
+        if !(1..=SEGMENT_BYTES_MAX).contains(&self.bytes) {
+            return Err(damaged(format!("no log segment has {} bytes", self.bytes)));
+        }
+
+        let mut bytes = Vec::with_capacity(self.bytes as usize);
+        store.open(&name)?.take(SEGMENT_BYTES_MAX).read_to_end(&mut bytes).map_err(|err| as_damage(Error::io("read", &path, err)))?;
+        let segment = Segment::decode(bytes.into(), &path)?;
+
+        let found = StoredSegment { timeline: segment.timeline, span: segment.span(), ..*self };
+        if found != *self {
+            return Err(damaged(format!("it has the content of {}", found.name())));
+        }
+        Ok(segment)
+    }
+}
+
+/// The shipped log of one timeline.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct StoredLog {
+    /// Ordered by their first entries.
+    pub segments: Vec<StoredSegment>,
+    pub heartbeat: Option<Heartbeat>,
+}
+
+impl StoredLog {
+    /// The last entry that was shipped, even if it is missing now, and a revision that it reaches.
+    pub fn end(&self) -> (u64, i64) {
+        let beat = self.heartbeat.unwrap_or_default();
+        let spans = self.segments.iter().map(|segment| segment.span);
+        spans.fold((beat.index, beat.revision), |(index, revision), span| (index.max(span.last), revision.max(span.revision)))
+    }
+}
+
+/// A backup, and the segments that continue it without a gap.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Chain {
+    pub base: BackupInfo,
+    pub segments: Vec<StoredSegment>,
+    /// The last entry. Its revision is a lower bound if there are segments.
+    pub end: TimelinePoint,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Catalog {
+    pub backups: Vec<BackupInfo>,
+    pub logs: BTreeMap<TimelineKey, StoredLog>,
+    /// The highest revision that a restore has reserved.
+    pub reserved: i64,
+}
+
+impl Catalog {
+    /// Lists a store, which may be written meanwhile.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn read(store: &dyn BackupStore) -> Result<Catalog> {
+        let objects = store.list_log()?;
+        let mut heartbeats = BTreeMap::new();
+        for (name, bytes) in &objects {
+            if let Some((timeline, HEARTBEAT)) = split_name(name)
+                && *bytes > 0
+            {
+                heartbeats.insert(timeline, read_heartbeat(store, name)?);
+            }
+        }
+
+        // A heartbeat may name a segment that was written after the listing, which would look like a gap.
+        let mut catalog = Catalog::of_objects(&objects);
+        let listed_end = |timeline: &TimelineKey| catalog.logs.get(timeline).map_or(0, |log| log.end().0);
+        if heartbeats.iter().any(|(timeline, beat)| beat.is_some_and(|beat| beat.index > listed_end(timeline))) {
+            catalog = Catalog::of_objects(&store.list_log()?);
+        }
+        for (timeline, beat) in heartbeats {
+            catalog.logs.entry(timeline).or_default().heartbeat = beat;
+        }
+
+        // The backups come last, so that they include the base of every listed segment.
+        Ok(Catalog { backups: store.list()?, ..catalog })
+    }
+
+    /// Sorts the objects of the log's folder by their names. Foreign ones are left out, and so are never removed.
+    pub fn of_objects(objects: &[(String, u64)]) -> Catalog {
+        let mut catalog = Catalog::default();
+        for (name, bytes) in objects {
+            if let Some((timeline, file)) = split_name(name)
+                && let Some(span) = Span::parse(file.strip_suffix(ENCRYPTED).unwrap_or(file))
+            {
+                let segment = StoredSegment { timeline, span, is_encrypted: file.ends_with(ENCRYPTED), bytes: *bytes };
+                catalog.logs.entry(timeline).or_default().segments.push(segment);
+            } else if let Some(revision) = name.split_once(RESERVED).and_then(|(_, revision)| revision.parse().ok()) {
+                catalog.reserved = catalog.reserved.max(revision);
+            }
+        }
+
+        for log in catalog.logs.values_mut() {
+            log.segments.sort_by_key(|segment| segment.span);
+        }
+        catalog
+    }
+
+    pub fn segments(&self, timeline: TimelineKey) -> &[StoredSegment] {
+        self.logs.get(&timeline).map_or(&[], |log| &log.segments)
+    }
+
+    /// The readable backups of a timeline, from the earliest state to the latest.
+    pub fn backups_of(&self, timeline: TimelineKey) -> Vec<&BackupInfo> {
+        let own = readable(&self.backups).filter(|(_, lineage)| lineage.point.key() == timeline);
+        let mut backups: Vec<&BackupInfo> = own.map(|(backup, _)| backup).collect();
+        backups.sort_by_key(|backup| backup.point().order());
+        backups
+    }
+
+    /// The chain that begins at a backup. It is encrypted throughout, or not at all.
+    pub fn chain(&self, base: &BackupInfo) -> Chain {
+        let mut end = base.point();
+        let mut segments = Vec::new();
+        for segment in self.segments(end.key()).iter().filter(|segment| segment.is_encrypted == base.is_encrypted()) {
+            if segment.span.first - 1 <= end.index && end.index < segment.span.last {
+                end.index = segment.span.last;
+                end.revision = end.revision.max(segment.span.revision);
+                segments.push(*segment);
+            }
+        }
+        Chain { base: base.clone(), segments, end }
+    }
+
+    /// The chain from the last base of a timeline, among those that are encrypted or among those that are not.
+    pub fn current_chain(&self, timeline: TimelineKey, is_encrypted: bool) -> Option<Chain> {
+        let is_base = |backup: &&BackupInfo| backup.kind() == BackupKind::Base && backup.is_encrypted() == is_encrypted;
+        self.backups_of(timeline).into_iter().rfind(is_base).map(|base| self.chain(base))
+    }
+
+    /// The last point of a timeline that the store knows of, even if it cannot be restored.
+    pub fn end(&self, timeline: TimelineKey) -> TimelinePoint {
+        let mut end = self.backups_of(timeline).last().map(|backup| backup.point()).unwrap_or_default();
+        if let Some(log) = self.logs.get(&timeline) {
+            let (index, revision) = log.end();
+            end.index = end.index.max(index);
+            end.revision = end.revision.max(revision);
+            // An idle cluster goes on too: a restore beside it is a rehearsal, and must not take its place.
+            end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
+        }
+        end
+    }
+
+    /// The backups, and the end of each log as if it were one more. [`lineage`](super::lineage) relates them.
+    pub fn states(&self) -> Vec<BackupInfo> {
+        let ends = self.logs.keys().filter_map(|timeline| {
+            let mut state = self.backups_of(*timeline).pop()?.clone();
+            let end = self.end(*timeline);
+            state.revision = end.revision;
+            state.lineage.as_mut()?.point = end;
+            Some(state)
+        });
+        self.backups.iter().cloned().chain(ends).collect()
+    }
+
+    /// The highest revision that the store knows of.
+    pub fn revision(&self) -> i64 {
+        let of_backups = self.backups.iter().map(|backup| backup.revision);
+        let of_logs = self.logs.values().map(|log| log.end().1);
+        of_backups.chain(of_logs).chain([self.reserved]).filter(|revision| *revision <= REVISION_MAX).max().unwrap_or(0)
+    }
+
+    /// The segments of a timeline that none of its newest bases needs.
+    pub fn expired_segments(&self, timeline: TimelineKey) -> Vec<StoredSegment> {
+        let bases = self.backups_of(timeline).into_iter().rev().filter(|backup| backup.kind() == BackupKind::Base);
+        let covered = bases.take(CHAINS_MAX).map(|base| base.point().index).min().unwrap_or(0);
+        self.segments(timeline).iter().filter(|segment| segment.span.last <= covered).copied().collect()
+    }
+}
+
+/// Splits an object's name into its timeline and the name within that [`folder`].
+fn split_name(name: &str) -> Option<(TimelineKey, &str)> {
+    let (path, file) = name.rsplit_once('/')?;
+    let (cluster, timeline) = path.split_once('/')?.1.split_once('-')?;
+    let timeline = (u64::from_str_radix(cluster, 16).ok()?, u64::from_str_radix(timeline, 16).ok()?);
+    (folder(timeline) == path).then_some((timeline, file))
+}
+
+/// Returns `None` if the heartbeat is missing or malformed.
+fn read_heartbeat(store: &dyn BackupStore, name: &str) -> Result<Option<Heartbeat>> {
+    let mut bytes = Vec::new();
+    let read = store.open_raw(name).and_then(|source| {
+        source.take(heartbeat::BYTES_MAX).read_to_end(&mut bytes).map_err(|err| Error::io("read", store.path(name), err))
+    });
+    match read {
+        Err(error) if is_missing(&error) => Ok(None),
+        read => read.map(|_| Heartbeat::parse(&bytes)),
+    }
+}

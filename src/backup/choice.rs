@@ -1,0 +1,189 @@
+//! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only the explanation of a refusal reads the store.
+//!
+//! # Invariants
+//! - The latest state lacks no entry that the store knows of. A gap is refused, and the operator accepts the loss by naming a revision.
+//! - Once there is a key, plain text is restored only if the operator names it. Anyone who can write to the store could have made it.
+
+use std::collections::BTreeSet;
+
+use super::catalog::{Catalog, Chain, StoredSegment, folder};
+use super::format;
+use super::keys::as_damage;
+use super::lineage::{self, Doubt, readable};
+use super::segment::TimelineKey;
+use super::store::{BackupInfo, BackupStore};
+
+#[cfg(test)]
+mod tests;
+
+/// Why nothing can be chosen.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Refusal {
+    Empty,
+    /// This backup may be the right one, but its beginning cannot be read.
+    Unreadable(Box<BackupInfo>),
+    /// The operator has to choose between the timelines of these backups.
+    Diverged(Vec<BackupInfo>),
+    /// This timeline may be the latest, but only its log is left.
+    NoBase(TimelineKey),
+    /// The timeline goes on beyond this chain, perhaps with the given segment.
+    Gap(Box<Chain>, Option<StoredSegment>),
+    /// There is a key, and this backup is not encrypted.
+    Plain(Box<BackupInfo>),
+    /// Every backup is later than this revision.
+    TooEarly(i64),
+}
+
+/// The latest state of a store.
+pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal> {
+    let states = catalog.states();
+    let end = match lineage::latest(&states) {
+        Ok(end) => Some(end.point()),
+        Err(Doubt::Empty) => None,
+        Err(Doubt::Unreadable(backup)) => return Err(Refusal::Unreadable(backup.clone().into())),
+        Err(Doubt::Diverged(ends)) => return Err(Refusal::Diverged(ends.into_iter().cloned().collect())),
+    };
+
+    // A log without a backup has no known ancestry, but revisions rise across restores.
+    for (timeline, log) in &catalog.logs {
+        let (index, revision) = log.end();
+        if index > 0 && catalog.backups_of(*timeline).is_empty() && end.is_none_or(|end| end.revision < revision) {
+            return Err(Refusal::NoBase(*timeline));
+        }
+    }
+
+    let backups = catalog.backups_of(end.ok_or(Refusal::Empty)?.key());
+    let newest = *backups.last().ok_or(Refusal::Empty)?;
+    if is_trusted(newest, has_key) {
+        return continued(catalog, newest);
+    }
+
+    // The encrypted log may lead past a backup that was saved without the key.
+    let encrypted = backups.iter().rfind(|backup| backup.is_encrypted());
+    encrypted.and_then(|base| continued(catalog, base).ok()).ok_or_else(|| Refusal::Plain(newest.clone().into()))
+}
+
+/// The chain from a backup to the end of its timeline.
+pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, Refusal> {
+    let chain = catalog.chain(base);
+    // Backups without a timeline id have no log, and may stem from different bootstraps.
+    if base.timeline.is_none() || chain.end.index >= catalog.end(chain.end.key()).index {
+        return Ok(chain);
+    }
+
+    // The log may start over at a backup that cannot be read, for example for lack of its key.
+    match catalog.backups.iter().rfind(|backup| backup.lineage.is_none() && backup.revision >= chain.end.revision) {
+        Some(unreadable) => Err(Refusal::Unreadable(unreadable.clone().into())),
+        None => Err(gap_after(catalog, chain)),
+    }
+}
+
+pub(super) fn gap_after(catalog: &Catalog, chain: Chain) -> Refusal {
+    let next = catalog.segments(chain.end.key()).iter().find(|segment| segment.span.last > chain.end.index);
+    Refusal::Gap(chain.into(), next.copied())
+}
+
+/// The chain that leads to a revision. Only its replay shows whether it gets there, because a listing has lower bounds of revisions.
+pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Result<Chain, Refusal> {
+    let timelines: BTreeSet<TimelineKey> = readable(&catalog.backups).map(|(_, lineage)| lineage.point.key()).collect();
+    let chains = timelines.into_iter().filter_map(|timeline| {
+        let mut backups = catalog.backups_of(timeline);
+        backups.retain(|backup| is_trusted(backup, has_key));
+        chain_towards(catalog, &backups, revision)
+    });
+    let (mut reaching, short): (Vec<Chain>, Vec<Chain>) = chains.partition(|chain| catalog.end(chain.end.key()).revision >= revision);
+    if reaching.len() > 1 {
+        return Err(Refusal::Diverged(reaching.into_iter().map(|chain| chain.base).collect()));
+    }
+    let best = reaching.pop().or_else(|| short.into_iter().max_by_key(|chain| chain.end.revision));
+
+    // Name a backup that comes closer, but had to be passed over.
+    let is_closer =
+        |backup: &&BackupInfo| backup.revision <= revision && best.as_ref().is_none_or(|best| best.end.revision < backup.revision);
+    let is_unusable = |backup: &&BackupInfo| backup.lineage.is_none() || !is_trusted(backup, has_key);
+    match catalog.backups.iter().filter(is_closer).filter(is_unusable).max_by_key(|backup| backup.revision) {
+        Some(backup) if backup.lineage.is_none() => Err(Refusal::Unreadable(backup.clone().into())),
+        Some(backup) => Err(Refusal::Plain(backup.clone().into())),
+        None if catalog.backups.is_empty() => Err(Refusal::Empty),
+        None => best.ok_or(Refusal::TooEarly(revision)),
+    }
+}
+
+fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> Option<Chain> {
+    let before = backups.iter().rfind(|backup| backup.revision < revision).map(|base| catalog.chain(base));
+    let Some(exact) = backups.iter().find(|backup| backup.revision == revision) else { return before };
+
+    // Users and leases change without a new revision, so a backup at that very revision may already have later changes.
+    let before = before.filter(|chain| chain.end.revision >= revision || chain.end.index >= exact.point().index);
+    Some(before.unwrap_or_else(|| catalog.chain(exact)))
+}
+
+/// The chain with the most writes of a cluster whose id was drawn at random. It may end at a gap. Backups named in `except` are left out.
+pub(super) fn longest_of_cluster(catalog: &Catalog, cluster_id: u64, except: &[String], has_key: bool) -> Option<Chain> {
+    let backups = catalog.backups.iter().filter(|backup| backup.cluster_id == Some(cluster_id) && !except.contains(&backup.name));
+    // Entries such as the grant of a lease leave the revision as it is, so the index decides between equal revisions.
+    let base = backups.filter(|backup| is_trusted(backup, has_key)).max_by_key(|backup| (backup.revision, backup.point().index))?;
+    Some(catalog.chain(base))
+}
+
+fn is_trusted(backup: &BackupInfo, has_key: bool) -> bool {
+    backup.is_encrypted() || !has_key
+}
+
+/// A warning for a running cluster, if its store could not be restored without an operator.
+pub(super) fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
+    let refusal = latest(catalog, store.keys().encrypts()).err().filter(|refusal| *refusal != Refusal::Empty)?;
+    Some(format!("a restore would need an operator: {}", refusal.explain_in_one_line(store)))
+}
+
+impl Refusal {
+    /// As [`explain`](Self::explain), for health and the log.
+    pub fn explain_in_one_line(&self, store: &dyn BackupStore) -> String {
+        self.explain(store).replace(":\n ", ":").replace("\n ", ";")
+    }
+
+    /// The cause and its remedy, for an operator. May read the beginning of one backup.
+    pub fn explain(&self, store: &dyn BackupStore) -> String {
+        let path = |name: &str| store.path(name).display().to_string();
+        let root = path("");
+        match self {
+            Refusal::Empty => format!("{} has no backups", root.trim_end_matches('/')),
+            Refusal::Unreadable(backup) => {
+                let cause = store.open(&backup.name).and_then(|source| format::head(source, &backup.path)).map_err(as_damage).err();
+                let cause = cause.map_or_else(|| format!("{} is damaged", backup.path.display()), |cause| cause.to_string());
+                format!("{cause}. It may be the backup to restore: make it readable, or restore another by its name")
+            }
+            Refusal::Diverged(candidates) => {
+                let describe = |backup: &BackupInfo| {
+                    let timeline = backup.timeline.map(|id| format!("  timeline {id:x}")).unwrap_or_default();
+                    let cluster = backup.cluster_id.unwrap_or(0);
+                    format!("\n  {}  cluster {cluster:x}{timeline}  revision {}", backup.path.display(), backup.revision)
+                };
+                format!(
+                    "{root} has backups of different timelines, as after an empty start or a rehearsal; move the backups and the log of the \
+                     unwanted ones away, or name one of these in `quorate restore BACKUP --latest`:{}",
+                    candidates.iter().map(describe).collect::<String>()
+                )
+            }
+            Refusal::NoBase(timeline) => {
+                format!("{} may be the latest log, but its backups are missing; put them back, or move it away", path(&folder(*timeline)))
+            }
+            Refusal::Gap(chain, next) => {
+                let last = path(&chain.segments.last().map_or_else(|| chain.base.name.clone(), StoredSegment::name));
+                let next = next.map(|next| format!(", before {}", path(&next.name()))).unwrap_or_default();
+                format!(
+                    "the log has a gap at entry {}, after {last}{next}; put the missing objects back, or accept the loss of all later writes \
+                     with `quorate restore {} --to-revision {}`",
+                    chain.end.index.saturating_add(1),
+                    chain.base.path.display(),
+                    chain.end.revision
+                )
+            }
+            Refusal::Plain(backup) => format!(
+                "a key file is set, but {0} is not encrypted; if you trust it, name it: `quorate restore {0} --latest`",
+                backup.path.display()
+            ),
+            Refusal::TooEarly(revision) => format!("{root} has no backup from revision {revision} or earlier; see `quorate backup list`"),
+        }
+    }
+}
