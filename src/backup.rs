@@ -39,18 +39,28 @@
 //! forced cluster begins a new one, which records its parent. The cluster ID cannot serve for this: members that lose their disks and
 //! start with the same flags get the same cluster ID again.
 //!
+//! # Continuous backups
+//! With [`BackupConfig::continuous`], the member makes a backup as a *base*, and then ships its committed log to the store at that
+//! interval. A restore with [`RestoreOptions::latest`] or [`RestoreOptions::to_revision`] replays the log onto a backup.
+//!
 //! # Files
 //! | file | purpose |
 //! |---|---|
 //! | `maker` | creates backups, one at a time, and reports the results |
 //! | `schedule` | when the next backup is due |
+//! | `shipper` | ships the log for continuous backups |
+//! | `leader_watch` | the backup health of members that share a store |
+//! | `keys` | encryption (cargo feature `encryption`) |
 //! | `store` | the store interface, and backup names |
 //! | `location` | opens the store or backup at a path or URL |
 //! | `directory` | a directory as a store: fsync, locking |
 //! | `bucket`, `http` | an object store, and its HTTP client (cargo feature `object-store`) |
 //! | `ancestry`, `lineage`, `retention` | how backups relate through their timelines; which is the latest, and which are removed |
 //! | `owner` | who owns the files that root creates |
-//! | `format` | the contents of a backup |
+//! | `format`, `segment`, `heartbeat` | the contents of a backup, and of the objects of the shipped log |
+//! | `catalog`, `listing` | the backups and logs that a store has; their verification |
+//! | `choice`, `replay` | chooses a backup and its log for a restore; applies that log |
+//! | `survey` | decides whether members without data restore their cluster by themselves |
 //! | `restorable` | reads a backup or etcd's data for a restore |
 //! | `restore`, `revision` | turns a backup into the data directory of a member of a new cluster; chooses its first revision |
 //! | `inspect`, `salvage` | verifies a data directory, and saves its intact data |
@@ -74,41 +84,52 @@
 //!   far it lags behind the leader.
 //! - A restore loses all writes made after the backup, so systems that depend on those writes may be inconsistent with the store.
 
+#[cfg(fuzzing)]
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use tokio::runtime::Handle;
 
 use crate::client::Client;
-use crate::config::{BackupLocation, redacted_location};
+use crate::config::BackupLocation;
 use crate::error::{Error, Result};
+use crate::member::Member;
 use crate::server::Server;
-use crate::state::snapshot::LogPosition;
 use crate::telemetry::metrics::Counters;
 
 mod ancestry;
 #[cfg(feature = "object-store")]
 mod bucket;
+mod catalog;
 mod check;
+mod choice;
 mod directory;
 mod export;
 mod format;
+mod heartbeat;
 #[cfg(feature = "object-store")]
 mod http;
 mod inspect;
+mod keys;
+mod leader_watch;
 mod lineage;
+mod listing;
 mod location;
 mod maker;
 mod offline;
 mod owner;
+mod replay;
 mod restorable;
 mod restore;
 mod retention;
 mod revision;
 mod salvage;
 mod schedule;
+mod segment;
+mod shipper;
 mod store;
+mod survey;
 
 pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub use crate::util::progress::Progress;
@@ -116,6 +137,8 @@ pub use check::{ImportCheck, check_import};
 pub use export::{Exported, export};
 pub(crate) use inspect::last_entry;
 pub use inspect::{Contents, Inspection, inspect};
+pub use keys::create_key_file;
+pub use listing::{Listing, LogInfo, latest, list, list_verified, list_verified_with, list_with};
 pub(crate) use maker::{Duty, RunsSchedule};
 pub(crate) use owner::Owner;
 pub(crate) use restore::{FormerNode, restore_as};
@@ -123,111 +146,23 @@ pub use restore::{Restored, restore};
 pub(crate) use revision::known_in;
 pub use salvage::Salvage;
 pub use store::{BackupInfo, LastTry, Soundness};
+pub(crate) use survey::{Finding, RestorePoint, StoreSurvey, last_of_cluster};
 
-use lineage::Doubt;
 use maker::{BackupMaker, Source, join_error};
 use schedule::Schedule;
+use shipper::Shipper;
+use store::BackupKind;
 
-/// The backups in a store.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Listing {
-    /// The backups, oldest first.
-    pub backups: Vec<BackupInfo>,
-    /// The result of the last backup attempt; `None` if there has been no attempt.
-    pub last_try: Option<LastTry>,
-}
+/// Reads the input as each kind of object of the shipped log, and as their names.
+#[cfg(fuzzing)]
+pub fn read_shipped_log(input: &[u8]) {
+    segment::fuzz(input);
+    assert!(heartbeat::Heartbeat::parse(input).is_none_or(|beat| heartbeat::Heartbeat::parse(beat.encode().as_bytes()) == Some(beat)));
 
-/// [`list_with`] without options.
-///
-/// # Errors
-/// As [`list_with`].
-pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
-    list_with(dir, &StoreOptions::default())
-}
-
-/// Lists the backups in a directory or at an object store URL, reading only their beginnings. Blocks on disk or network I/O.
-///
-/// The [options](BackupConfig::store_options) override the object store's environment variables, and are ignored for a directory.
-///
-/// # Errors
-/// `Io`; `Config` for an invalid URL or an unknown option.
-pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
-    let store = location::store_to_read(dir.as_ref(), options)?;
-    Ok(Listing { backups: store.list()?, last_try: store.read_last_try() })
-}
-
-/// [`list_verified_with`] without options.
-///
-/// # Errors
-/// As [`list_with`].
-pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
-    list_verified_with(dir, &StoreOptions::default())
-}
-
-/// Like [`list_with`], but reads and verifies each backup in full, and reports the result in its [`soundness`](BackupInfo::soundness).
-///
-/// # Errors
-/// As [`list_with`].
-pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
-    let store = location::store_to_read(dir.as_ref(), options)?;
-    let mut listing = Listing { backups: store.list()?, last_try: store.read_last_try() };
-    for backup in &mut listing.backups {
-        backup.soundness = match store.open(&backup.name).and_then(|source| format::verify(source, &backup.path)) {
-            Ok((_, content)) if content.header.revision == backup.revision => Soundness::Verified,
-            Ok((_, content)) => {
-                Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
-            }
-            Err(err) => Soundness::Damaged(err.to_string()),
-        };
+    let objects: Vec<_> = String::from_utf8_lossy(input).lines().map(|name| (format!("{}/{name}", catalog::folder((1, 2))), 1)).collect();
+    for segment in catalog::Catalog::of_objects(&objects).segments((1, 2)) {
+        assert!(objects.contains(&(segment.name(), 1)));
     }
-    Ok(listing)
-}
-
-/// Finds the backup to restore from a store: the last one of its [timelines](self#timelines), if they form one line. Reads only the
-/// beginning of each backup, and blocks as [`list_with`] does.
-///
-/// # Errors
-/// As [`list_with`]. `Config` if the store is empty or the choice is in doubt; the message then names the candidates.
-pub fn latest(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<BackupInfo> {
-    let backups = location::store_to_read(dir.as_ref(), options)?.list()?;
-    let store = redacted_location(dir.as_ref());
-    let describe = |backup: &BackupInfo| {
-        let timeline = backup.timeline.map(|id| format!("  timeline {id:x}")).unwrap_or_default();
-        format!("\n  {}  cluster {:x}{timeline}  {} bytes", backup.path.display(), backup.cluster_id.unwrap_or(0), backup.bytes)
-    };
-    lineage::latest(&backups).cloned().map_err(|doubt| {
-        Error::Config(match doubt {
-            Doubt::Empty => format!("{store} has no backups"),
-            Doubt::Unreadable(backup) => {
-                format!("{} may be the latest backup, but is damaged or not accessible; restore another by its name", backup.path.display())
-            }
-            Doubt::Diverged(candidates) => format!(
-                "{store} has backups of different timelines, as after an empty start or a rehearsal; restore one of these by its name:{}",
-                candidates.into_iter().map(describe).collect::<String>()
-            ),
-        })
-    })
-}
-
-/// The backup with the most writes of a cluster whose id was drawn at random, and its last log entry. The backups named in `except` are
-/// left out. Blocks as [`list_with`] does.
-///
-/// # Errors
-/// As [`list_with`], except that a directory that does not exist has no backups.
-pub(crate) fn last_of_cluster(config: &BackupConfig, cluster_id: u64, except: &[String]) -> Result<Option<(BackupInfo, LogPosition)>> {
-    let store = location::store_to_read(&config.dir, &config.store_options)?;
-    let mut backups = match store.list() {
-        Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        listed => listed?,
-    };
-    backups.retain(|backup| backup.cluster_id == Some(cluster_id) && !except.contains(&backup.name));
-
-    // Entries such as the grant of a lease leave the revision as it is, so the index decides between equal revisions.
-    let index = |backup: &BackupInfo| backup.lineage.as_ref().map(|lineage| lineage.point.index);
-    let Some(last) = backups.into_iter().max_by_key(|backup| (backup.revision, index(backup))) else { return Ok(None) };
-    let applied = format::reader(store.open(&last.name)?, &last.path)?.header().applied;
-    Ok(Some((last, applied)))
 }
 
 /// Reads an etcd database as a restore does.
@@ -270,9 +205,10 @@ pub struct Status {
     pub next: Option<SystemTime>,
 }
 
-/// Runs on-demand and scheduled backups until dropped. See the [module docs](self).
+/// Runs on-demand, scheduled and continuous backups until dropped. See the [module docs](self).
 pub struct Backups {
     maker: Arc<BackupMaker>,
+    shipper: OnceLock<Arc<Shipper>>,
     runtime: Handle,
 }
 
@@ -283,7 +219,7 @@ impl std::fmt::Debug for Backups {
 }
 
 impl Backups {
-    /// Locks the directory and starts the schedule, if any. Backups are reported in the server's metrics.
+    /// Locks the directory and starts the schedule and continuous backups, if any. Backups are reported in the server's metrics.
     ///
     /// Must be called on a tokio runtime, which runs the backup tasks. The settings of an object store are checked, but the store
     /// is contacted only in the background.
@@ -312,7 +248,36 @@ impl Backups {
                 }
             });
         }
+        backups.ship_log(server.member());
         Ok(backups)
+    }
+
+    /// Like [`start`](Self::start), for members that all have the same settings. Only the leader runs the schedule and ships the log, and a
+    /// directory is locked for each backup. Problems of the store are reported in the leader's health.
+    ///
+    /// # Errors
+    /// `Config` for invalid settings.
+    pub fn start_shared(server: &Server, config: BackupConfig) -> Result<Backups> {
+        let counters = server.metrics().counters.clone();
+        let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), Source::Leader(server.member().clone()))?;
+        counters.backups.begin(SystemTime::now(), None);
+
+        let backups = Backups::run(maker)?;
+        backups.follow_leadership(server.member());
+        Ok(backups)
+    }
+
+    /// Lets a member ship its log, and report on the store, while it leads.
+    pub(crate) fn follow_leadership(&self, member: &Arc<Member>) {
+        self.spawn(|maker| leader_watch::run(maker, member.clone()));
+        self.ship_log(member);
+    }
+
+    /// Starts continuous backups, if they are configured.
+    fn ship_log(&self, member: &Arc<Member>) {
+        if let Some(interval) = self.maker.config.continuous {
+            self.spawn(|maker| self.shipper.get_or_init(|| Shipper::new(maker, member.clone(), interval)).clone().run());
+        }
     }
 
     /// Like [`start`](Self::start), for the member that an in-process or remote client is connected to. The member must run quorate,
@@ -321,6 +286,9 @@ impl Backups {
     /// # Errors
     /// The same errors as [`start`](Self::start).
     pub fn of(client: Client, config: BackupConfig) -> Result<Backups> {
+        if config.continuous.is_some() {
+            return Err(Error::Config("continuous backups read the member's log, so they need `Backups::start`".into()));
+        }
         Backups::run(BackupMaker::open(client, config, None, Source::Member { timeline: None })?)
     }
 
@@ -337,7 +305,7 @@ impl Backups {
     fn run(maker: BackupMaker) -> Result<Backups> {
         let schedule = maker.config.timetable()?.map(|timetable| Schedule::new(timetable, maker.config.jitter));
         let runtime = Handle::try_current().map_err(|_| Error::Config("backups have to be started on a tokio runtime".into()))?;
-        let backups = Backups { maker: Arc::new(maker), runtime };
+        let backups = Backups { maker: Arc::new(maker), shipper: OnceLock::new(), runtime };
         if let Some(schedule) = schedule {
             backups.spawn(|maker| maker.follow(schedule));
         }
@@ -359,7 +327,7 @@ impl Backups {
     /// backup leaves no files.
     pub async fn back_up(&self) -> Result<BackupInfo> {
         let maker = self.maker.clone();
-        let run = async move { maker.stop.run_until_cancelled(maker.back_up()).await.unwrap_or(Err(Error::Stopped)) };
+        let run = async move { maker.stop.run_until_cancelled(maker.back_up(BackupKind::Regular)).await.unwrap_or(Err(Error::Stopped)) };
         self.maker.tasks.spawn_on(run, &self.runtime).await.map_err(join_error)?
     }
 
@@ -395,7 +363,8 @@ impl Backups {
         self.maker.activity().pruning_failure.clone()
     }
 
-    /// Stops the schedule, cancels any backup in progress, and unlocks the directory.
+    /// Stops the schedule, cancels any backup in progress, and unlocks the directory. Continuous backups first get a second to ship the
+    /// rest of the log.
     pub async fn shutdown(self) {
         self.close().await;
     }
@@ -403,6 +372,10 @@ impl Backups {
     /// Like [`shutdown`](Self::shutdown), but takes `self` by reference. If the future is dropped, threads blocked on disk I/O keep
     /// running.
     pub(crate) async fn close(&self) {
+        if let Some(shipper) = self.shipper.get().cloned() {
+            // The caller may be on another executor.
+            let _ = self.maker.tasks.spawn_on(async move { shipper.flush().await }, &self.runtime).await;
+        }
         self.maker.stop.cancel();
         self.maker.tasks.close();
         self.maker.tasks.wait().await;

@@ -48,8 +48,10 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::format::{self, BackupSource};
+use super::keys::{Keys, as_damage};
 use super::store::{
-    BackupInfo, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, parse_name, read_last_try,
+    BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry, PREFIX,
+    check_revision, encrypting, free_name, read_last_try,
 };
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
@@ -64,8 +66,8 @@ use settings::{Stores, connect};
 /// allows for backups of 80 GB, or ten times a member's quota.
 const PART_BYTES: usize = 8 << 20;
 
-/// Size of the first read of a backup; large enough for the header and the first frame.
-const HEADER_BYTES: u64 = 128 << 10;
+/// Size of the first read of a backup; large enough for the header and the first frame, even if they are encrypted.
+const HEADER_BYTES: u64 = 132 << 10;
 
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
@@ -90,6 +92,7 @@ const ABORT_GRACE: Duration = Duration::from_millis(500);
 /// A [`BackupStore`] under a prefix in an object store.
 pub(super) struct Bucket {
     client: Arc<BucketClient>,
+    keys: Keys,
     heads: Heads,
 }
 
@@ -122,13 +125,17 @@ impl Bucket {
         let uploads = TaskTracker::new();
         let needs_checksums = AtomicBool::new(false);
         let client = BucketClient { url: url.to_owned(), prefix, stores, needs_checksums, runtime, uploads, stop: stop.clone() };
-        Ok(Bucket { client: Arc::new(client), heads: Heads::default() })
+        Ok(Bucket { client: Arc::new(client), keys: Keys::default(), heads: Heads::default() })
+    }
+
+    pub fn with_keys(self, keys: Keys) -> Bucket {
+        Bucket { keys, ..self }
     }
 }
 
 impl BucketClient {
     fn key(&self, name: &str) -> Key {
-        self.prefix.clone().join(name)
+        name.split_terminator('/').fold(self.prefix.clone(), |key, part| key.join(part))
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -196,6 +203,32 @@ impl BucketClient {
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => self.get(name, 0, 1).map(|_| true),
             found => found.map(|_| true),
         }
+    }
+
+    /// Lists the names and sizes of the objects below `folder`, skipping those up to the name `after`. Fails beyond `limit` objects.
+    fn list(&self, folder: &str, after: Option<&str>, limit: usize) -> Result<Vec<(String, u64)>> {
+        let root = self.prefix.clone();
+        let prefix = self.key(folder);
+        let after = after.map(|name| self.key(name));
+        self.request("list", folder, move |store| async move {
+            let mut listed = match &after {
+                Some(after) => store.list_with_offset(Some(&prefix), after),
+                None => store.list(Some(&prefix)),
+            };
+
+            let mut objects = Vec::new();
+            while let Some(object) = listed.try_next().await? {
+                if objects.len() >= limit {
+                    let why =
+                        format!("there are more than {limit} objects; use a separate prefix for backups, and let old ones be removed");
+                    return Err(object_store::Error::Generic { store: "listing", source: why.into() });
+                }
+                if let Some(parts) = object.location.prefix_match(&root) {
+                    objects.push((parts.collect::<Key>().to_string(), object.size));
+                }
+            }
+            Ok(objects)
+        })
     }
 
     /// Writes an object in one request.
@@ -317,34 +350,22 @@ fn redacted_response(response: &str) -> String {
 }
 
 impl BackupStore for Bucket {
+    fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.client.path(name)
+    }
+
     fn list(&self) -> Result<Vec<BackupInfo>> {
-        let prefix = self.client.prefix.clone();
-        let objects = self.client.request("list", "", move |store| async move {
-            let mut objects = Vec::new();
-            let mut seen = 0;
-            let mut listed = store.list(Some(&prefix));
-            while let Some(object) = listed.try_next().await? {
-                seen += 1;
-                if seen > OBJECTS_MAX {
-                    let why = format!("there are more than {OBJECTS_MAX} objects; use a separate prefix for backups");
-                    return Err(object_store::Error::Generic { store: "listing", source: why.into() });
-                }
-                // Consider only objects directly under the prefix.
-                let name = object.location.prefix_match(&prefix).and_then(|mut parts| Some((parts.next()?, parts.next().is_none())));
-                if let Some((name, true)) = name
-                    && parse_name(name.as_ref()).is_some()
-                {
-                    objects.push((name.as_ref().to_owned(), object.size));
-                }
-            }
-            Ok(objects)
-        })?;
+        let objects = self.client.list("", Some(PREFIX), OBJECTS_MAX)?;
         let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
         self.heads.complete(backups.collect(), |backup| {
             if backup.bytes == 0 {
                 return Ok(None);
             }
-            match format::head(self.client.reader(&backup.name), &backup.path) {
+            match self.open(&backup.name).and_then(|source| format::head(source, &backup.path)).map_err(as_damage) {
                 Ok(head) => Ok(Some(head)),
                 // The object was removed concurrently, or moved to an archive tier that cannot be read directly.
                 Err(Error::Io { source, .. }) if [io::ErrorKind::NotFound, io::ErrorKind::PermissionDenied].contains(&source.kind()) => {
@@ -357,17 +378,27 @@ impl BackupStore for Bucket {
         })
     }
 
-    fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>> {
+    fn create(&self, begun: SystemTime, kind: BackupKind) -> Result<Box<dyn BackupWriter>> {
         // If the store is unavailable, fail before requesting a snapshot from the member.
         self.client.exists(LAST_TRY)?;
         let client = self.client.clone();
         let buffer = BytesMut::new();
         let _guard = client.uploads.token();
-        Ok(Box::new(ObjectWriter { client, _guard, begun, buffer, sent: 0, header: None, upload: None, may_exist: false }))
+        let keys = self.keys.clone();
+        let writer = ObjectWriter { client, _guard, begun, kind, keys, buffer, sent: 0, header: None, upload: None, may_exist: false };
+        encrypting(Box::new(writer), &self.keys)
     }
 
-    fn open(&self, name: &str) -> Result<BackupSource> {
+    fn open_raw(&self, name: &str) -> Result<BackupSource> {
         Ok(Box::new(self.client.reader(name)))
+    }
+
+    fn list_log(&self) -> Result<Vec<(String, u64)>> {
+        self.client.list(LOG_FOLDER, None, LOG_OBJECTS_MAX)
+    }
+
+    fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
+        self.client.put(name, &bytes)
     }
 
     fn remove(&self, name: &str) -> Result<()> {
@@ -443,6 +474,8 @@ struct ObjectWriter {
     /// Keeps this upload counted as pending until it is completed or aborted.
     _guard: TaskTrackerToken,
     begun: SystemTime,
+    kind: BackupKind,
+    keys: Keys,
     /// Bytes not yet sent.
     buffer: BytesMut,
     sent: u64,
@@ -474,8 +507,10 @@ impl ObjectWriter {
         if let Some(header) = &self.header {
             return Ok(header.clone());
         }
-        let (cluster_id, revision) = format::header(&self.buffer[..], &self.client.path("(new backup)"))?;
-        let name = free_name(self.begun, revision, |name| self.client.exists(name))?;
+        let path = self.client.path("(new backup)");
+        let start = self.buffer[..self.buffer.len().min(HEADER_BYTES as usize)].to_vec();
+        let (cluster_id, revision) = format::header(self.keys.decrypt(Box::new(io::Cursor::new(start)), &path)?, &path)?;
+        let name = free_name(self.begun, revision, &self.kind.suffix(&self.keys), |name| self.client.exists(name))?;
         Ok(self.header.insert(ObjectHeader { name, cluster_id, revision }).clone())
     }
 
@@ -533,8 +568,10 @@ impl ObjectWriter {
             }
         }
         let path = self.client.path(&name);
-        let (head, stored) = format::verify(self.client.reader(&name), &path)?;
-        if (stored.header.cluster_id, stored.header.revision, stored.size) != (cluster_id, revision, self.sent) {
+        let (head, stored) = format::verify(self.keys.decrypt(Box::new(self.client.reader(&name)), &path)?, &path).map_err(as_damage)?;
+        // The summary has the size of the plain text.
+        let has_other_size = !self.keys.encrypts() && stored.size != self.sent;
+        if (stored.header.cluster_id, stored.header.revision) != (cluster_id, revision) || has_other_size {
             return Err(Error::Corrupt {
                 path,
                 offset: None,
@@ -542,7 +579,7 @@ impl ObjectWriter {
             });
         }
         self.may_exist = false;
-        let info = BackupInfo::of_name(&name, path, stored.size).map(|info| info.with_head(head));
+        let info = BackupInfo::of_name(&name, path, self.sent).map(|info| info.with_head(head));
         info.ok_or_else(|| Error::Failed(format!("{name} is not the name of a backup")))
     }
 

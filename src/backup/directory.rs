@@ -23,14 +23,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::format::{self, BackupSource};
+use super::keys::{Keys, as_damage};
 use super::owner::Owner;
 use super::store::{
-    BackupInfo, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LastTry, check_revision, free_name, open_file, parse_name,
-    read_last_try,
+    BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry,
+    check_revision, encrypting, free_name, is_missing, open_file, parse_name, read_last_try,
 };
 use crate::error::{Error, Result};
 use crate::state::snapshot::Summary;
@@ -52,6 +54,7 @@ pub(super) struct BackupDirectory {
     lock: Option<Arc<files::DirLock>>,
     /// Whether a missing directory is an error. Otherwise it is treated as empty.
     must_exist: bool,
+    keys: Keys,
     heads: Heads,
 }
 
@@ -71,7 +74,32 @@ impl BackupDirectory {
 
     /// Opens a directory for reading only.
     pub fn existing(path: &Path) -> BackupDirectory {
-        BackupDirectory { path: path.to_owned(), lock: None, must_exist: true, heads: Heads::default() }
+        BackupDirectory { path: path.to_owned(), lock: None, must_exist: true, keys: Keys::default(), heads: Heads::default() }
+    }
+
+    pub fn with_keys(self, keys: Keys) -> BackupDirectory {
+        BackupDirectory { keys, ..self }
+    }
+
+    /// Adds the files of a folder to `found`, and those of its folders down to `depth`.
+    fn walk(&self, folder: &str, depth: usize, found: &mut Vec<(String, u64)>) -> Result<()> {
+        let path = self.path.join(folder);
+        let fault = |err| Error::io("list", &path, err);
+        for entry in fs::read_dir(&path).map_err(fault)? {
+            let entry = entry.map_err(fault)?;
+            let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
+            match fs::metadata(entry.path()) {
+                Ok(metadata) if metadata.is_dir() && depth > 0 => self.walk(&name, depth - 1, found)?,
+                Ok(metadata) => found.push((name, metadata.len())),
+                // The file was removed concurrently.
+                Err(err) if err.kind() == io::ErrorKind::NotFound => {}
+                Err(err) => return Err(fault(err)),
+            }
+            if found.len() > LOG_OBJECTS_MAX {
+                return Err(fault(io::Error::other(format!("there are more than {LOG_OBJECTS_MAX} files"))));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the lock, waiting for it if the directory is shared.
@@ -124,12 +152,29 @@ fn is_unfinished(name: &str) -> bool {
     name.strip_prefix(UNFINISHED).is_some_and(|rest| rest.is_empty() || rest.strip_prefix('-').is_some_and(is_suffix))
 }
 
+/// Creates a file in `dir` that has no final name yet.
+fn create_unfinished(dir: &Path) -> Result<(File, PathBuf)> {
+    let path = dir.join(format!("{UNFINISHED}-{:016x}", environment::random()));
+    let file = OpenOptions::new().create_new(true).read(true).write(true).mode(0o600).open(&path);
+    let file = file.map_err(|err| Error::io("create", &path, err))?;
+    Owner::of(dir).give(&path);
+    Ok((file, path))
+}
+
 /// Removes a file, if it exists.
 fn remove(path: &Path) -> Result<()> {
     files::if_existing(fs::remove_file(path)).map_err(|err| Error::io("remove", path, err))
 }
 
 impl BackupStore for BackupDirectory {
+    fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.path.join(name)
+    }
+
     fn list(&self) -> Result<Vec<BackupInfo>> {
         let fault = |err| Error::io("list", &self.path, err);
         let entries = match fs::read_dir(&self.path) {
@@ -150,26 +195,55 @@ impl BackupStore for BackupDirectory {
             backups.extend(BackupInfo::of_name(name, entry.path(), bytes));
         }
         self.heads.complete(backups, |backup| {
-            let head = open_file(&backup.path).and_then(|file| format::head(file, &backup.path));
+            let head = self.open(&backup.name).and_then(|file| format::head(file, &backup.path));
             Ok(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")).ok())
         })
     }
 
-    fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>> {
-        let lock = self.lock()?;
+    fn create(&self, begun: SystemTime, kind: BackupKind) -> Result<Box<dyn BackupWriter>> {
+        let _lock = self.lock()?;
         remove_unfinished(&self.path)?;
-        let path = self.path.join(format!("{UNFINISHED}-{:016x}", environment::random()));
-        let file = OpenOptions::new().create_new(true).read(true).write(true).mode(0o600).open(&path);
-        let file = file.map_err(|err| Error::io("create", &path, err))?;
-        Owner::of(&self.path).give(&path);
-        Ok(Box::new(FileWriter { dir: self.path.clone(), begun, path, file, is_finished: false, _lock: lock }))
+        let (file, path) = create_unfinished(&self.path)?;
+        let writer = FileWriter { dir: self.path.clone(), begun, kind, keys: self.keys.clone(), path, file, is_finished: false, _lock };
+        encrypting(Box::new(writer), &self.keys)
     }
 
-    fn open(&self, name: &str) -> Result<BackupSource> {
+    fn open_raw(&self, name: &str) -> Result<BackupSource> {
         open_file(&self.path.join(name))
     }
 
+    fn list_log(&self) -> Result<Vec<(String, u64)>> {
+        let mut found = Vec::new();
+        match self.walk(LOG_FOLDER, 1, &mut found) {
+            Err(error) if is_missing(&error) && !self.path.join(LOG_FOLDER).exists() => Ok(Vec::new()),
+            walked => walked.map(|()| found),
+        }
+    }
+
+    fn create_folder(&self, name: &str) -> Result<()> {
+        let path = self.path.join(name);
+        let owner = Owner::of(&path);
+        files::make_dir(&path)?;
+        owner.give_created();
+        remove_unfinished(&path)
+    }
+
+    fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
+        // A missing folder is not created again: the base that the log continues has probably vanished with it.
+        let path = self.path.join(name);
+        let folder = path.parent().unwrap_or(&self.path);
+        let (mut file, unfinished) = create_unfinished(folder)?;
+
+        let written = file.write_all(&bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&unfinished, &path));
+        written.inspect_err(|_| drop(fs::remove_file(&unfinished))).map_err(|err| Error::io("write", &path, err))?;
+        files::sync_dir(folder)
+    }
+
     fn remove(&self, name: &str) -> Result<()> {
+        // The log is removed by the thousand, and a file that returns after a power cut is simply removed again.
+        if name.starts_with(LOG_FOLDER) {
+            return remove(&self.path.join(name));
+        }
         let _lock = self.lock()?;
         remove(&self.path.join(name))?;
         files::sync_dir(&self.path)
@@ -206,6 +280,8 @@ impl BackupStore for BackupDirectory {
 struct FileWriter {
     dir: PathBuf,
     begun: SystemTime,
+    kind: BackupKind,
+    keys: Keys,
     path: PathBuf,
     file: File,
     is_finished: bool,
@@ -222,8 +298,13 @@ impl BackupWriter for FileWriter {
         // Read back from the disk rather than the page cache, where the system supports it.
         crate::system::evict(&self.file, 0, 0);
         let (head, Summary { header, size, .. }) = format::verify(open_file(&self.path)?, &self.path)?;
+        let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
+        let stored = self.keys.decrypt(open_file(&self.path)?, &self.path)?;
+        let (head, Summary { header, .. }) = format::verify(stored, &self.path).map_err(as_damage)?;
+        let size = self.file.metadata().map_err(|err| Error::io("read", &self.path, err))?.len();
         check_revision(header.revision, min_revision)?;
-        let name = free_name(self.begun, header.revision, |name| Ok(self.dir.join(name).exists()))?;
+
+        let name = free_name(self.begun, header.revision, &self.kind.suffix(&self.keys), |name| Ok(self.dir.join(name).exists()))?;
         let path = self.dir.join(&name);
         if stop.is_cancelled() {
             return Err(Error::Stopped);
@@ -253,7 +334,7 @@ impl Drop for FileWriter {
 
 #[cfg(test)]
 mod tests {
-    use super::super::store::name;
+    use super::super::store::{SUFFIX, name};
     use super::*;
     use crate::state::snapshot::{self, Header, Item};
 
@@ -266,7 +347,7 @@ mod tests {
     }
 
     fn make(store: &BackupDirectory, bytes: &[u8]) -> Result<BackupInfo> {
-        let mut writer = store.create(SystemTime::now())?;
+        let mut writer = store.create(SystemTime::now(), BackupKind::Regular)?;
         writer.write(bytes)?;
         writer.finish(0, &CancellationToken::new())
     }
@@ -295,20 +376,20 @@ mod tests {
         }
         let stop = CancellationToken::new();
         stop.cancel();
-        let mut late = store.create(SystemTime::now()).unwrap();
+        let mut late = store.create(SystemTime::now(), BackupKind::Regular).unwrap();
         late.write(&good).unwrap();
         assert!(matches!(late.finish(900, &stop), Err(Error::Stopped)));
-        let mut behind = store.create(SystemTime::now()).unwrap();
+        let mut behind = store.create(SystemTime::now(), BackupKind::Regular).unwrap();
         behind.write(&good).unwrap();
         assert!(matches!(behind.finish(901, &CancellationToken::new()), Err(Error::Failed(_))));
-        let cancelled = store.create(SystemTime::now()).unwrap();
-        let next = store.create(SystemTime::now()).unwrap();
+        let cancelled = store.create(SystemTime::now(), BackupKind::Regular).unwrap();
+        let next = store.create(SystemTime::now(), BackupKind::Regular).unwrap();
         drop(cancelled);
         assert_eq!(files(dir.path()).len(), 5, "a cancelled backup does not remove the next one");
         drop(next);
         assert_eq!(files(dir.path()).len(), 4);
         fs::write(dir.path().join(UNFINISHED), &good).unwrap();
-        let active = store.create(SystemTime::now()).unwrap();
+        let active = store.create(SystemTime::now(), BackupKind::Regular).unwrap();
         drop(store);
         assert!(matches!(BackupDirectory::locked(dir.path()), Err(Error::Locked { .. })), "the writer still holds the lock");
         drop(active);
@@ -334,12 +415,12 @@ mod tests {
         let two = BackupDirectory::shared(&path);
         assert_eq!((one.list().unwrap(), one.read_last_try()), (Vec::new(), None));
         let back_up = |store: &BackupDirectory, revision: i64| {
-            let mut writer = store.create(SystemTime::now()).unwrap();
+            let mut writer = store.create(SystemTime::now(), BackupKind::Regular).unwrap();
             writer.write(&bytes(revision)).unwrap();
             writer.finish(0, &CancellationToken::new()).unwrap()
         };
         let first = back_up(&one, 900);
-        let in_progress = one.create(SystemTime::now()).unwrap();
+        let in_progress = one.create(SystemTime::now(), BackupKind::Regular).unwrap();
         assert!(matches!(BackupDirectory::locked(&path), Err(Error::Locked { .. })));
         let second = std::thread::scope(|scope| {
             let waiter = scope.spawn(|| back_up(&two, 901));
@@ -355,7 +436,7 @@ mod tests {
         let file = dir.path().join("a file");
         fs::write(&file, "").unwrap();
         let away = BackupDirectory::shared(&file.join("below"));
-        assert!(matches!(away.create(SystemTime::now()).map(drop), Err(Error::Io { .. })));
+        assert!(matches!(away.create(SystemTime::now(), BackupKind::Regular).map(drop), Err(Error::Io { .. })));
         away.write_last_try(&LastTry { at: SystemTime::UNIX_EPOCH, outcome: Err("away".into()) }).unwrap();
         assert!(away.write_last_try(&LastTry { at: SystemTime::UNIX_EPOCH, outcome: Ok("a name".into()) }).is_err());
     }
@@ -366,7 +447,7 @@ mod tests {
         let store = BackupDirectory::locked(dir.path()).unwrap();
         let begun = SystemTime::now();
         for count in 1..=3 {
-            let mut writer = store.create(begun).unwrap();
+            let mut writer = store.create(begun, BackupKind::Regular).unwrap();
             writer.write(&bytes(5)).unwrap();
             writer.finish(0, &CancellationToken::new()).unwrap();
             assert_eq!(store.list().unwrap().len(), count);
@@ -406,7 +487,7 @@ mod tests {
         let first = of(7);
         let other = of(8);
         let newest = of(7);
-        fs::write(dir.path().join(name(SystemTime::now(), 3)), "damaged").unwrap();
+        fs::write(dir.path().join(name(SystemTime::now(), 3, SUFFIX)), "damaged").unwrap();
         let of_cluster = |id| store.list().unwrap().into_iter().filter(|backup| backup.cluster_id == Some(id)).collect::<Vec<_>>();
         assert_eq!(of_cluster(7), [first, newest]);
         assert_eq!(of_cluster(8), [other]);

@@ -10,8 +10,9 @@ use tokio_util::sync::CancellationToken;
 use super::bucket::Bucket;
 use super::directory::BackupDirectory;
 use super::format::BackupSource;
+use super::keys::Keys;
 use super::store::{BackupStore, PREFIX, SUFFIX, open_file, parse_name};
-use crate::config::{BackupConfig, BackupLocation, StoreOptions};
+use crate::config::{BackupConfig, BackupLocation, RestoreOptions, StoreOptions};
 use crate::error::{Error, Result};
 
 /// Opens a store for writing. A directory is locked immediately, unless `is_shared`. `stop` cancels requests to a bucket.
@@ -19,22 +20,31 @@ use crate::error::{Error, Result};
 /// # Errors
 /// `Config` for an invalid location or option. A directory that is not shared can also fail with `Locked` or `Io`.
 pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    let keys = Keys::load(config.key_file.as_deref())?;
     Ok(match parse_store(&config.dir)? {
-        BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path)),
-        BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?),
-        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, stop)?,
+        BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path).with_keys(keys)),
+        BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?.with_keys(keys)),
+        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, keys, stop)?,
     })
 }
 
-/// Opens a store for reading.
+/// Opens a store that must exist already, without locking it. `stop` cancels requests to a bucket.
 ///
 /// # Errors
-/// `Config` for an invalid location or option.
-pub(super) fn store_to_read(location: &Path, options: &StoreOptions) -> Result<Arc<dyn BackupStore>> {
-    Ok(match parse_store(location)? {
-        BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path)),
-        BackupLocation::ObjectStore(url) => bucket(&url, options, &CancellationToken::new())?,
+/// `Config` for an invalid location, option or key file.
+pub(super) fn existing_store(config: &BackupConfig, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    let keys = Keys::load(config.key_file.as_deref())?;
+    Ok(match parse_store(&config.dir)? {
+        BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path).with_keys(keys)),
+        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, keys, stop)?,
     })
+}
+
+/// As [`existing_store`], with the settings of a restore.
+pub(super) fn store_to_restore(location: &Path, options: &RestoreOptions) -> Result<Arc<dyn BackupStore>> {
+    let config =
+        BackupConfig { store_options: options.store_options.clone(), key_file: options.key_file.clone(), ..BackupConfig::new(location) };
+    existing_store(&config, &CancellationToken::new())
 }
 
 fn parse_store(location: &Path) -> Result<BackupLocation> {
@@ -55,26 +65,27 @@ pub(super) fn store_of(file: &Path) -> Option<(PathBuf, SystemTime)> {
 ///
 /// # Errors
 /// `Config` for an invalid URL or option; `Io` if the backup cannot be opened.
-pub(super) fn open(file: &Path, options: &StoreOptions) -> Result<BackupSource> {
+pub(super) fn open(file: &Path, options: &RestoreOptions) -> Result<BackupSource> {
+    let keys = Keys::load(options.key_file.as_deref())?;
     match BackupLocation::parse(file)? {
-        BackupLocation::Directory(path) => open_file(&path),
+        BackupLocation::Directory(path) => keys.decrypt(open_file(&path)?, &path),
         BackupLocation::ObjectStore(url) => {
             let parts = url.rsplit_once('/').filter(|(store, _)| BackupLocation::is_object_store(Path::new(store)));
             let Some((store, name)) = parts else {
                 return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}, or add --latest")));
             };
-            bucket(store, options, &CancellationToken::new())?.open(name)
+            bucket(store, &options.store_options, keys, &CancellationToken::new())?.open(name)
         }
     }
 }
 
 #[cfg(feature = "object-store")]
-fn bucket(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
-    Ok(Arc::new(Bucket::open(url, options, stop)?))
+fn bucket(url: &str, options: &StoreOptions, keys: Keys, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    Ok(Arc::new(Bucket::open(url, options, stop)?.with_keys(keys)))
 }
 
 /// This is never called, because without the feature an object store URL is not parsed as a location.
 #[cfg(not(feature = "object-store"))]
-fn bucket(url: &str, _: &StoreOptions, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+fn bucket(url: &str, _: &StoreOptions, _: Keys, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     Err(Error::Config(format!("{url} is the URL of an object store, which this build does not support (cargo feature `object-store`)")))
 }

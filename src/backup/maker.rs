@@ -9,11 +9,12 @@ use tokio_util::task::TaskTracker;
 
 use super::retention::Retention;
 use super::schedule::{Attempt, Schedule, sleep_until};
-use super::store::{BackupInfo, BackupStore, LastTry};
+use super::store::{BackupInfo, BackupKind, BackupStore, LastTry};
 use super::{format, lineage, location, newest};
 use crate::client::Client;
 use crate::config::{BackupConfig, BackupLocation};
 use crate::error::{Error, Result};
+use crate::member::Member;
 use crate::telemetry::metrics::Counters;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
@@ -45,6 +46,8 @@ pub(crate) struct Duty {
 pub(super) enum Source {
     /// A member, which has a directory for itself. `timeline` is its timeline's id at the start, if it runs in this process.
     Member { timeline: Option<u64> },
+    /// A member that shares the store with its peers, and is responsible for it while it leads.
+    Leader(Arc<Member>),
     /// An embedded node, which shares the store with the others. Its cluster has a random id.
     Node(Duty),
 }
@@ -55,7 +58,7 @@ pub(super) struct Activity {
     pub last_try: Option<LastTry>,
     pub next: Option<SystemTime>,
     pub pruning_failure: Option<String>,
-    /// The number of backups that this process has made.
+    /// The number of regular backups that this process has made.
     made: u64,
 }
 
@@ -83,7 +86,7 @@ impl BackupMaker {
     pub fn open(client: Client, config: BackupConfig, counters: Option<Arc<Counters>>, source: Source) -> Result<BackupMaker> {
         config.validate()?;
         let stop = CancellationToken::new();
-        let is_shared = matches!(source, Source::Node(_));
+        let is_shared = !matches!(source, Source::Member { .. });
         let store = location::store(&config, is_shared, &stop)?;
         // Other stores may be slow to respond, and must not block this thread.
         let last_try = if is_shared || BackupLocation::is_object_store(&config.dir) { None } else { store.read_last_try() };
@@ -163,31 +166,37 @@ impl BackupMaker {
                 has_failed = true;
                 continue;
             };
-            has_failed = self.attempt().await.is_err();
+            has_failed = self.attempt(BackupKind::Regular).await.is_err();
             made = self.activity().made;
             // Skip scheduled times that passed during the backup.
             after = SystemTime::now();
         }
     }
 
+    /// Whether this process is responsible for scheduled and continuous backups now.
+    pub fn is_on_duty(&self) -> bool {
+        match &self.source {
+            Source::Member { .. } => true,
+            Source::Leader(member) => member.leadership.is_leader(),
+            Source::Node(duty) => (duty.runs_schedule)(),
+        }
+    }
+
     /// Whether this process makes the backup that is due now.
     fn accept_duty(&self) -> bool {
-        let Source::Node(duty) = &self.source else { return true };
-        let is_responsible = (duty.runs_schedule)();
-        (duty.on_due)(is_responsible);
+        let is_responsible = self.is_on_duty();
+        if let Source::Node(duty) = &self.source {
+            (duty.on_due)(is_responsible);
+        }
         is_responsible
     }
 
     /// Waits until this process is responsible, and then until it is time to make up for a missed backup. Never returns if none was missed.
     /// `scheduled` is the time of the next regular backup.
     async fn until_missed(&self, schedule: &Schedule, scheduled: SystemTime) {
-        let (runs_schedule, timeline) = match &self.source {
-            Source::Member { timeline } => (None, *timeline),
-            Source::Node(duty) => (Some(&duty.runs_schedule), None),
-        };
         let mut backoff = DUTY_BACKOFF;
         let committed = loop {
-            if runs_schedule.is_none_or(|runs| runs())
+            if self.is_on_duty()
                 && let Ok(committed) = format::committed(&self.client).await
             {
                 break committed;
@@ -198,7 +207,12 @@ impl BackupMaker {
         // If the store cannot be listed, an attempt now reports why, long before the scheduled time.
         let Ok(mut stored) = self.list().await else { return };
         // A backup that is ahead of the cluster belongs to an earlier one with the same id.
-        stored.retain(|backup| backup.revision <= committed.revision);
+        stored.retain(|backup| backup.revision <= committed.revision && backup.kind() == BackupKind::Regular);
+        let timeline = match &self.source {
+            Source::Member { timeline } => *timeline,
+            Source::Leader(member) => Some(member.timeline().id),
+            Source::Node(_) => None,
+        };
         let now = SystemTime::now();
         let Some(due) = schedule.make_up(newest(&stored, committed.cluster_id, timeline, now), now) else { return pending().await };
         self.activity().next = Some(due.min(scheduled));
@@ -206,22 +220,22 @@ impl BackupMaker {
     }
 
     /// Creates a backup, after waiting for any backup in progress.
-    pub async fn back_up(&self) -> Result<BackupInfo> {
+    pub async fn back_up(&self, kind: BackupKind) -> Result<BackupInfo> {
         let _making = self.making.lock().await;
-        self.attempt().await
+        self.attempt(kind).await
     }
 
     /// Creates a backup and reports the result. The caller holds `making`.
-    async fn attempt(&self) -> Result<BackupInfo> {
+    async fn attempt(&self, kind: BackupKind) -> Result<BackupInfo> {
         let begun = SystemTime::now();
         self.activity().is_running = true;
         // Reset the flag even if this future is dropped.
         let _running = Running(self);
-        let mut made = self.make(begun).await;
+        let mut made = self.make(begun, kind).await;
         for _ in 0..RESTARTS_MAX {
             let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
             tracing::warn!(%error, "restarting the backup");
-            made = self.make(begun).await;
+            made = self.make(begun, kind).await;
         }
         let made = made.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
 
@@ -230,7 +244,7 @@ impl BackupMaker {
             Ok(made) => {
                 tracing::info!(name = %made.name, revision = made.revision, bytes = made.bytes, took = ?begun.elapsed().ok(), "made a backup");
                 self.remove_expired(made).await;
-                self.activity().made += 1;
+                self.activity().made += u64::from(kind == BackupKind::Regular);
                 if let Some(counters) = counters {
                     counters.made.inc();
                     counters.note(made.created);
@@ -253,9 +267,9 @@ impl BackupMaker {
         made
     }
 
-    async fn make(&self, begun: SystemTime) -> Result<BackupInfo, Failure> {
+    async fn make(&self, begun: SystemTime, kind: BackupKind) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
-        let mut writer = self.blocking(move || store.create(begun)).await?;
+        let mut writer = self.blocking(move || store.create(begun, kind)).await?;
         let min_revision = format::committed(&self.client).await?.revision;
         let mut source = self.client.backup().await?;
         let mut more = true;
@@ -281,14 +295,16 @@ impl BackupMaker {
     }
 
     /// Runs work that blocks on the disk. It continues if the future is dropped.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
         self.tasks.spawn_blocking(work).await.map_err(join_error)?
     }
 
     /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
     async fn remove_expired(&self, new: &BackupInfo) {
         let is_cluster_unique = matches!(self.source, Source::Node(_));
-        let retention = Retention { keep: self.config.keep, keep_for: self.config.keep_for, is_cluster_unique };
+        // With a single base, a mistake just before it could not be undone.
+        let keep = if new.kind() == BackupKind::Base && self.config.keep == 1 { 2 } else { self.config.keep };
+        let retention = Retention { keep, keep_for: self.config.keep_for, is_cluster_unique };
         let store = self.store.clone();
         let new = new.clone();
         let removed = self.blocking(move || {

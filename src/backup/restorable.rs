@@ -25,7 +25,7 @@ impl Restorable {
         if file.is_dir() || bolt::is_bolt(file) {
             return EtcdSnapshot::open(file, !options.skip_hash_check).map(|snapshot| Restorable::Etcd(Box::new(snapshot)));
         }
-        Ok(Restorable::Backup(Box::new(reader(open(file, &options.store_options)?, file)?)))
+        Ok(Restorable::Backup(Box::new(reader(open(file, options)?, file)?)))
     }
 
     /// The newest revision in the source.

@@ -8,6 +8,9 @@
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
 //!
+//! A restore from a store also [replays](super::replay) the log that was shipped after the backup. The new cluster's revision, ids and
+//! timeline then follow from the replayed state.
+//!
 //! An etcd data directory is the exception: it is [converted](crate::etcd_data) into a member of the same cluster, unless the options
 //! specify a different membership.
 //!
@@ -29,11 +32,14 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use prost::Message;
 
+use super::catalog::Catalog;
+use super::keys::as_damage;
 use super::offline::OfflineState;
 use super::owner::Owner;
+use super::replay::RestorePlan;
 use super::restorable::Restorable;
-use super::revision::{self, REVISION_MAX, first_revision, known_in};
-use super::store::BackupInfo;
+use super::revision::{self, first_revision, known_in};
+use super::store::{BackupInfo, is_missing};
 use super::{format, lineage, location};
 use crate::config::{BUMP_REVISION, Config, RestoreOptions, Url};
 use crate::error::{Error, Result};
@@ -62,15 +68,19 @@ use crate::util::environment;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Restored {
+    /// The backup that was read.
+    pub source: PathBuf,
+    /// The number of log entries that were replayed after it.
+    pub replayed_entries: u64,
     /// The ID of the new cluster, or of etcd's cluster if its membership was kept.
     pub cluster_id: u64,
     /// The ID of the restored member.
     pub member_id: u64,
     /// The ID of the cluster that was backed up; 0 for a snapshot in etcd's format, which does not record it.
     pub from_cluster_id: u64,
-    /// When the backup was made, by the clock of the member that made it.
+    /// When the backup or the last replayed entry was saved, by the clock of the member that made it.
     pub created: SystemTime,
-    /// The revision of the backup. Later writes are lost.
+    /// The revision of the backup, with the replayed log. Later writes are lost.
     pub backup_revision: i64,
     /// The new cluster's revision.
     pub revision: i64,
@@ -85,7 +95,8 @@ pub struct Restored {
 /// Restores a backup as a member of a new cluster; see the [module docs](self). Blocks on disk I/O.
 ///
 /// `file` is the path or object store URL of a backup, as in [`BackupInfo::path`](super::BackupInfo::path); a snapshot from
-/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, with its WAL.
+/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, with its WAL. With [`RestoreOptions::latest`] or
+/// [`RestoreOptions::to_revision`], it is a store or a backup in one.
 ///
 /// When restoring an etcd data directory, the member stays in its existing cluster. It gets a new cluster only if `initial_cluster` is set,
 /// or if it is the only member and `initial_advertise_peer_urls` differs from its peer URLs. A member that stays in its cluster applies the
@@ -120,7 +131,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<For
     let owner = if member.is_symlink() { Owner::of(&member) } else { Owner::of(&member).or(&parent) };
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
-    let restored = restore_member(file, options, node, &owner);
+    let restored = restore_member(file, options, node, &owner).map_err(as_damage);
 
     // Even a failed restore may have created the lock file.
     owner.give(&member.join("LOCK"));
@@ -139,6 +150,8 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<For
 
 fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode<'_>>, owner: &Owner) -> Result<Restored> {
     let config = options.bootstrap_config()?;
+    let plan = RestorePlan::new(file, options)?;
+    let file = plan.as_ref().map_or(file, |plan| &plan.chain.base.path);
     if file.is_dir() && options.bump_revision > 0 {
         let what = if file.join(MEMBER).exists() {
             "bump-revision has to be 0 for the data directory of an etcd, because an import loses no writes".into()
@@ -152,12 +165,13 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
     let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), options.etcd_max_learners)).transpose()?;
     etcd.iter().try_for_each(EtcdDirectory::check_data)?;
     let etcd = match etcd {
-        Some(etcd) if keeps_membership(&etcd, options)? => return convert(etcd, options),
+        Some(etcd) if keeps_membership(&etcd, options)? => return convert(file, etcd, options),
         etcd => etcd,
     };
     let source = Restorable::open(file, options)?;
 
-    let stored = stored_backups(file, node.as_ref().and_then(|node| node.store), options);
+    let catalogs = known_stores(file, plan.as_ref(), node.as_ref().and_then(|node| node.store), options);
+    let stored = catalogs.iter().flat_map(Catalog::states).collect();
     let in_directory = match &node {
         Some(node) => node.revision,
         None if options.bump_revision == 0 => 0,
@@ -166,14 +180,17 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
             known_in(&options.data_dir)
         }
     };
-    let known = stored.iter().map(|backup| backup.revision).filter(|revision| *revision <= REVISION_MAX).fold(in_directory, i64::max);
-    let revision = first_revision(source.revision(), known, options.bump_revision, config.initial_members()?.len() < 2)?;
+    let known = catalogs.iter().map(Catalog::revision).fold(in_directory, i64::max);
+    let is_alone = config.initial_members()?.len() < 2;
+    let first_revision = &|restored| first_revision(restored, known, options.bump_revision, is_alone);
+    // Refuse a bump that is too small before anything is written.
+    first_revision(options.to_revision.or(plan.as_ref().map(|plan| plan.chain.end.revision)).unwrap_or(source.revision()))?;
 
     let is_embedded = node.is_some();
     let former = Members::default();
     let member =
-        NewMember { file, options, config, source, etcd, revision, stored, owner, is_embedded, alarms: 0, has_auth: false, former };
-    let (restored, aside) = replace_member(&options.data_dir, options.wal_dir.as_deref(), |dir| member.write(dir))?;
+        NewMember { file, options, config, source, etcd, first_revision, stored, owner, is_embedded, alarms: 0, has_auth: false, former };
+    let (restored, aside) = replace_member(&options.data_dir, options.wal_dir.as_deref(), |dir| member.write(dir, plan.as_ref()))?;
     let restored = Restored { aside, ..restored };
     tracing::info!(
         cluster = %format_args!("{:x}", restored.cluster_id),
@@ -186,19 +203,30 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
     Ok(restored)
 }
 
-/// The backups beside `file`, and those in a node's own store. A store that cannot be listed does not prevent a restore.
-fn stored_backups(file: &Path, own: Option<&Path>, options: &RestoreOptions) -> Vec<BackupInfo> {
+/// The content of the store that holds `file`, and of a node's own store. A store that cannot be listed does not prevent a restore.
+fn known_stores(file: &Path, plan: Option<&RestorePlan>, own: Option<&Path>, options: &RestoreOptions) -> Vec<Catalog> {
     let beside = location::store_of(file).map(|(store, _)| store);
     let own = own.filter(|own| beside.as_deref() != Some(*own));
-    let mut backups = Vec::new();
-    for store in beside.as_deref().into_iter().chain(own) {
-        match location::store_to_read(store, &options.store_options).and_then(|store| store.list()) {
-            Ok(found) => backups.extend(found),
-            Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
+    // A second listing could show writes that the plan lacks. The new timeline must not claim to replace them.
+    let mut catalogs: Vec<Catalog> = plan.iter().map(|plan| plan.catalog.clone()).collect();
+    let unlisted = if plan.is_some() { None } else { beside.as_deref() };
+
+    for store in unlisted.into_iter().chain(own) {
+        match location::store_to_restore(store, options).and_then(|store| Catalog::read(&*store)) {
+            Ok(found) => catalogs.push(found),
+            Err(error) if is_missing(&error) => {}
             Err(error) => tracing::warn!(%error, "cannot check the backup store for the revisions of earlier restores"),
         }
     }
-    backups
+
+    if plan.is_none()
+        && let Some(catalog) = catalogs.first()
+        && let Some(chain) = catalog.backups.iter().find(|backup| file.ends_with(&backup.name)).map(|base| catalog.chain(base))
+        && chain.end.revision > chain.base.revision
+    {
+        tracing::warn!("the store has the log after this backup, up to revision {}; add --latest to restore it too", chain.end.revision);
+    }
+    catalogs
 }
 
 /// Whether an import keeps etcd's cluster. A member of a multi-member cluster leaves that cluster only if `initial_cluster` is set.
@@ -217,13 +245,15 @@ fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bo
     Ok(options.initial_cluster.is_empty() && !has_moved)
 }
 
-fn convert(etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
+fn convert(file: &Path, etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
     let cluster_id = etcd.cluster_id;
     let member_id = etcd.member_id;
     let is_named = options.name != Config::default().name;
     let name = if is_named { &options.name } else { etcd.name().unwrap_or(&options.name) }.to_owned();
     let converted = etcd.convert(&options.data_dir, options.wal_dir.as_deref(), &name, options.progress.as_ref())?;
     Ok(Restored {
+        source: file.to_owned(),
+        replayed_entries: 0,
         cluster_id,
         member_id,
         from_cluster_id: cluster_id,
@@ -244,9 +274,9 @@ struct NewMember<'a> {
     source: Restorable,
     /// Set if the source is an etcd data directory, which stays locked until the new member is written.
     etcd: Option<EtcdDirectory>,
-    /// The new cluster's first revision.
-    revision: i64,
-    /// The backups in the stores that are known to this restore.
+    /// Returns the new cluster's first revision, given the restored one.
+    first_revision: &'a dyn Fn(i64) -> Result<i64>,
+    /// The backups and the ends of the logs in the stores that are known to this restore.
     stored: Vec<BackupInfo>,
     owner: &'a Owner,
     is_embedded: bool,
@@ -257,64 +287,107 @@ struct NewMember<'a> {
     former: Members,
 }
 
+/// The cluster that a restored state belongs to.
+struct NewCluster {
+    identity: Identity,
+    seed: Seed,
+    /// The metadata that the state gets in the place of the old cluster's.
+    metas: Vec<Meta>,
+    restored: Restored,
+}
+
 impl NewMember<'_> {
     /// Writes state, identity and log into an empty directory, durably.
-    fn write(mut self, dir: &mut DataDir) -> Result<Restored> {
-        let file = self.file;
-        let revision = self.revision;
-        let is_bumped = self.options.bump_revision > 0;
-        let progress = self.options.progress.as_ref();
-        let this = RefCell::new(&mut self);
-        let mut cluster = None;
-        seed::write_state(
-            &dir.state(),
-            file,
-            seed::applied(restored::last(), revision),
-            progress,
-            &mut || this.borrow_mut().next_item(),
-            &mut || {
-                let backup = this.borrow_mut().source.finish()?;
-                let (identity, seed) = this.borrow_mut().new_cluster(&backup)?;
-                let compacted = is_bumped.then(|| (META_COMPACTED, Bytes::copy_from_slice(&revision.to_be_bytes())));
-                let timeline = this.borrow().timeline(&backup);
-                let metas = compacted.into_iter().chain(timeline).chain([seed.membership_meta()]).collect();
-                cluster = Some((backup, identity, seed));
-                Ok(metas)
-            },
-        )?;
-        let (backup, identity, seed) = cluster.ok_or_else(|| Error::Failed("the restored state has no members".into()))?;
+    fn write(mut self, dir: &mut DataDir, plan: Option<&RestorePlan>) -> Result<Restored> {
+        let NewCluster { identity, seed, restored, .. } = match plan {
+            Some(plan) => self.write_replayed_state(&dir.state(), plan)?,
+            None => self.write_state(&dir.state())?,
+        };
+        // An operator's restore leaves the store untouched: it may be a rehearsal, or one of several that must agree on their revision.
+        if let (Some(plan), Some(_)) = (plan, self.options.planned_index) {
+            plan.reserve(restored.revision);
+        }
 
-        let has_more_to_apply = self.file.is_dir() || (self.is_embedded && self.has_auth);
-        let (revision, keys, alarms) = match &mut self.source {
+        dir.set_identity(identity)?;
+        seed::write_log(dir.wal(), &seed, &mut std::iter::empty())?;
+        dir.claim_log()?;
+        revision::record(dir.member(), restored.revision)?;
+        self.owner.give(dir.member());
+        files::sync_dir(dir.member())?;
+        Ok(restored)
+    }
+
+    /// Writes the source's state as that of the new cluster.
+    fn write_state(&mut self, path: &Path) -> Result<NewCluster> {
+        let file = self.file;
+        let applied = seed::applied(restored::last(), (self.first_revision)(self.source.revision())?);
+        let progress = self.options.progress.as_ref();
+        let this = RefCell::new(&mut *self);
+        let mut cluster = None;
+        seed::write_state(path, file, applied, progress, &mut || this.borrow_mut().next_item(), &mut || {
+            let backup = this.borrow_mut().source.finish()?;
+            Ok(cluster.insert(this.borrow_mut().cluster_of(&backup, 0)?).metas.clone())
+        })?;
+        let mut cluster = cluster.ok_or_else(|| Error::Failed("the restored state has no members".into()))?;
+
+        let restored = &mut cluster.restored;
+        let has_more_to_apply = file.is_dir() || (self.is_embedded && self.has_auth);
+        (restored.revision, restored.keys, restored.alarms) = match &mut self.source {
             // The reader has already validated each item as startup does. Reading the state back would lengthen the downtime of a migration
             // by a fifth.
-            Restorable::Etcd(snapshot) if !has_more_to_apply => (self.revision, snapshot.count_keys(), self.alarms),
+            Restorable::Etcd(snapshot) if !has_more_to_apply => (restored.revision, snapshot.count_keys(), self.alarms),
             _ => {
-                let state = OfflineState::open(&dir.state())?;
+                let state = OfflineState::open(path)?;
                 self.apply_rest(&state)?;
                 (state.machine.store().revision(), state.machine.store().keys() as u64, state.machine.alarms().len())
             }
         };
+        if file.is_dir() {
+            // For an etcd data directory this revision includes the WAL.
+            restored.backup_revision = restored.revision;
+        }
+        Ok(cluster)
+    }
+
+    /// Writes the backup's state at its own revision, replays the log onto it, and only then turns it into that of the new cluster.
+    fn write_replayed_state(&mut self, path: &Path, plan: &RestorePlan) -> Result<NewCluster> {
+        let applied = seed::applied(restored::last(), self.source.revision());
+        seed::write_state(path, self.file, applied, self.options.progress.as_ref(), &mut || self.next_item(), &mut || Ok(Vec::new()))?;
+        let mut backup = self.source.finish()?;
+        let base_index = backup.header.applied.index;
+
+        let state = OfflineState::open(path)?;
+        plan.replay(&state, &mut backup.header, self.options)?;
+        self.apply_rest(&state)?;
+
+        let mut cluster = self.cluster_of(&backup, backup.header.applied.index - base_index)?;
+        cluster.restored.keys = state.machine.store().keys() as u64;
+        restored::reset(&state.machine, &cluster.metas, cluster.restored.revision)?;
+        Ok(cluster)
+    }
+
+    /// The new cluster for the state that `backup` describes.
+    fn cluster_of(&mut self, backup: &Summary, replayed_entries: u64) -> Result<NewCluster> {
+        let revision = (self.first_revision)(backup.header.revision)?;
+        let (identity, seed) = self.new_identity(backup, replayed_entries)?;
+        let compacted = (self.options.bump_revision > 0).then(|| (META_COMPACTED, Bytes::copy_from_slice(&revision.to_be_bytes())));
+        let metas = compacted.into_iter().chain(self.timeline(backup)).chain([seed.membership_meta()]).collect();
+
         let created = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(backup.header.created_unix_s));
         let restored = Restored {
+            source: self.file.to_owned(),
+            replayed_entries,
             cluster_id: identity.cluster_id,
             member_id: identity.member_id,
             from_cluster_id: backup.header.cluster_id,
             created: created.unwrap_or(SystemTime::UNIX_EPOCH),
-            // For an etcd data directory this revision includes the WAL.
-            backup_revision: if self.file.is_dir() { revision } else { backup.header.revision },
+            backup_revision: backup.header.revision,
             revision,
-            keys,
-            alarms,
+            keys: 0,
+            alarms: 0,
             aside: None,
         };
-        dir.set_identity(identity)?;
-        seed::write_log(dir.wal(), &seed, &mut std::iter::empty())?;
-        dir.claim_log()?;
-        revision::record(dir.member(), revision)?;
-        self.owner.give(dir.member());
-        files::sync_dir(dir.member())?;
-        Ok(restored)
+        Ok(NewCluster { identity, seed, metas, restored })
     }
 
     /// Returns the next item from the source, skipping metadata that is not restored.
@@ -354,9 +427,13 @@ impl NewMember<'_> {
     }
 
     /// Creates the member's identity and its new cluster. Outside the embedded mode, the IDs depend on the backup's checksum.
-    fn new_cluster(&mut self, backup: &Summary) -> Result<(Identity, Seed)> {
+    fn new_identity(&mut self, backup: &Summary, replayed_entries: u64) -> Result<(Identity, Seed)> {
         if !self.is_embedded {
             self.config.initial_cluster_token = token(&self.config, backup, self.options.bump_revision)?;
+            if replayed_entries > 0 {
+                // Members that have replayed different parts of the log must not form a cluster.
+                self.config.initial_cluster_token += &format!(" replayed {replayed_entries} {}", backup.header.revision);
+            }
         }
         let peer_urls = self.config.advertised_peer_urls(&Config::default().listen_peer_urls);
         let ids = if self.is_embedded { IdScheme::Sha256 } else { IdScheme::Sha1 };

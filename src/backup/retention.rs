@@ -20,8 +20,8 @@ impl Retention {
         self.keep > 0 || self.keep_for.is_some()
     }
 
-    /// Selects the backups to remove, now that `new` is verified. Only its ancestors count, in the order of their revisions. So a backup
-    /// of another timeline stays, as does an unreadable one, and one that is ahead of `new`.
+    /// Selects the backups to remove, now that `new` is verified. Only its ancestors of the same kind count, in the order of their
+    /// revisions. So a backup of another timeline stays, as does an unreadable one, and one that is ahead of `new`.
     ///
     /// ```text
     /// policy                       ages of the stored backups      removed
@@ -30,7 +30,7 @@ impl Retention {
     /// ```
     pub fn expired<'a>(&self, backups: &'a [BackupInfo], new: &BackupInfo, now: SystemTime) -> Vec<&'a BackupInfo> {
         let Some(own) = &new.lineage else { return Vec::new() };
-        let others = readable(backups).filter(|(backup, _)| backup.name != new.name);
+        let others = readable(backups).filter(|(backup, _)| backup.name != new.name && backup.kind() == new.kind());
         let mut ancestors: Vec<_> = others.filter(|(_, other)| own.descends_from(other, self.is_cluster_unique)).collect();
         ancestors.sort_by_key(|(_, lineage)| lineage.point.order());
 

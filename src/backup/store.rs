@@ -2,29 +2,58 @@
 //!
 //! ```text
 //! quorate-20261123T044012.345Z-r900.backup      complete and verified: only then does a file get this name
+//! quorate-20261123T050000.000Z-r950.base.age    the same, made for continuous backups (`.base`), and encrypted (`.age`)
+//! continuous/…                                  the shipped log: see `catalog`
 //! last-try                                      when a backup was last attempted, and the result
 //! ```
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use chrono::{DateTime, NaiveDateTime, SubsecRound, Utc};
 use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::ancestry::Lineage;
 use super::format::{BackupSource, Head};
+use super::keys::{ENCRYPTED, Encryptor, Keys};
 use crate::error::{Error, Result};
+use crate::proto::internal::TimelinePoint;
 use crate::telemetry::status::unix_ms;
 use crate::util::sync::lock;
 
 pub(super) const LAST_TRY: &str = "last-try";
 pub(super) const PREFIX: &str = "quorate-";
 pub(super) const SUFFIX: &str = ".backup";
+const BASE_SUFFIX: &str = ".base";
+
+/// The folder of the shipped log. It sorts before [`PREFIX`], so that a listing of the backups can skip it.
+pub(super) const LOG_FOLDER: &str = "continuous";
+
+/// Maximum objects in [`LOG_FOLDER`]: two months of them at an interval of 5 s, if none is ever removed. Beyond it, listing fails.
+pub(super) const LOG_OBJECTS_MAX: usize = 1_000_000;
+
+/// The reason for a backup. Each kind is retained by itself, so that frequent bases never displace the scheduled backups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BackupKind {
+    /// Scheduled, or made on demand.
+    Regular,
+    /// A starting point for the shipped log.
+    Base,
+}
+
+impl BackupKind {
+    /// The end of such a backup's name.
+    pub fn suffix(self, keys: &Keys) -> String {
+        let kind = if self == BackupKind::Base { BASE_SUFFIX } else { SUFFIX };
+        [kind, if keys.encrypts() { ENCRYPTED } else { "" }].concat()
+    }
+}
 
 /// Timestamp format of backup names. It sorts chronologically.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
@@ -38,6 +67,12 @@ const ERROR_BYTES: usize = 600;
 
 /// A directory or bucket with backups. All methods may block.
 pub(super) trait BackupStore: Send + Sync + 'static {
+    /// The keys for the store's content.
+    fn keys(&self) -> &Keys;
+
+    /// The path or URL of an object.
+    fn path(&self, name: &str) -> PathBuf;
+
     /// The complete backups, oldest first. Only their beginnings are read.
     ///
     /// # Errors
@@ -48,18 +83,46 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `Io` if the backup cannot be created.
-    fn create(&self, begun: SystemTime) -> Result<Box<dyn BackupWriter>>;
+    fn create(&self, begun: SystemTime, kind: BackupKind) -> Result<Box<dyn BackupWriter>>;
 
-    /// Opens a backup for reading.
+    /// Opens an object for reading its stored bytes.
     ///
     /// # Errors
-    /// `Io` if the backup cannot be opened.
-    fn open(&self, name: &str) -> Result<BackupSource>;
+    /// `Io` if the object cannot be opened.
+    fn open_raw(&self, name: &str) -> Result<BackupSource>;
 
-    /// Removes a backup, if it exists.
+    /// Opens an object, and decrypts it if necessary.
     ///
     /// # Errors
-    /// `Io` if the backup cannot be removed.
+    /// As [`Keys::decrypt`].
+    fn open(&self, name: &str) -> Result<BackupSource> {
+        self.keys().decrypt(self.open_raw(name)?, &self.path(name))
+    }
+
+    /// The objects in [`LOG_FOLDER`] and in its folders, each with its full name and its size.
+    ///
+    /// # Errors
+    /// `Io` if they cannot be listed.
+    fn list_log(&self) -> Result<Vec<(String, u64)>>;
+
+    /// Prepares a folder for [`put`](Self::put). A bucket needs none.
+    ///
+    /// # Errors
+    /// `Io` if the folder cannot be created.
+    fn create_folder(&self, _name: &str) -> Result<()> {
+        Ok(())
+    }
+
+    /// Creates or replaces a small object, atomically and durably. It is not encrypted, and needs no lock.
+    ///
+    /// # Errors
+    /// `Io` if the object cannot be written.
+    fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
+
+    /// Removes an object, if it exists.
+    ///
+    /// # Errors
+    /// `Io` if the object cannot be removed.
     fn remove(&self, name: &str) -> Result<()>;
 
     /// Stores the result of the last attempt to make a backup.
@@ -91,6 +154,50 @@ pub(super) trait BackupWriter: Send {
     /// `Io` if storing fails; `Stopped` if `stop` is cancelled; `Failed` if the revision is too low; `Corrupt` or `Format` if the backup
     /// does not read back as it was written.
     fn finish(self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo>;
+}
+
+/// Encrypts a backup on its way to `writer`, if there is a key.
+pub(super) fn encrypting(writer: Box<dyn BackupWriter>, keys: &Keys) -> Result<Box<dyn BackupWriter>> {
+    if !keys.encrypts() {
+        return Ok(writer);
+    }
+    Ok(Box::new(keys.encryptor(Ciphertext(writer)).map_err(Ciphertext::error)?))
+}
+
+/// Passes the output of an [`Encryptor`] to a store.
+struct Ciphertext(Box<dyn BackupWriter>);
+
+impl Ciphertext {
+    /// Recovers the store's error.
+    fn error(err: io::Error) -> Error {
+        err.downcast().unwrap_or_else(|err| Error::io("encrypt", "the backup", err))
+    }
+}
+
+impl Write for Ciphertext {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).map(|()| bytes.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl BackupWriter for Encryptor<Ciphertext> {
+    fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        self.write_all(bytes).map_err(Ciphertext::error)
+    }
+
+    fn finish(self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
+        let Ciphertext(writer) = (*self).finish().map_err(Ciphertext::error)?;
+        writer.finish(min_revision, stop)
+    }
+}
+
+/// Whether an error says that an object or a directory does not exist.
+pub(super) fn is_missing(error: &Error) -> bool {
+    matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
 pub(super) fn open_file(path: &Path) -> Result<BackupSource> {
@@ -130,6 +237,19 @@ impl BackupInfo {
         let name = name.to_owned();
         let soundness = Soundness::WhenWritten;
         Some(BackupInfo { name, path, created, cluster_id: None, timeline: None, revision, bytes, soundness, lineage: None })
+    }
+
+    /// The backup's place in its timeline; all zero if it is unreadable.
+    pub(super) fn point(&self) -> TimelinePoint {
+        self.lineage.as_ref().map(|lineage| lineage.point).unwrap_or_default()
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.name.ends_with(ENCRYPTED)
+    }
+
+    pub(super) fn kind(&self) -> BackupKind {
+        if self.name.trim_end_matches(ENCRYPTED).ends_with(BASE_SUFFIX) { BackupKind::Base } else { BackupKind::Regular }
     }
 
     /// Adds the backup's origin.
@@ -242,22 +362,23 @@ pub(super) fn check_revision(revision: i64, min_revision: i64) -> Result<()> {
     )))
 }
 
-pub(super) fn name(created: SystemTime, revision: i64) -> String {
+pub(super) fn name(created: SystemTime, revision: i64, suffix: &str) -> String {
     let created = DateTime::<Utc>::from(created).trunc_subsecs(3);
-    format!("{PREFIX}{}-r{revision}{SUFFIX}", created.format(TIME_FORMAT))
+    format!("{PREFIX}{}-r{revision}{suffix}", created.format(TIME_FORMAT))
 }
 
 pub(super) fn parse_name(name: &str) -> Option<(SystemTime, i64)> {
-    let (time, revision) = name.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.split_once("-r")?;
+    let name = name.strip_suffix(ENCRYPTED).unwrap_or(name).strip_prefix(PREFIX)?;
+    let (time, revision) = name.strip_suffix(SUFFIX).or_else(|| name.strip_suffix(BASE_SUFFIX))?.split_once("-r")?;
     let created = NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?.and_utc();
     Some((created.into(), revision.parse().ok()?))
 }
 
 /// Returns a name that is not taken, with the timestamp `begun` or a few milliseconds later.
-pub(super) fn free_name(begun: SystemTime, revision: i64, mut is_taken: impl FnMut(&str) -> Result<bool>) -> Result<String> {
+pub(super) fn free_name(begun: SystemTime, revision: i64, suffix: &str, mut is_taken: impl FnMut(&str) -> Result<bool>) -> Result<String> {
     let mut created = begun;
     loop {
-        let name = name(created, revision);
+        let name = name(created, revision, suffix);
         if !is_taken(&name)? {
             return Ok(name);
         }
@@ -272,12 +393,12 @@ mod tests {
     #[test]
     fn names_round_trip_and_are_ordered() {
         let begun = SystemTime::UNIX_EPOCH + Duration::from_millis(1_795_408_812_345);
-        let text = name(begun, 900);
+        let text = name(begun, 900, SUFFIX);
         assert_eq!(text, "quorate-20261123T044012.345Z-r900.backup");
         assert_eq!(parse_name(&text), Some((begun, 900)));
         for other in ["quorate-20261123T044012.345Z-r900", "quorate-2026-r1.backup", "quorate-20261323T044012.345Z-r9.backup", "LOCK"] {
             assert_eq!(parse_name(other), None, "{other}");
         }
-        assert!(name(begun, 900) < name(begun + Duration::from_millis(1), 7));
+        assert!(name(begun, 900, SUFFIX) < name(begun + Duration::from_millis(1), 7, SUFFIX));
     }
 }

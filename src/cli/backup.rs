@@ -9,6 +9,7 @@
 //! # Ok::<(), quorate::Error>(())
 //! ```
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
@@ -17,6 +18,7 @@ use clap::{Arg, ArgMatches, Command};
 use super::args::{apply, required};
 use super::cluster::{self, ClusterSource};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, operand, path, set, text, uint, unsupported, urls};
+use crate::config::value::unquoted;
 use crate::config::{InspectOptions, RestoreOptions, TlsFiles, Url};
 use crate::error::{Error, Result};
 use crate::storage::kind;
@@ -36,7 +38,7 @@ pub enum BackupCommand {
         /// The TLS files for `https` endpoints.
         tls: TlsFiles,
     },
-    /// Back up a running cluster that is found by the variables or the directory of an embedded node.
+    /// Back up a running cluster that is found by the variables or the directory of an embedded node, or with a key file.
     #[non_exhaustive]
     SaveFrom {
         /// Where to store the backup: a directory or a URL.
@@ -45,6 +47,8 @@ pub enum BackupCommand {
         cluster: ClusterSource,
         /// The number of backups to keep; 0 keeps all.
         keep: usize,
+        /// The key file to encrypt with.
+        key_file: Option<PathBuf>,
     },
     /// List the backups.
     List {
@@ -54,6 +58,24 @@ pub enum BackupCommand {
         verify: bool,
         /// Whether to print a JSON object instead of a table.
         json: bool,
+    },
+    /// As [`List`](Self::List), with a key file.
+    #[non_exhaustive]
+    ListEncrypted {
+        /// Where the backups are stored: a directory or a URL.
+        dir: PathBuf,
+        /// The key file to decrypt with.
+        key_file: PathBuf,
+        /// Whether to read and verify each backup.
+        verify: bool,
+        /// Whether to print a JSON object instead of a table.
+        json: bool,
+    },
+    /// Create a key file.
+    #[non_exhaustive]
+    Key {
+        /// The new file.
+        file: PathBuf,
     },
     /// Verify a data directory, and optionally save its recoverable contents as a backup.
     Inspect {
@@ -84,14 +106,23 @@ pub enum BackupCommand {
     },
 }
 
+impl BackupCommand {
+    /// The key file that a node or a member with these environment variables would use. It is the default of `--key-file`.
+    pub fn default_key_file(env: impl IntoIterator<Item = (OsString, OsString)>) -> Option<PathBuf> {
+        let env: BTreeMap<OsString, OsString> = env.into_iter().collect();
+        ["KV_BACKUP_KEY_FILE", "ETCD_BACKUP_KEY_FILE"].into_iter().find_map(|name| {
+            let value = env.get(&OsString::from(name))?.to_string_lossy();
+            Some(unquoted(&value)).filter(|path| !path.is_empty()).map(PathBuf::from)
+        })
+    }
+}
+
 /// A backup to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreCommand {
-    /// The backup: a file or its URL.
+    /// The backup: a file or its URL. It may be a store if the options choose a state from one.
     pub file: PathBuf,
-    /// Whether `file` is a store, whose [latest](crate::backup::latest) backup is restored.
-    pub latest: bool,
     /// The member to restore the backup to.
     pub options: RestoreOptions,
     /// Whether to restore an embedded node, configured by its environment variables. An empty `options.data_dir` then defaults to the data
@@ -108,7 +139,10 @@ credentials are then read from environment variables such as AWS_ACCESS_KEY_ID, 
 The first reachable member is backed up. If authentication is enabled, the user needs the root role.";
 
 const LIST_DESCRIPTION: &str = "List the backups in a directory or at a URL, with their cluster, and the result of the last backup attempt. \
-Each backup is read and verified; the exit code is 1 if one is damaged.";
+Each backup and each shipped log is read and verified; the exit code is 1 if one is damaged.";
+
+const KEY_DESCRIPTION: &str = "Create a file with a new key for encrypted backups. An existing file is never replaced. Keep a copy outside \
+the cluster: without the key, the backups cannot be restored. Requires the cargo feature `encryption`.";
 
 const RESTORE_DESCRIPTION: &str =
     "Restore a backup as a member of a new cluster. The data directory, --data-dir DIR, must not be in use; an \
@@ -122,10 +156,12 @@ they join it.";
 #[derive(Default)]
 struct SaveFlags {
     keep: usize,
+    key_file: Option<PathBuf>,
 }
 
 #[derive(Default)]
 struct ListFlags {
+    key_file: Option<PathBuf>,
     no_verify: bool,
     json: bool,
 }
@@ -134,25 +170,28 @@ struct RestoreFlags {
     data_dir: Option<PathBuf>,
     mark_compacted: Option<bool>,
     node: bool,
-    latest: bool,
     options: RestoreOptions,
 }
 
 #[rustfmt::skip]
 static SAVE_FLAGS: &[Flag<SaveFlags>] = &[
     set!("Flags", "keep", ValueKind::Number, "0", "Keep the newest N backups of the cluster's timeline; 0 keeps all. Older ones are removed once the new one is stored.", keep = uint),
+    set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", key_file = path),
 ];
 
 #[rustfmt::skip]
 static LIST_FLAGS: &[Flag<ListFlags>] = &[
     set!("Flags", "no-verify", ValueKind::Bool, "false", "Do not read the backups.", no_verify = boolean),
     set!("Flags", "json", ValueKind::Bool, "false", "Print a JSON object.", json = boolean),
+    set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", key_file = path),
 ];
 
 #[rustfmt::skip]
 static RESTORE_FLAGS: &[Flag<RestoreFlags>] = &[
     set!("Flags", "data-dir", ValueKind::Text, "", "Path of the data directory of the new member. With --node the default is KV_DATA_DIR.", data_dir = path),
-    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a directory or URL with backups. Restore the latest, unless their timelines leave it in doubt.", latest = boolean),
+    set!("Flags", "latest", ValueKind::Bool, "false", "For restore: FILE is a directory or URL with backups, or the one of them to start from. Restore the latest state, with the shipped log, unless the timelines leave it in doubt.", options.latest = boolean),
+    set!("Flags", "to-revision", ValueKind::Number, "", "For restore: as --latest, but restore the state right after this revision was written.", options.to_revision = revision),
+    set!("Flags", "key-file", ValueKind::Text, "", "Key file of encrypted backups. The default is KV_BACKUP_KEY_FILE or ETCD_BACKUP_KEY_FILE.", options.key_file = path),
     set!("Flags", "name", ValueKind::Text, "default", "Human-readable name of the new member.", options.name = text),
     set!("Flags", "initial-cluster", ValueKind::Text, "", "Members of the new cluster, as name=url,name=url. Empty: only this member.", options.initial_cluster = text),
     set!("Flags", "initial-advertise-peer-urls", ValueKind::List, "", "Comma-separated peer URLs of this member. Empty: those in --initial-cluster, or else http://localhost:2380.", options.initial_advertise_peer_urls = urls),
@@ -173,10 +212,13 @@ pub(super) fn commands() -> [Command; 2] {
     let save = Command::new("save").about("Back up a running member into a directory or object store.").long_about(SAVE_DESCRIPTION);
     let save = save.args(cluster::args()).after_help(cluster::NOTES);
     let list = Command::new("list").about("List and verify the backups in a directory or object store.").long_about(LIST_DESCRIPTION);
-    let backup = Command::new("backup")
-        .about("Save and list backups.")
-        .subcommand_required(true)
-        .subcommands([save.arg(dir()).args(flag::args(SAVE_FLAGS)), list.arg(dir()).args(flag::args(LIST_FLAGS))]);
+    let key = Command::new("key").about("Create a key file for encrypted backups.").long_about(KEY_DESCRIPTION);
+    let key = key.arg(operand("FILE", "The file to create."));
+    let backup = Command::new("backup").about("Save and list backups, and create their keys.").subcommand_required(true).subcommands([
+        save.arg(dir()).args(flag::args(SAVE_FLAGS)),
+        list.arg(dir()).args(flag::args(LIST_FLAGS)),
+        key,
+    ]);
     let restore = Command::new("restore")
         .about("Restore a backup into the data directory of a new cluster's member.")
         .long_about(RESTORE_DESCRIPTION)
@@ -194,28 +236,41 @@ fn some_boolean(value: &str) -> Parsed<Option<bool>> {
     boolean(value).map(Some)
 }
 
+fn revision(value: &str) -> Parsed<Option<i64>> {
+    uint(value).map(Some)
+}
+
 pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BackupCommand> {
     let (name, matches) = matches.subcommand().unwrap_or(("", matches));
+    if name == "key" {
+        return Ok(BackupCommand::Key { file: required(matches, "FILE") });
+    }
+
     let dir = required(matches, "DIR");
     if name == "list" {
         let mut flags = ListFlags::default();
         apply(matches, LIST_FLAGS, &mut flags)?;
-        return Ok(BackupCommand::List { dir, verify: !flags.no_verify, json: flags.json });
+        let ListFlags { key_file, no_verify, json } = flags;
+        return Ok(match key_file {
+            Some(key_file) => BackupCommand::ListEncrypted { dir, key_file, verify: !no_verify, json },
+            None => BackupCommand::List { dir, verify: !no_verify, json },
+        });
     }
+
     let mut flags = SaveFlags::default();
     apply(matches, SAVE_FLAGS, &mut flags)?;
-    let SaveFlags { keep } = flags;
+    let SaveFlags { keep, key_file } = flags;
     Ok(match cluster::parse(matches, env)? {
-        ClusterSource::Endpoints { urls, tls } => BackupCommand::Save { dir, endpoints: urls, keep, tls },
-        cluster => BackupCommand::SaveFrom { dir, cluster, keep },
+        ClusterSource::Endpoints { urls, tls } if key_file.is_none() => BackupCommand::Save { dir, endpoints: urls, keep, tls },
+        cluster => BackupCommand::SaveFrom { dir, cluster, keep, key_file },
     })
 }
 
 /// `data_dir` is the default of `--data-dir`.
 pub(super) fn parse_import(matches: &ArgMatches, etcd_dir: PathBuf, data_dir: Option<PathBuf>) -> Result<RestoreCommand> {
     let command = restore_command(matches, etcd_dir, data_dir, RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })?;
-    if command.latest {
-        return Err(Error::Config("--latest chooses among backups; use it with `quorate restore`".into()));
+    if command.options.latest || command.options.to_revision.is_some() {
+        return Err(Error::Config("--latest and --to-revision choose among backups; use them with `quorate restore`".into()));
     }
     Ok(command)
 }
@@ -225,14 +280,19 @@ pub(super) fn parse_restore(matches: &ArgMatches) -> Result<RestoreCommand> {
 }
 
 fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf>, defaults: RestoreOptions) -> Result<RestoreCommand> {
-    let mut flags = RestoreFlags { data_dir, mark_compacted: None, node: false, latest: false, options: defaults };
+    let mut flags = RestoreFlags { data_dir, mark_compacted: None, node: false, options: defaults };
     apply(matches, RESTORE_FLAGS, &mut flags)?;
-    let RestoreFlags { data_dir, mark_compacted, node, latest, mut options } = flags;
+    let RestoreFlags { data_dir, mark_compacted, node, mut options } = flags;
+    if options.latest && options.to_revision.is_some() {
+        return Err(Error::Config("--latest and --to-revision name different states; use one of them".into()));
+    }
+
     let is_bumped = options.bump_revision > 0;
     if node {
-        let RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, etcd_max_learners, rejoin, .. } = options.clone();
-        let allowed = RestoreOptions { bump_revision, skip_hash_check, etcd_wal_dir, etcd_max_learners, rejoin, ..RestoreOptions::new("") };
-        if options != allowed {
+        let defaults = RestoreOptions::new("");
+        let names_member = options.name != defaults.name || options.wal_dir.is_some() || !options.initial_advertise_peer_urls.is_empty();
+        let names_cluster = !options.initial_cluster.is_empty() || options.initial_cluster_token != defaults.initial_cluster_token;
+        if names_member || names_cluster {
             let what = "--wal-dir, --name and the flags --initial-... cannot be combined with --node, which reads the node's environment variables";
             return Err(Error::Config(what.into()));
         }
@@ -248,7 +308,7 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
         options.mark_compacted = mark_compacted.unwrap_or(is_bumped);
         options.bootstrap_config()?;
     }
-    Ok(RestoreCommand { file, latest, options, node })
+    Ok(RestoreCommand { file, options, node })
 }
 
 #[cfg(test)]

@@ -21,6 +21,9 @@ use crate::util::timetable::Timetable;
 /// Maximum random delay of a scheduled backup: a day. [`BackupConfig::validate`] rejects a longer delay.
 pub const JITTER_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// The valid intervals of continuous backups.
+const CONTINUOUS_INTERVALS: std::ops::RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
+
 /// The default revision bump of a restore. It exceeds the number of revisions that any cluster writes between a backup and a failure.
 /// etcd's documentation recommends the same value.
 pub const BUMP_REVISION: u64 = 1_000_000_000;
@@ -60,6 +63,12 @@ pub struct BackupConfig {
     /// Maximum age of a backup. Older backups, except the newest, are removed once a new backup has been verified. Default: `None` (no
     /// limit).
     pub keep_for: Option<Duration>,
+    /// The interval at which the log is shipped to the store, from 100 ms to an hour; see
+    /// [continuous backups](crate::backup#continuous-backups). Default: `None`.
+    pub continuous: Option<Duration>,
+    /// A [key file](crate::backup::create_key_file), which is read at the start. Its first key encrypts, and all decrypt. Requires the
+    /// cargo feature `encryption`. Default: `None`.
+    pub key_file: Option<PathBuf>,
     /// Counts the bytes that backups write. Default: `None`.
     pub progress: Option<Progress>,
 }
@@ -67,10 +76,11 @@ pub struct BackupConfig {
 impl fmt::Debug for BackupConfig {
     /// Redacts any credentials in the URL.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, progress } = self;
+        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, continuous, key_file, progress } = self;
         let mut fields = f.debug_struct("BackupConfig");
         fields.field("dir", &redacted_location(dir)).field("store_options", store_options).field("schedule", schedule);
-        fields.field("jitter", jitter).field("keep", keep).field("keep_for", keep_for).field("progress", progress).finish()
+        fields.field("jitter", jitter).field("keep", keep).field("keep_for", keep_for);
+        fields.field("continuous", continuous).field("key_file", key_file).field("progress", progress).finish()
     }
 }
 
@@ -85,6 +95,8 @@ impl BackupConfig {
             jitter: Duration::from_secs(5),
             keep: 5,
             keep_for: None,
+            continuous: None,
+            key_file: None,
             progress: None,
         }
     }
@@ -104,7 +116,21 @@ impl BackupConfig {
         if self.keep_for.is_some_and(|age| age.is_zero()) {
             return Err(Error::Config("the maximum age of backups is 0; leave it unset for no limit".into()));
         }
+        if let Some(interval) = self.continuous.filter(|interval| !CONTINUOUS_INTERVALS.contains(interval)) {
+            return Err(Error::Config(format!("the interval of continuous backups is {interval:?}; it must be from 100ms to 1h")));
+        }
+        if self.key_file.is_some() {
+            BackupConfig::check_encryption()?;
+        }
         self.timetable().map(drop)
+    }
+
+    /// Refuses a key file in a build that could only ignore it.
+    pub(crate) fn check_encryption() -> Result<()> {
+        if cfg!(feature = "encryption") {
+            return Ok(());
+        }
+        Err(Error::Config("this build does not support key files for backups (cargo feature `encryption`)".into()))
     }
 
     /// The parsed schedule.
@@ -293,6 +319,15 @@ pub struct RestoreOptions {
     pub mark_compacted: bool,
     /// Options of the object store that holds the backup, which override the environment variables. Ignored for a file.
     pub store_options: StoreOptions,
+    /// The [key file](BackupConfig::key_file) for encrypted backups. Default: `None`.
+    pub key_file: Option<PathBuf>,
+    /// Whether to restore the latest state of a store: a backup, and the log that was shipped after it. The source is then the store, or
+    /// the backup in it to start from. Default: false.
+    pub latest: bool,
+    /// As [`latest`](Self::latest), but restores the state right after this revision was written. Default: `None`.
+    pub to_revision: Option<i64>,
+    /// Set for a restore that a node has planned: the log is replayed as far as it is unbroken, and must reach this index.
+    pub(crate) planned_index: Option<u64>,
     /// Whether to accept an etcd database with a missing or wrong checksum, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
     /// The member's WAL directory, as in [`Config::wal_dir`]; it must not contain a log yet. `None`: inside the data directory.
@@ -321,6 +356,10 @@ impl RestoreOptions {
             bump_revision: BUMP_REVISION,
             mark_compacted: true,
             store_options: StoreOptions::default(),
+            key_file: None,
+            latest: false,
+            to_revision: None,
+            planned_index: None,
             skip_hash_check: false,
             wal_dir: None,
             etcd_wal_dir: None,
@@ -386,6 +425,7 @@ mod tests {
             (|c| c.dir = PathBuf::new(), "directory of backups is empty"),
             (|c| c.jitter = JITTER_MAX + Duration::from_secs(1), "jitter of backups is 86401s"),
             (|c| c.keep_for = Some(Duration::ZERO), "maximum age of backups is 0"),
+            (|c| c.continuous = Some(Duration::ZERO), "interval of continuous backups is 0ns"),
             (|c| c.schedule = Some(String::new()), "schedule of backups is \"\""),
             (|c| c.schedule = Some("* * * *".into()), "\"* * * *\""),
             (|c| c.schedule = Some("@every 10ms".into()), "at least 1s"),

@@ -9,6 +9,8 @@
 //! each node has its own directory at that path       it holds the backups made while that node led; the last leader has the newest
 //! ```
 //!
+//! With continuous backups, only the leader keeps talking to the store, so that the requests do not grow with the fleet.
+//!
 //! [`crate::backup`] creates, retains and deletes backups; this module decides which node does that, and when.
 //!
 //! # Invariants
@@ -31,6 +33,7 @@ use crate::backup::{self, BackupConfig, BackupInfo, Backups, Duty, RunsSchedule,
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::Result;
+use crate::member::Member;
 use crate::proto::node::Origin;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::status::{NodeWarning, unix_ms};
@@ -47,7 +50,8 @@ const LIST_INTERVAL_REMOTE: Duration = Duration::from_secs(300);
 pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Threads of the node's pool for the store: one runs a backup, one lists the store, and one does the follow-up work for those two.
-pub(super) const THREADS: usize = 3;
+/// Continuous backups need three more: for segments, for the heartbeat, and for removals.
+pub(super) const THREADS: usize = 6;
 
 /// An attempt counts as scheduled if it starts within this long after the scheduled time plus the jitter.
 const START_TOLERANCE: Duration = Duration::from_secs(10);
@@ -61,6 +65,8 @@ enum Expected {
     Own,
     /// All backups are expected, because the store is known to be shared.
     All,
+    /// Continuous backups are on, so the expectation [follows the leadership](Backups::follow_leadership) instead.
+    ByLeader,
 }
 
 /// Sets which backups the counters expect, so that the status page can show missed backups.
@@ -79,7 +85,7 @@ impl Expectation {
         let mut expected = lock(&self.expected);
         // A new leader's directory lacks the backups that other leaders made, so its deadline counts from now.
         let excused = match (*expected, new) {
-            (Expected::All, _) => return,
+            (Expected::All | Expected::ByLeader, _) => return,
             (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),
             _ => Duration::ZERO,
         };
@@ -158,7 +164,7 @@ impl NodeBackups {
             jitter: config.jitter,
             interval: if is_remote { LIST_INTERVAL_REMOTE } else { LIST_INTERVAL },
             started: SystemTime::now(),
-            expected: Mutex::new(Expected::Nothing),
+            expected: Mutex::new(if config.continuous.is_some() { Expected::ByLeader } else { Expected::Nothing }),
         });
         if is_remote {
             expectation.set(Expected::All, expectation.started);
@@ -183,6 +189,17 @@ impl NodeBackups {
         Ok(NodeBackups { backups, counters, cluster, expectation, is_server, misspelled, listing_failure, stranded: Mutex::default() })
     }
 
+    /// Starts the continuous backups of the node's server, if they are configured.
+    pub fn ship_log(&self, member: &Arc<Member>) {
+        if self.is_continuous() {
+            self.backups.follow_leadership(member);
+        }
+    }
+
+    fn is_continuous(&self) -> bool {
+        *lock(&self.expectation.expected) == Expected::ByLeader
+    }
+
     pub async fn back_up(&self) -> Result<BackupInfo> {
         self.backups.back_up().await
     }
@@ -200,14 +217,18 @@ impl NodeBackups {
     }
 
     /// Lists the store periodically, until the future is dropped. `origin` returns the cluster's origin, once it is known.
+    ///
+    /// With continuous backups, a client never lists the store, and a server returns once it has found nothing to warn of.
     pub async fn watch(&self, origin: impl Fn() -> Option<Origin>) {
         let mut ticks = tokio::time::interval(self.expectation.interval);
-        loop {
+        let mut is_settled = !self.is_server;
+        while !(is_settled && self.is_continuous()) {
             ticks.tick().await;
             match self.status().await {
                 Ok(status) => {
                     *lock(&self.listing_failure) = None;
                     let found = self.cluster.zip(origin()).and_then(|(own, origin)| stranded(&status.backups, own, &origin));
+                    is_settled = found.is_none();
                     let before = std::mem::replace(&mut *lock(&self.stranded), found.clone());
                     if let (None, Some(warning)) = (before, found) {
                         tracing::warn!("{warning}");
@@ -233,7 +254,9 @@ impl NodeBackups {
         let listing = lock(&self.listing_failure).clone().filter(|(at, _)| is_news(*at)).map(|(_, warning)| warning);
         let store = self.misspelled.clone().or(listing).or_else(|| self.backups.pruning_failure());
 
+        // The leader finds stranded backups too, but has less to say about them.
         let stranded = lock(&self.stranded).clone();
+        let store = if stranded.is_some() { store } else { store.or_else(|| self.counters.backups.store_problem()) };
         stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()
     }
 
@@ -251,6 +274,7 @@ impl NodeBackups {
     pub fn to_json(&self) -> serde_json::Value {
         let counted = &self.counters.backups;
         let newest = counted.newest();
+        let continuous = counted.shipping().as_ref().map(|shipping| shipping.to_json());
         let last = self.backups.last_try().map(
             |last| serde_json::json!({ "at": unix_ms(last.at), "made": last.outcome.as_ref().ok(), "error": last.outcome.as_ref().err() }),
         );
@@ -260,6 +284,7 @@ impl NodeBackups {
             "made": counted.made.get(),
             "failed": counted.failed.get(),
             "lastTry": last,
+            "continuous": continuous,
         })
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use harness::in_process::{self, insist, put, single_member_config, start_all, stop_all};
 use harness::{nodes, until};
-use quorate::backup::{self, BUMP_REVISION, BackupConfig, BackupInfo, Backups, RestoreOptions, StoreOptions, restore};
+use quorate::backup::{self, BUMP_REVISION, BackupConfig, BackupInfo, Backups, RestoreOptions, restore};
 use quorate::embed::Node;
 use quorate::{Server, embed};
 
@@ -37,7 +37,7 @@ fn stored(store: &Path) -> Vec<BackupInfo> {
 }
 
 fn latest(store: &Path) -> Result<BackupInfo, String> {
-    backup::latest(store, &StoreOptions::default()).map_err(|error| error.to_string())
+    backup::latest(&BackupConfig::new(store)).map_err(|error| error.to_string())
 }
 
 #[tokio::test]

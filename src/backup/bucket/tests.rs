@@ -75,6 +75,8 @@ fn dropped_writer_aborts_upload() {
             _guard: client.uploads.token(),
             client,
             begun: SystemTime::UNIX_EPOCH,
+            kind: BackupKind::Regular,
+            keys: Keys::default(),
             buffer: BytesMut::new(),
             sent: 0,
             header: None,

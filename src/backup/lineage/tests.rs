@@ -11,7 +11,7 @@ use super::*;
 use crate::backup::format::Head;
 use crate::backup::retention::Retention;
 use crate::backup::revision::first_revision;
-use crate::backup::store::name;
+use crate::backup::store::{SUFFIX, name};
 use crate::config::BUMP_REVISION;
 use crate::proto::internal::Timeline;
 
@@ -94,7 +94,7 @@ impl World {
         let predecessors = cluster.timeline.predecessors.clone();
         let lineage = Lineage { point: point(cluster.timeline.id), predecessors, incarnations: cluster.incarnations.clone() };
         let created = SystemTime::UNIX_EPOCH + Duration::from_secs(clock.into()) + Duration::from_millis(unique);
-        let backup = BackupInfo::of_name(&name(created, cluster.revision), PathBuf::new(), 1).unwrap();
+        let backup = BackupInfo::of_name(&name(created, cluster.revision, SUFFIX), PathBuf::new(), 1).unwrap();
         self.store.push(backup.with_head(Head { cluster_id: cluster.id, lineage: Some(lineage) }));
         self.sources.push(number);
     }

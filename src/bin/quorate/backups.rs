@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use quorate::Error;
-use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, Restored, Soundness, StoreOptions};
+use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, LogInfo, Restored, Soundness};
 use quorate::cli::{BackupCommand, ClusterSource, RestoreCommand};
 use quorate::embed::EmbedConfig;
 use quorate::operator::Cluster;
@@ -28,15 +28,12 @@ type CommandOutcome = Result<(String, bool), Error>;
 
 pub fn backup(command: BackupCommand) -> ExitCode {
     finish(match command {
-        BackupCommand::Save { dir, endpoints, keep, tls } => save(&ClusterSource::Endpoints { urls: endpoints, tls }, dir, keep),
-        BackupCommand::SaveFrom { dir, cluster, keep, .. } => save(&cluster, dir, keep),
-        BackupCommand::List { dir, verify, json } => {
-            let listing = if verify { backup::list_verified(dir) } else { backup::list(dir) };
-            listing.map(|listing| {
-                let is_sound = !listing.backups.iter().any(|backup| matches!(backup.soundness, Soundness::Damaged(_)));
-                (if json { as_json(&listing) } else { as_table(&listing) }, is_sound)
-            })
-        }
+        BackupCommand::Save { dir, endpoints, keep, tls } => save(&ClusterSource::Endpoints { urls: endpoints, tls }, dir, keep, None),
+        BackupCommand::SaveFrom { dir, cluster, keep, key_file, .. } => save(&cluster, dir, keep, key_file),
+        BackupCommand::List { dir, verify, json } => list(dir, None, verify, json),
+        BackupCommand::ListEncrypted { dir, key_file, verify, json, .. } => list(dir, Some(key_file), verify, json),
+        BackupCommand::Key { file, .. } => backup::create_key_file(&file)
+            .map(|()| (format!("created {}; keep a copy outside the cluster, because a restore needs it\n", file.display()), true)),
         BackupCommand::Inspect { options, json } => backup::inspect(&options).map(|found| {
             let saved = if found.recoverable.is_some() { options.save.as_deref() } else { None };
             (
@@ -68,10 +65,26 @@ fn export(data_dir: &Path) -> Result<String, Error> {
     Ok(format!("exported member {member_id:x} of cluster {cluster_id:x}, at revision {revision}\n{size}\n{kept}"))
 }
 
-fn save(source: &ClusterSource, dir: PathBuf, keep: usize) -> CommandOutcome {
+/// The key file from the flag, or else the one that a node or a member would use in this environment.
+fn key_file_or_default(flag: Option<PathBuf>) -> Option<PathBuf> {
+    flag.or_else(|| BackupCommand::default_key_file(std::env::vars_os()))
+}
+
+fn list(dir: PathBuf, key_file: Option<PathBuf>, verify: bool, json: bool) -> CommandOutcome {
+    let mut config = BackupConfig::new(dir);
+    config.key_file = key_file_or_default(key_file);
+    let listing = if verify { Listing::verified(&config) } else { Listing::read(&config) }?;
+
+    let mut verdicts = listing.backups.iter().map(|backup| &backup.soundness).chain(listing.logs.iter().map(|log| &log.soundness));
+    let is_sound = !verdicts.any(|verdict| matches!(verdict, Soundness::Damaged(_)));
+    Ok((if json { as_json(&listing) } else { as_table(&listing) }, is_sound))
+}
+
+fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<PathBuf>) -> CommandOutcome {
     let cluster = Cluster::find(source)?;
     let mut config = BackupConfig::new(dir);
     config.keep = keep;
+    config.key_file = key_file_or_default(key_file);
     let made = with_progress("saving", |progress| {
         config.progress = progress;
         super::block_on(async {
@@ -85,20 +98,19 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize) -> CommandOutcome {
 }
 
 pub fn restore(mut command: RestoreCommand) -> ExitCode {
-    if command.latest {
-        match backup::latest(&command.file, &StoreOptions::default()) {
-            Ok(latest) => command.file = latest.path,
-            Err(error) => return super::failure(&error),
-        }
-    }
+    let is_from_store = command.options.latest || command.options.to_revision.is_some();
+    let is_import = command.file.is_dir() && !is_from_store;
+    command.options.key_file = key_file_or_default(command.options.key_file);
 
-    let restored = with_progress(if command.file.is_dir() { "importing" } else { "restoring" }, |progress| {
+    let restored = with_progress(if is_import { "importing" } else { "restoring" }, |progress| {
         command.options.progress = progress;
         if command.node { restore_node(&command) } else { restore_member(&command) }
     });
     finish(restored.map(|(mut text, restored)| {
-        if command.latest {
-            text.insert_str(0, &format!("restored {}\n", command.file.display()));
+        if is_from_store {
+            let entries = restored.replayed_entries;
+            let log = if entries == 0 { String::new() } else { format!(" and {entries} entries of the log") };
+            text.insert_str(0, &format!("restored {}{log}\n", restored.source.display()));
         }
         // Writing to a String cannot fail.
         if let Some(aside) = &restored.aside {
@@ -107,7 +119,7 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
         if restored.alarms > 0 {
             let _ = writeln!(text, "warning: the new cluster has the alarms of the old one; `etcdctl alarm disarm` clears them");
         }
-        if command.file.is_dir() {
+        if is_import {
             // Importing an etcd data directory loses no writes.
             return (text, true);
         }
@@ -168,6 +180,16 @@ fn as_table(listing: &Listing) -> String {
         let _ =
             writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  timeline {timeline}  {soundness}");
     }
+    for log in &listing.logs {
+        let LogInfo { path, first_revision, last_revision, segments, bytes, timeline, .. } = log;
+        let revisions = first_revision.map_or_else(|| format!("up to {last_revision}"), |first| format!("{first} to {last_revision}"));
+        let soundness = if log.soundness == Soundness::WhenWritten { "no gap".into() } else { soundness(&log.soundness) };
+        let _ = writeln!(
+            text,
+            "{}  revisions {revisions}  {segments} segments  {bytes} bytes  timeline {timeline:x}  {soundness}",
+            path.display()
+        );
+    }
     if listing.backups.is_empty() {
         text.push_str("there are no backups\n");
     }
@@ -193,12 +215,24 @@ fn as_json(listing: &Listing) -> String {
             "soundness": soundness(&backup.soundness),
         })
     });
+    let logs = listing.logs.iter().map(|log| {
+        serde_json::json!({
+            "path": log.path.display().to_string(),
+            "cluster": format!("{:x}", log.cluster_id),
+            "timeline": format!("{:x}", log.timeline),
+            "first_revision": log.first_revision,
+            "last_revision": log.last_revision,
+            "segments": log.segments,
+            "bytes": log.bytes,
+            "soundness": soundness(&log.soundness),
+        })
+    });
     let last = listing.last_try.as_ref().map(|last| {
         let made = last.outcome.as_ref().ok();
         let error = last.outcome.as_ref().err();
         serde_json::json!({ "at": time(last.at), "made": made, "error": error })
     });
-    format!("{}\n", serde_json::json!({ "backups": backups.collect::<Vec<_>>(), "last_try": last }))
+    format!("{}\n", serde_json::json!({ "backups": backups.collect::<Vec<_>>(), "logs": logs.collect::<Vec<_>>(), "last_try": last }))
 }
 
 /// The ID of a backup's cluster, in hexadecimal as in etcdctl.

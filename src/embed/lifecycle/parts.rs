@@ -327,6 +327,9 @@ impl NodeParts {
         let cluster = self.node.known().and_then(|known| raft_cluster_id(&known.decision));
 
         let backups = Arc::new(NodeBackups::start(client, wanted, outputs.metrics_of(server).counters.clone(), cluster, is_leader)?);
+        if let Some(server) = server {
+            backups.ship_log(server.member());
+        }
         outputs.report.set(|facts| facts.backups = Some(backups.clone()));
         self.backups = Some(backups);
         Ok(())

@@ -142,11 +142,11 @@ async fn newest_backup(node: &NodeContext, cluster: u64, damaged: Vec<String>) -
     };
     let found = timeout(STORE_TIMEOUT, read).await.map_err(|_| Error::Failed(format!("no answer within {STORE_TIMEOUT:?}")))??;
 
-    Ok(found.map(|(backup, applied)| {
-        let end = Some(LogEnd { term: applied.term, index: applied.index });
+    Ok(found.map(|backup| {
+        let end = Some(LogEnd { term: backup.term, index: backup.index });
         let source =
             Source { kind: Kind::Backup.into(), name: backup.name, end, revision: backup.revision, created_ms: unix_ms(backup.created) };
-        Offer { source, path: backup.path, wal_dir: None }
+        Offer { source, path: backup.base, wal_dir: None }
     }))
 }
 

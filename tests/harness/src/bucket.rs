@@ -57,7 +57,7 @@ pub enum Fault {
 
 #[derive(Default)]
 struct State {
-    objects: BTreeMap<String, Vec<u8>>,
+    objects: BTreeMap<String, bytes::Bytes>,
     uploads: BTreeMap<String, BTreeMap<usize, Vec<u8>>>,
     /// Each request as method and key.
     requests: Vec<String>,
@@ -148,11 +148,15 @@ impl Store {
     }
 
     pub fn put(&self, name: &str, bytes: &[u8]) {
-        lock(&self.state).objects.insert(name.to_owned(), bytes.to_vec());
+        lock(&self.state).objects.insert(name.to_owned(), bytes.to_vec().into());
+    }
+
+    pub fn remove(&self, name: &str) {
+        lock(&self.state).objects.remove(name);
     }
 
     pub fn get(&self, name: &str) -> Option<Vec<u8>> {
-        lock(&self.state).objects.get(name).cloned()
+        lock(&self.state).objects.get(name).map(|bytes| bytes.to_vec())
     }
 
     /// The number of uploads that are neither completed nor aborted.
@@ -275,7 +279,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
             let middle = bytes.len() / 2;
             bytes[middle] ^= 1;
         }
-        bytes
+        bytes::Bytes::from(bytes)
     };
     let etag = ("ETag", "\"an-etag\"".to_owned());
     let id = query.get("uploadId").cloned();
@@ -327,10 +331,10 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         ("POST", None) => reply(&stream, "501 Not Implemented", &[], b"", true),
         ("GET", None) if query.contains_key("list-type") => {
             let state = lock(state);
-            let after = query.get("continuation-token").cloned().unwrap_or_default();
+            let after = query.get("continuation-token").or(query.get("start-after")).cloned().unwrap_or_default();
             let prefix = query.get("prefix").cloned().unwrap_or_default();
             let found: Vec<_> = state.objects.iter().filter(|(key, _)| key.starts_with(&prefix) && **key > after).collect();
-            let one = |(key, bytes): &(&String, &Vec<u8>)| {
+            let one = |(key, bytes): &(&String, &bytes::Bytes)| {
                 let size = bytes.len();
                 format!(
                     "<Contents><Key>{key}</Key><LastModified>2026-11-23T12:00:00.000Z</LastModified><ETag>\"an-etag\"</ETag><Size>{size}</Size></Contents>"

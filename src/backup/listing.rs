@@ -1,0 +1,174 @@
+//! Lists and verifies the content of a store, for operators and host programs.
+
+use std::path::{Path, PathBuf};
+
+use tokio_util::sync::CancellationToken;
+
+use super::catalog::{Catalog, folder};
+use super::keys::as_damage;
+use super::replay::{check_link, link_of, read_ahead};
+use super::segment::TimelineKey;
+use super::store::{BackupInfo, BackupStore, LastTry, Soundness};
+use super::{choice, format, location};
+use crate::config::{BackupConfig, StoreOptions};
+use crate::error::{Error, Result};
+
+/// The backups in a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Listing {
+    /// The backups, oldest first.
+    pub backups: Vec<BackupInfo>,
+    /// The shipped logs, in the order of their revisions.
+    pub logs: Vec<LogInfo>,
+    /// The result of the last backup attempt; `None` if there has been no attempt.
+    pub last_try: Option<LastTry>,
+}
+
+/// The log that [continuous backups](super#continuous-backups) have shipped for one timeline.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LogInfo {
+    /// The path or URL of the log's folder.
+    pub path: PathBuf,
+    /// The ID of the cluster.
+    pub cluster_id: u64,
+    /// The ID of the timeline.
+    pub timeline: u64,
+    /// The revision from which on every one can be restored; `None` if no backup leads to the log's end.
+    pub first_revision: Option<i64>,
+    /// The last revision that is known to be saved. The log may hold a few more.
+    pub last_revision: i64,
+    /// The number of objects.
+    pub segments: usize,
+    /// Their total size in bytes.
+    pub bytes: u64,
+    /// Whether the log is valid. A gap after the last backup counts as damage, and is found without reading the log.
+    pub soundness: Soundness,
+}
+
+impl Listing {
+    /// Lists the store of a configuration, with its options and its key file. Reads only the beginnings of the backups, and blocks on
+    /// disk or network I/O.
+    ///
+    /// # Errors
+    /// `Io`; `Config` for an invalid URL, option or key file.
+    pub fn read(config: &BackupConfig) -> Result<Listing> {
+        let store = location::existing_store(config, &CancellationToken::new())?;
+        Ok(Listing::of(&Catalog::read(&*store)?, &*store))
+    }
+
+    /// Like [`read`](Self::read), but reads and verifies each backup and log in full, and reports the result in its
+    /// [`soundness`](BackupInfo::soundness).
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub fn verified(config: &BackupConfig) -> Result<Listing> {
+        let store = location::existing_store(config, &CancellationToken::new())?;
+        let catalog = Catalog::read(&*store)?;
+        let mut listing = Listing::of(&catalog, &*store);
+
+        for backup in &mut listing.backups {
+            backup.soundness = match store.open(&backup.name).and_then(|source| format::verify(source, &backup.path)) {
+                Ok((_, content)) if content.header.revision == backup.revision => Soundness::Verified,
+                Ok((_, content)) => {
+                    Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
+                }
+                Err(err) => Soundness::Damaged(as_damage(err).to_string()),
+            };
+        }
+
+        for log in listing.logs.iter_mut().filter(|log| log.soundness == Soundness::WhenWritten) {
+            let mut last = None;
+            let verified = read_ahead(&*store, catalog.segments((log.cluster_id, log.timeline)), |stored, fetched| {
+                let (segment, _) = fetched?;
+                check_link(&*store, stored, &segment, last)?;
+                last = last.max(link_of(&segment));
+                Ok(true)
+            });
+            log.soundness = verified.map_or_else(|error| Soundness::Damaged(error.to_string()), |()| Soundness::Verified);
+        }
+        Ok(listing)
+    }
+
+    fn of(catalog: &Catalog, store: &dyn BackupStore) -> Listing {
+        // A cluster that was lost before its first base has left only a heartbeat.
+        let shipped = catalog.logs.iter().filter(|(_, log)| log.end().0 > 0);
+        let mut logs: Vec<LogInfo> = shipped.map(|(timeline, _)| LogInfo::of(catalog, *timeline, store)).collect();
+        logs.sort_by_key(|log| log.last_revision);
+        Listing { backups: catalog.backups.clone(), logs, last_try: store.read_last_try() }
+    }
+}
+
+impl LogInfo {
+    fn of(catalog: &Catalog, timeline: TimelineKey, store: &dyn BackupStore) -> LogInfo {
+        let backups = catalog.backups_of(timeline);
+        let first_revision = backups.iter().find(|base| choice::continued(catalog, base).is_ok()).map(|base| base.revision);
+        let soundness = match backups.last().map(|newest| choice::continued(catalog, newest)) {
+            None => Soundness::Damaged("its timeline has no readable backup".into()),
+            Some(Err(refusal)) if first_revision.is_none() => Soundness::Damaged(refusal.explain(store)),
+            Some(_) => Soundness::WhenWritten,
+        };
+
+        let segments = catalog.segments(timeline);
+        LogInfo {
+            path: store.path(&folder(timeline)),
+            cluster_id: timeline.0,
+            timeline: timeline.1,
+            first_revision,
+            last_revision: catalog.end(timeline).revision,
+            segments: segments.len(),
+            bytes: segments.iter().map(|segment| segment.bytes).sum(),
+            soundness,
+        }
+    }
+}
+
+fn config_of(dir: &Path, options: &StoreOptions) -> BackupConfig {
+    BackupConfig { store_options: options.clone(), ..BackupConfig::new(dir) }
+}
+
+/// [`list_with`] without options.
+///
+/// # Errors
+/// As [`list_with`].
+pub fn list(dir: impl AsRef<Path>) -> Result<Listing> {
+    list_with(dir, &StoreOptions::default())
+}
+
+/// [`Listing::read`] for a directory or an object store URL, without a key file.
+///
+/// The [options](BackupConfig::store_options) override the object store's environment variables, and are ignored for a directory.
+///
+/// # Errors
+/// `Io`; `Config` for an invalid URL or an unknown option.
+pub fn list_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
+    Listing::read(&config_of(dir.as_ref(), options))
+}
+
+/// [`list_verified_with`] without options.
+///
+/// # Errors
+/// As [`list_with`].
+pub fn list_verified(dir: impl AsRef<Path>) -> Result<Listing> {
+    list_verified_with(dir, &StoreOptions::default())
+}
+
+/// [`Listing::verified`] for a directory or an object store URL, without a key file.
+///
+/// # Errors
+/// As [`list_with`].
+pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Result<Listing> {
+    Listing::verified(&config_of(dir.as_ref(), options))
+}
+
+/// Finds the backup from which a restore with [`RestoreOptions::latest`](super::RestoreOptions::latest) would start: the last one of the
+/// store's [timelines](super#timelines), if they form one line. Blocks as [`Listing::read`] does.
+///
+/// # Errors
+/// As [`Listing::read`]. `Config` if the store is empty or the choice is in doubt; the message then names the candidates.
+pub fn latest(config: &BackupConfig) -> Result<BackupInfo> {
+    let store = location::existing_store(config, &CancellationToken::new())?;
+    let chosen = choice::latest(&Catalog::read(&*store)?, store.keys().encrypts());
+    chosen.map(|chain| chain.base).map_err(|refusal| Error::Config(refusal.explain(&*store)))
+}

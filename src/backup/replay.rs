@@ -1,0 +1,189 @@
+//! Replays the shipped log onto a restored backup, with the code that applies entries in a running member.
+//!
+//! # Invariants
+//! - Each entry is applied once, in order. Segments may overlap, because committed entries are equal on all members.
+//! - Each segment must agree with the last applied entry. Otherwise two copies of a member have shipped different histories.
+
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+
+use super::catalog::{Catalog, Chain, StoredSegment, reservation_name};
+use super::choice::{self, Refusal};
+use super::location;
+use super::offline::OfflineState;
+use super::segment::{Segment, fingerprint};
+use super::store::{BackupStore, LOG_FOLDER, PREFIX};
+use crate::config::RestoreOptions;
+use crate::error::{Error, Result};
+use crate::raft::RaftEntry;
+use crate::raft::log::decode;
+use crate::state::snapshot::Header;
+
+/// The number of segments that are fetched and decoded ahead of their use, each by a thread of its own.
+const READERS: usize = 4;
+
+/// A restore from a store: the chosen backup, and the log that follows it.
+pub(super) struct RestorePlan {
+    store: Arc<dyn BackupStore>,
+    pub catalog: Catalog,
+    pub chain: Chain,
+}
+
+impl RestorePlan {
+    /// Makes the choice that the options ask for; `None` if they ask for the file alone. `source` is a store, or a backup in one.
+    ///
+    /// # Errors
+    /// `Config` if the choice is in doubt, or the log has a gap; `Io`.
+    pub fn new(source: &Path, options: &RestoreOptions) -> Result<Option<RestorePlan>> {
+        if !options.latest && options.to_revision.is_none() && options.planned_index.is_none() {
+            return Ok(None);
+        }
+        let parent = location::store_of(source).map(|(store, _)| store);
+        if parent.is_none() && source.is_file() {
+            let what = format!("--latest and --to-revision need a store, or a backup in one ({PREFIX}...), not {}", source.display());
+            return Err(Error::Config(what));
+        }
+        let store = location::store_to_restore(parent.as_deref().unwrap_or(source), options)?;
+        let catalog = Catalog::read(&*store)?;
+
+        let named = catalog.backups.iter().find(|backup| source.ends_with(&backup.name));
+        let chosen = match (named, options.to_revision, options.planned_index) {
+            (None, ..) if parent.is_some() => return Err(Error::io("open", source, std::io::ErrorKind::NotFound.into())),
+            (None, Some(revision), _) => choice::at_revision(&catalog, revision, store.keys().encrypts()),
+            (None, None, _) => choice::latest(&catalog, store.keys().encrypts()),
+            // Reading it reports the cause.
+            (Some(base), ..) if base.lineage.is_none() => Ok(catalog.chain(base)),
+            (Some(base), Some(revision), _) if revision < base.revision => {
+                return Err(Error::Config(format!("{} is later than revision {revision}; name its store instead", source.display())));
+            }
+            (Some(base), None, None) => choice::continued(&catalog, base),
+            (Some(base), _, index) => match catalog.chain(base) {
+                chain if Some(chain.end.index) < index => Err(choice::gap_after(&catalog, chain)),
+                chain => Ok(chain),
+            },
+        };
+        let chain = chosen.map_err(|refusal| Error::Config(refusal.explain(&*store)))?;
+        Ok(Some(RestorePlan { store, catalog, chain }))
+    }
+
+    /// Applies the log to the state of the backup, and advances the backup's `header` with it.
+    ///
+    /// # Errors
+    /// `Corrupt` or `Format`, with the name of an object; `Config` if the log ends before the wanted revision; `Io`.
+    pub fn replay(&self, state: &OfflineState, header: &mut Header, options: &RestoreOptions) -> Result<()> {
+        if self.chain.base.lineage.is_none() {
+            return Err(Error::Config(Refusal::Unreadable(self.chain.base.clone().into()).explain(&*self.store)));
+        }
+        let is_done = |header: &Header| options.to_revision.is_some_and(|wanted| header.revision >= wanted);
+
+        let mut last = None;
+        let replayed = read_ahead(&*self.store, &self.chain.segments, |stored, fetched| {
+            // A segment beyond the wanted revision may be damaged, and be the reason for choosing that revision.
+            if is_done(header) {
+                return Ok(false);
+            }
+            let (segment, entries) = fetched?;
+            check_link(&*self.store, stored, &segment, last)?;
+
+            for entry in entries {
+                if entry.log_id.index > header.applied.index && !is_done(header) {
+                    state.machine.apply_until(&entry, false, options.to_revision)?;
+                    state.write_if_due()?;
+                    header.applied.term = *entry.log_id.leader_id;
+                    header.applied.index = entry.log_id.index;
+                    header.revision = state.machine.store().revision();
+                }
+            }
+            if header.revision < segment.revision && !is_done(header) {
+                return Err(diverged(&*self.store, stored));
+            }
+
+            header.created_unix_s = segment.created_unix_s;
+            last = link_of(&segment);
+            options.progress.iter().for_each(|progress| progress.add(stored.bytes as usize));
+            Ok(!is_done(header))
+        });
+        replayed.map_err(|error| match error {
+            Error::Corrupt { path, offset, what } => {
+                let what = format!("{what}; to accept the loss of all later writes, restore with --to-revision {}", header.revision);
+                Error::Corrupt { path, offset, what }
+            }
+            error => error,
+        })?;
+
+        match options.to_revision {
+            Some(wanted) if wanted != header.revision => Err(self.unreachable(wanted, header.revision)),
+            _ => Ok(()),
+        }
+    }
+
+    fn unreachable(&self, wanted: i64, reached: i64) -> Error {
+        let mut chain = self.chain.clone();
+        chain.end.revision = reached;
+        let is_gap = self.catalog.logs.get(&chain.end.key()).is_some_and(|log| log.end().0 > chain.end.index);
+        let cause = if is_gap {
+            choice::gap_after(&self.catalog, chain).explain(&*self.store)
+        } else {
+            format!("{} and the log after it end at revision {reached}", chain.base.path.display())
+        };
+        Error::Config(format!("revision {wanted} cannot be restored: {cause}"))
+    }
+
+    /// Records the restored cluster's first revision in the store. If that cluster is lost before its first backup, the next restore still
+    /// starts above it.
+    pub fn reserve(&self, revision: i64) {
+        let written = self.store.create_folder(LOG_FOLDER).and_then(|()| self.store.put(&reservation_name(revision), "\n".into()));
+        if let Err(error) = written {
+            tracing::warn!(%error, revision, "failed to record the restored cluster's first revision in the backup store");
+        }
+    }
+}
+
+/// The index and the fingerprint of a segment's last entry.
+pub(super) fn link_of(segment: &Segment) -> Option<(u64, u32)> {
+    segment.entries.last().map(|entry| (entry.id.index, fingerprint(entry)))
+}
+
+/// Checks that a segment agrees with the [end](link_of) of an earlier one.
+pub(super) fn check_link(store: &dyn BackupStore, stored: &StoredSegment, segment: &Segment, earlier: Option<(u64, u32)>) -> Result<()> {
+    let differs = earlier.is_some_and(|(index, expected)| segment.fingerprint_at(index).is_some_and(|found| found != expected));
+    if differs { Err(diverged(store, stored)) } else { Ok(()) }
+}
+
+fn diverged(store: &dyn BackupStore, stored: &StoredSegment) -> Error {
+    let what = "it does not continue the entries before it, so a copy of the member may have written it".into();
+    Error::Corrupt { path: store.path(&stored.name()), offset: None, what }
+}
+
+/// Passes each segment with its decoded entries to `consume`, in order, as long as that returns true.
+pub(super) fn read_ahead(
+    store: &dyn BackupStore,
+    segments: &[StoredSegment],
+    mut consume: impl FnMut(&StoredSegment, Result<(Segment, Vec<RaftEntry>)>) -> Result<bool>,
+) -> Result<()> {
+    let fetch = |stored: &StoredSegment| {
+        let segment = stored.read(store)?;
+        let unknown = |index| Error::Format { path: store.path(&stored.name()), what: format!("this release cannot read entry {index}") };
+        let entries = segment.entries.iter().map(|entry| decode(entry).map_err(|_| unknown(entry.id.index))).collect::<Result<_>>()?;
+        Ok((segment, entries))
+    };
+
+    std::thread::scope(|threads| {
+        // The readers take turns. Each ends when its receiver is dropped.
+        let mut receivers = Vec::new();
+        for turn in 0..READERS.min(segments.len()) {
+            let (sender, receiver) = mpsc::sync_channel(0);
+            let read = move || segments.iter().skip(turn).step_by(READERS).all(|stored| sender.send(fetch(stored)).is_ok());
+            let spawned = std::thread::Builder::new().name("quorate-restore".into()).spawn_scoped(threads, read);
+            spawned.map_err(|err| Error::io("start a thread to read", store.path(LOG_FOLDER), err))?;
+            receivers.push(receiver);
+        }
+
+        for (stored, receiver) in segments.iter().zip(receivers.iter().cycle()) {
+            if !consume(stored, receiver.recv().unwrap_or(Err(Error::Stopped)))? {
+                break;
+            }
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,318 @@
+//! Continuous backups: ships a member's committed log to the store, as [segments](super::segment) that follow a base.
+//!
+//! Committed entries are equal on all members, so two leaders may upload the same ones, and no lock is needed. The store is the only record
+//! of progress: each new leader [resumes](resume) where the stored log ends.
+//!
+//! | loop | job |
+//! |---|---|
+//! | [`ship`](Shipper::ship) | uploads the new entries at each interval |
+//! | [`beat`](Shipper::beat) | writes the [heartbeat] |
+//! | [`maintain`](Shipper::maintain) | makes a new base when the log has outgrown the last, and removes old segments |
+//! | [`monitor`](Shipper::monitor) | tracks the age of unsaved writes. It never waits for the store, so that health shows one that hangs |
+//!
+//! # Invariants
+//! - Writes never wait for the store, and nothing is queued in memory. Unsaved entries stay in the Raft log, as for a follower that lags
+//!   and within the same limit. Once they are purged, a new base takes their place.
+//! - A revision is reported as saved only if the store has a base and an unbroken log up to it.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::catalog::{StoredSegment, heartbeat_name};
+use super::heartbeat::{self, Heartbeat};
+use super::maker::BackupMaker;
+use super::segment::{Segment, TimelineKey, fingerprint};
+use super::store::BackupKind;
+use crate::error::{Error, Result};
+use crate::member::Member;
+use crate::storage::wal::LogEntry;
+use crate::telemetry::metrics::backups::Shipping;
+use crate::telemetry::status::unix_ms;
+use crate::util::backoff::Backoff;
+use crate::util::sync::lock;
+
+mod maintenance;
+mod resume;
+
+/// The target size of a segment; its last entry may exceed it. A longer backlog is shipped in several.
+const SEGMENT_BYTES: usize = 4 << 20;
+
+/// The longest time between two checks of the leadership and of the log's end.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// A follower retains its log for the interval plus this, so that it can resume without a new base if it is elected.
+const TAKEOVER_TIME: Duration = Duration::from_secs(10);
+
+/// Shutdown waits this long for the last entries to be shipped.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The last entry that the store has. Its index is 0 until there is a base.
+#[derive(Clone, Copy, Debug, Default)]
+struct Cursor {
+    timeline: TimelineKey,
+    index: u64,
+    /// A revision that the entry reaches.
+    revision: i64,
+    /// `None` if the entry is the last of a base.
+    fingerprint: Option<u32>,
+}
+
+pub(super) struct Shipper {
+    maker: Arc<BackupMaker>,
+    member: Arc<Member>,
+    interval: Duration,
+    /// `None` while another member is responsible.
+    cursor: Mutex<Option<Cursor>>,
+    /// Held while entries are uploaded.
+    uploading: tokio::sync::Mutex<()>,
+    growth: Mutex<maintenance::Growth>,
+    maintenance_due: Notify,
+    heartbeat_due: Notify,
+}
+
+impl Shipper {
+    pub fn new(maker: Arc<BackupMaker>, member: Arc<Member>, interval: Duration) -> Arc<Shipper> {
+        // The store may lack any of the entries that the log has at the start.
+        member.machine.transfers.retain_for_backup(Some(0));
+        Arc::new(Shipper {
+            maker,
+            member,
+            interval,
+            cursor: Mutex::default(),
+            uploading: Default::default(),
+            growth: Mutex::default(),
+            maintenance_due: Notify::new(),
+            heartbeat_due: Notify::new(),
+        })
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(self: Arc<Self>) {
+        let _release = Release(&self.member);
+        tokio::join!(self.monitor(), Box::pin(self.ship()), self.beat(), Box::pin(self.maintain()));
+    }
+
+    /// Ships the remaining entries before a shutdown, if the store responds in time.
+    pub async fn flush(&self) {
+        if let Err(error) = timeout(FLUSH_TIMEOUT, self.upload()).await.unwrap_or(Err(Error::Timeout)) {
+            tracing::warn!(%error, "failed to ship the last entries of the log before the shutdown");
+        }
+    }
+
+    async fn ship(&self) {
+        let mut backoff = Backoff::new(self.poll_interval(), heartbeat::period(self.interval));
+        loop {
+            if !self.maker.is_on_duty() {
+                *lock(&self.cursor) = None;
+                sleep(self.poll_interval()).await;
+            } else if let Err(error) = self.ship_while_on_duty(&mut backoff).await {
+                let failure = error.to_string();
+                if self.report(|state| state.failure.replace(failure).is_none()) == Some(true) {
+                    tracing::warn!(%error, "failed to ship the log to the backup store; retrying");
+                }
+                sleep(backoff.next_delay()).await;
+            }
+        }
+    }
+
+    /// Returns when another member takes over, or the timeline forks. After an error the store's content is unknown, so the caller starts
+    /// over.
+    async fn ship_while_on_duty(&self, backoff: &mut Backoff) -> Result<()> {
+        let term = self.member.leadership.term();
+        let Some(cursor) = self.resume().await? else { return Ok(()) };
+        self.advance(cursor);
+        self.heartbeat_due.notify_one();
+
+        let mut is_first = true;
+        while cursor.timeline == self.timeline() {
+            let next_round = Instant::now() + self.interval;
+            // A deposed leader still ships the entries that it has committed: there may be no successor.
+            let is_complete = self.upload().await?;
+            if !self.maker.is_on_duty() || self.member.leadership.term() != term {
+                break;
+            }
+            if !is_complete {
+                self.start_chain().await?;
+                continue;
+            }
+
+            backoff.reset();
+            if self.report(|state| state.failure.take()).flatten().is_some() {
+                tracing::info!("the log is shipped to the backup store again");
+            }
+            if std::mem::take(&mut is_first) {
+                self.maintenance_due.notify_one();
+            }
+            sleep_until(next_round).await;
+        }
+        Ok(())
+    }
+
+    /// Makes a base, and continues after it.
+    async fn start_chain(&self) -> Result<()> {
+        let point = self.maker.back_up(BackupKind::Base).await?.point();
+        self.advance(Cursor { timeline: point.key(), index: point.index, revision: point.revision, fingerprint: None });
+        self.maintenance_due.notify_one();
+        Ok(())
+    }
+
+    /// Uploads all entries that are committed now. Returns false if that needs a new base.
+    async fn upload(&self) -> Result<bool> {
+        let _uploading = self.uploading.lock().await;
+        let Some(mut cursor) = self.cursor().filter(|cursor| cursor.index > 0) else { return Ok(false) };
+        let began = Instant::now();
+        let (end, revision) = self.committed();
+        if cursor.timeline != self.timeline() {
+            return Ok(false);
+        }
+
+        while cursor.index < end {
+            let entries = self.entries(cursor.index + 1, end).await?;
+            let Some(last) = entries.last() else { return Ok(false) };
+            let previous = cursor.fingerprint.replace(fingerprint(last));
+            cursor.index = last.id.index;
+            if cursor.index == end {
+                cursor.revision = revision;
+            }
+
+            let created_unix_s = unix_ms(SystemTime::now()) / 1000;
+            let bytes =
+                self.put(Segment { timeline: cursor.timeline, revision: cursor.revision, created_unix_s, previous, entries }).await?;
+            self.advance(cursor);
+            if lock(&self.growth).add(bytes) {
+                self.maintenance_due.notify_one();
+            }
+        }
+
+        // The last entry may have been only half applied in the previous round.
+        self.advance(Cursor { revision: revision.max(cursor.revision), ..cursor });
+        let has_more = self.committed().0 > end;
+        self.report(|state| state.unsaved_since = has_more.then_some(began));
+        Ok(true)
+    }
+
+    /// Reads one segment's worth of the entries from `first` to `last`; none if the first is purged or damaged.
+    async fn entries(&self, first: u64, last: u64) -> Result<Vec<LogEntry>> {
+        let member = self.member.clone();
+        match self.maker.blocking(move || member.wal().entries(first..last + 1, SEGMENT_BYTES)).await {
+            Ok(entries) if entries.first().is_some_and(|entry| entry.id.index == first) => Ok(entries),
+            Ok(_) | Err(Error::Corrupt { .. }) => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Stores a segment, and returns its size.
+    async fn put(&self, segment: Segment) -> Result<u64> {
+        let store = self.maker.store.clone();
+        let put = move || {
+            let name =
+                StoredSegment { timeline: segment.timeline, span: segment.span(), is_encrypted: store.keys().encrypts(), bytes: 0 }.name();
+            let plain = segment.encode();
+            drop(segment);
+
+            let bytes = store.keys().encrypt(plain).map_err(|err| Error::io("encrypt", store.path(&name), err))?;
+            let size = bytes.len() as u64;
+            store.put(&name, bytes.into()).map(|()| size)
+        };
+        self.maker.blocking(put).await
+    }
+
+    async fn beat(&self) {
+        let period = heartbeat::period(self.interval);
+        let mut at_ms = 0;
+        loop {
+            let _ = timeout(period, self.heartbeat_due.notified()).await;
+            // A leader that has lost its quorum must not keep the cluster from being restored.
+            if !self.maker.is_on_duty() || self.member.reads.barrier().await.is_err() {
+                continue;
+            }
+            let Some(Cursor { timeline, index, revision, .. }) = self.cursor() else { continue };
+
+            at_ms = unix_ms(SystemTime::now()).max(at_ms + 1);
+            let beat = Heartbeat { at_ms, period, index, revision };
+            let store = self.maker.store.clone();
+            if let Err(error) = self.maker.blocking(move || store.put(&heartbeat_name(timeline), beat.encode().into())).await {
+                // An idle cluster has no other request that would show a store that has failed or vanished.
+                tracing::debug!(%error, "failed to write the heartbeat to the backup store");
+                self.maintenance_due.notify_one();
+            }
+        }
+    }
+
+    async fn monitor(&self) {
+        let backups = &self.member.counters().backups;
+        let mut last_poll = Instant::now();
+        // A follower's last two marks in its log. It retains the entries after the older.
+        let mut marks = [0, self.committed().0];
+        let mut next_mark = last_poll + self.interval + TAKEOVER_TIME;
+        loop {
+            let now = Instant::now();
+            let (end, _) = self.committed();
+
+            if self.maker.is_on_duty() {
+                let saved = self.cursor().map_or(0, |cursor| cursor.index);
+                let mut shipping = backups.shipping();
+                let state = shipping.get_or_insert_with(|| Shipping::new(self.interval));
+                if end > saved {
+                    state.unsaved_since.get_or_insert(last_poll);
+                }
+            } else {
+                *backups.shipping() = None;
+                if now >= next_mark {
+                    marks = [marks[1], end];
+                    next_mark = now + self.interval + TAKEOVER_TIME;
+                    self.member.machine.transfers.retain_for_backup(Some(marks[0]));
+                }
+            }
+
+            last_poll = now;
+            sleep(self.poll_interval()).await;
+        }
+    }
+
+    /// The index of the last entry that is known to be committed, and a revision that it reaches.
+    fn committed(&self) -> (u64, i64) {
+        // An entry is exposed before it is applied, so the revision must be read first.
+        let revision = self.member.store().revision();
+        let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
+        (exposed, revision)
+    }
+
+    fn timeline(&self) -> TimelineKey {
+        (self.member.identity.cluster_id, self.member.timeline().id)
+    }
+
+    fn cursor(&self) -> Option<Cursor> {
+        *lock(&self.cursor)
+    }
+
+    fn advance(&self, cursor: Cursor) {
+        *lock(&self.cursor) = Some(cursor);
+        // The last shipped entry stays too, so that it can be compared with the store after a restart.
+        self.member.machine.transfers.retain_for_backup(Some(cursor.index));
+        self.report(|state| state.saved_revision = cursor.revision);
+    }
+
+    /// Updates the state that health and metrics show, unless another member is responsible.
+    fn report<T>(&self, update: impl FnOnce(&mut Shipping) -> T) -> Option<T> {
+        let mut shipping = self.member.counters().backups.shipping();
+        self.maker.is_on_duty().then(|| update(shipping.get_or_insert_with(|| Shipping::new(self.interval))))
+    }
+
+    fn poll_interval(&self) -> Duration {
+        self.interval.min(POLL_INTERVAL_MAX)
+    }
+}
+
+/// Releases the member's log when dropped, because the member may outlive its backups.
+struct Release<'a>(&'a Member);
+
+impl Drop for Release<'_> {
+    fn drop(&mut self) {
+        self.0.machine.transfers.retain_for_backup(None);
+        *self.0.counters().backups.shipping() = None;
+    }
+}

@@ -1,0 +1,105 @@
+//! Keeps the stored chain short and whole, beside the uploads, so that a slow base delays no segment.
+//!
+//! Each round starts from a new listing. So it also mends a chain whose objects were removed, for example by a bucket's lifecycle rule.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::{Cursor, Shipper};
+use crate::backup::catalog::{Catalog, Chain, folder};
+use crate::backup::choice;
+use crate::backup::store::BackupKind;
+use crate::error::{Error, Result};
+use crate::util::backoff::Backoff;
+
+/// A chain ends once its log is larger than both its base and this, or has this many segments. That bounds the time of a restore.
+const CHAIN_BYTES_MIN: u64 = 256 << 20;
+const CHAIN_SEGMENTS_MAX: u64 = 4096;
+
+/// A chain also ends at this age, so that even an idle cluster has a backup from the last day.
+const CHAIN_AGE_MAX: Duration = Duration::from_secs(23 * 3600);
+
+/// A round is due whenever the log has grown by this fraction of a chain's limits, and after [`ROUND_INTERVAL`] in any case.
+const ROUNDS_PER_CHAIN: u64 = 4;
+const ROUND_INTERVAL: Duration = Duration::from_secs(30 * 60);
+
+/// The delays between rounds as long as there is a problem.
+const PROBLEM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5 * 60));
+
+/// The log that was shipped since it last called for a round.
+#[derive(Default)]
+pub(super) struct Growth {
+    segments: u64,
+    bytes: u64,
+}
+
+impl Growth {
+    /// Counts a segment, and returns whether a round is due.
+    pub fn add(&mut self, bytes: u64) -> bool {
+        self.segments += 1;
+        self.bytes += bytes;
+        let is_due = self.segments >= CHAIN_SEGMENTS_MAX / ROUNDS_PER_CHAIN || self.bytes >= CHAIN_BYTES_MIN / ROUNDS_PER_CHAIN;
+        if is_due {
+            *self = Growth::default();
+        }
+        is_due
+    }
+}
+
+impl Shipper {
+    pub(super) async fn maintain(&self) {
+        let mut backoff = PROBLEM_BACKOFF;
+        let mut has_problem = false;
+        loop {
+            if has_problem {
+                sleep(backoff.next_delay()).await;
+            } else {
+                backoff.reset();
+                let _ = timeout(ROUND_INTERVAL, self.maintenance_due.notified()).await;
+            }
+
+            let problem = match self.cursor() {
+                Some(cursor) if cursor.index > 0 && self.maker.is_on_duty() => {
+                    self.run_round(cursor).await.unwrap_or_else(|error| Some(error.to_string()))
+                }
+                _ => None,
+            };
+            has_problem = problem.is_some();
+            self.member.counters().backups.set_store_problem(problem);
+        }
+    }
+
+    /// Returns a problem of the store that needs an operator, if there is one.
+    async fn run_round(&self, Cursor { timeline, index, .. }: Cursor) -> Result<Option<String>> {
+        let has_key = self.maker.store.keys().encrypts();
+        let mut catalog = self.maker.read_store(Catalog::read).await?;
+        if catalog.current_chain(timeline, has_key).is_none_or(|chain| chain.end.index < index || is_full(&chain)) {
+            self.maker.back_up(BackupKind::Base).await?;
+            catalog = self.maker.read_store(Catalog::read).await?;
+        }
+
+        let store = self.maker.store.clone();
+        let stop = self.maker.stop.clone();
+        let finish = move || {
+            if !catalog.logs.contains_key(&timeline) {
+                store.create_folder(&folder(timeline))?;
+            }
+            for segment in catalog.expired_segments(timeline) {
+                if stop.is_cancelled() {
+                    return Err(Error::Stopped);
+                }
+                store.remove(&segment.name())?;
+            }
+            Ok(choice::warning(&catalog, &*store))
+        };
+        let warning = self.maker.blocking(finish).await?;
+        Ok(warning.or_else(|| self.maker.activity().pruning_failure.clone()))
+    }
+}
+
+fn is_full(Chain { base, segments, .. }: &Chain) -> bool {
+    let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
+    let is_old = base.created.elapsed().is_ok_and(|age| age >= CHAIN_AGE_MAX);
+    is_old || segments.len() as u64 >= CHAIN_SEGMENTS_MAX || bytes >= base.bytes.max(CHAIN_BYTES_MIN)
+}

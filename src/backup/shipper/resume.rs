@@ -1,0 +1,129 @@
+//! Finds the entry after which a member ships its log, when it starts or is elected.
+//!
+//! | the store has | the member |
+//! |---|---|
+//! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
+//! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which spares them |
+//! | anything else | makes a new base |
+//!
+//! # Caveats
+//! - A rolled-back member that has overtaken the store, and has purged that part of its log, goes unnoticed. It makes a new base, so the
+//!   two histories are not mixed, but the earlier one expires in time.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::{Cursor, Shipper};
+use crate::backup::catalog::{Catalog, Chain, folder};
+use crate::backup::keys::as_damage;
+use crate::backup::replay::link_of;
+use crate::backup::segment::{TimelineKey, fingerprint};
+use crate::backup::store::{BackupStore, is_missing};
+use crate::backup::{format, lineage};
+use crate::error::{Error, Result};
+use crate::util::sync::lock;
+
+/// How long a cluster that was replaced by a restore waits before it writes to the store. Its members usually learn of their successor
+/// meanwhile. If they wrote, the store would have two timelines that go on, and the next restore would need an operator.
+const REPLACED_DELAY: Duration = Duration::from_secs(30);
+
+/// The stored part of the member's own timeline.
+struct Stored {
+    catalog: Catalog,
+    /// The index and the fingerprint of the last shipped entry, if its segment is readable.
+    last: Option<(u64, u32)>,
+    /// The chain to continue, if any.
+    chain: Option<Chain>,
+}
+
+impl Shipper {
+    /// Returns `None` if the caller has to start over.
+    pub(super) async fn resume(&self) -> Result<Option<Cursor>> {
+        self.member.reads.barrier().await?;
+        self.member.name_timeline().await;
+        let timeline = self.timeline();
+        if timeline.1 == 0 {
+            return Err(Error::Config("continuous backups begin once all members are upgraded, and the cluster accepts writes".into()));
+        }
+
+        let stored = self.maker.read_store(move |store| read(store, timeline)).await?;
+        if is_replaced(&stored.catalog, timeline) {
+            tracing::warn!("the backup store has a cluster that was restored from this one; shipping the log begins in {REPLACED_DELAY:?}");
+            let deadline = Instant::now() + REPLACED_DELAY;
+            while Instant::now() < deadline && self.maker.is_on_duty() {
+                sleep(self.poll_interval()).await;
+            }
+        }
+
+        // After this barrier, the member has every entry that its cluster could have shipped before the listing.
+        self.member.reads.barrier().await?;
+        if !self.maker.is_on_duty() || timeline != self.timeline() {
+            return Ok(None);
+        }
+        if self.contradicts(&stored, timeline).await? {
+            tracing::warn!(
+                "the backup store has writes of this cluster that the cluster lacks, so its data was rolled back or copied. They are kept, \
+                 and the cluster begins a new timeline"
+            );
+            *lock(&self.cursor) = None;
+            self.member.fork_timeline().await?;
+            return Ok(None);
+        }
+
+        let store = self.maker.store.clone();
+        self.maker.blocking(move || store.create_folder(&folder(timeline))).await?;
+        let end = stored.chain.map(|chain| chain.end).unwrap_or_default();
+        let fingerprint = stored.last.filter(|(index, _)| *index == end.index).map(|(_, fingerprint)| fingerprint);
+        Ok(Some(Cursor { timeline, index: end.index, revision: end.revision, fingerprint }))
+    }
+
+    /// Whether the store has entries of the timeline that are not in this member's history.
+    async fn contradicts(&self, stored: &Stored, timeline: TimelineKey) -> Result<bool> {
+        let (index, revision) = self.committed();
+        let end = stored.catalog.end(timeline);
+        if end.index > index || end.revision > revision {
+            return Ok(true);
+        }
+
+        let Some((last, expected)) = stored.last else { return Ok(false) };
+        Ok(self.entries(last, last).await?.first().is_some_and(|own| fingerprint(own) != expected))
+    }
+}
+
+fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
+    let catalog = Catalog::read(store)?;
+    let last = match catalog.segments(timeline).iter().max_by_key(|segment| segment.span.last) {
+        Some(segment) => if_usable(segment.read(store))?.as_ref().and_then(link_of),
+        None => None,
+    };
+
+    let end = catalog.end(timeline).index;
+    let is_whole = |chain: &Chain| chain.end.index == end && (chain.segments.is_empty() || last.is_some());
+    let chain = match catalog.current_chain(timeline, store.keys().encrypts()).filter(is_whole) {
+        Some(chain) if is_current(store, &chain)? => Some(chain),
+        _ => None,
+    };
+    Ok(Stored { catalog, last, chain })
+}
+
+/// Whether this release has made the chain's base, with the key that encrypts now. A new base after an upgrade keeps the replay of another
+/// release's entries short, and one after a rotation lets the old key go.
+fn is_current(store: &dyn BackupStore, Chain { base, .. }: &Chain) -> Result<bool> {
+    let open = || format::reader(store.keys().current().decrypt(store.open_raw(&base.name)?, &base.path)?, &base.path);
+    Ok(if_usable(open())?.is_some_and(|reader| reader.header().version == env!("CARGO_PKG_VERSION")))
+}
+
+/// Returns `None` if an object is damaged, missing or encrypted with another key, and an error if the store has failed.
+fn if_usable<T>(read: Result<T>) -> Result<Option<T>> {
+    match read.map_err(as_damage) {
+        Err(Error::Corrupt { .. } | Error::Format { .. }) => Ok(None),
+        Err(error) if is_missing(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Whether another timeline has taken the place of all that the store has of this one.
+fn is_replaced(catalog: &Catalog, timeline: TimelineKey) -> bool {
+    !catalog.backups_of(timeline).is_empty() && lineage::latest(&catalog.states()).is_ok_and(|latest| latest.point().key() != timeline)
+}

@@ -1,0 +1,214 @@
+//! Decides whether members that have no data may restore their cluster from its store, without an operator.
+//!
+//! | the store has | finding |
+//! |---|---|
+//! | nothing | bootstrap an empty cluster |
+//! | one line of timelines | restore its end |
+//! | a heartbeat or a log that still changes | wait: the cluster runs elsewhere |
+//! | anything that [`choice`] refuses | wait for the operator |
+//! | no answer, or no directory, which may be a missing mount | wait |
+//!
+//! # Invariants
+//! - No clock is compared with another. A cluster counts as gone only after its store was seen unchanged for more than two heartbeats.
+//!
+//! # Caveats
+//! - A cluster without continuous backups has no heartbeat, and neither has one that cannot reach its store. Both look gone.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::catalog::{Catalog, Chain};
+use super::choice::{self, Refusal};
+use super::keys::as_damage;
+use super::maker::join_error;
+use super::store::{BackupStore, is_missing};
+use super::{format, heartbeat, location};
+use crate::config::{BackupConfig, RestoreOptions};
+use crate::error::Result;
+
+/// How long one poll waits for the store. The request goes on, and a later poll takes its result.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The store is read this often per observation at most, however often it is polled.
+const READS_PER_OBSERVATION: u32 = 9;
+
+/// A state that can be restored from a store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RestorePoint {
+    /// The path or URL of the backup to start from, and its name in the store.
+    pub base: PathBuf,
+    pub name: String,
+    pub cluster_id: u64,
+    /// 0 if the timeline has no id.
+    pub timeline: u64,
+    /// The last entry.
+    pub term: u64,
+    pub index: u64,
+    /// The state has at least this revision.
+    pub revision: i64,
+    /// A time at which the store was up to date.
+    pub created: SystemTime,
+    /// The clusters that this one has replaced, most remote first.
+    pub former_clusters: Vec<u64>,
+}
+
+impl RestorePoint {
+    fn of(chain: Chain, catalog: &Catalog, store: &dyn BackupStore) -> Result<RestorePoint> {
+        let Chain { base, segments, end } = chain;
+        let header = format::reader(store.open(&base.name)?, &base.path).map_err(as_damage)?.header().clone();
+        let (term, index) = segments.last().map_or((header.applied.term, header.applied.index), |last| (last.span.term, last.span.last));
+        let beat = catalog.logs.get(&end.key()).and_then(|log| log.heartbeat).filter(|beat| beat.index <= index);
+        let beat_at = beat.and_then(|beat| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(beat.at_ms)));
+
+        let mut former_clusters = Vec::new();
+        for point in base.lineage.iter().flat_map(|lineage| lineage.predecessors.iter().rev()) {
+            if point.cluster_id != header.cluster_id && !former_clusters.contains(&point.cluster_id) {
+                former_clusters.push(point.cluster_id);
+            }
+        }
+
+        Ok(RestorePoint {
+            cluster_id: header.cluster_id,
+            timeline: end.timeline,
+            term,
+            index,
+            revision: end.revision.max(header.revision),
+            created: beat_at.map_or(base.created, |at| at.max(base.created)),
+            former_clusters,
+            base: base.path,
+            name: base.name,
+        })
+    }
+
+    /// Makes a restore of [`base`](Self::base) with these options replay the log up to this point. Only one member may do that, because the
+    /// restore reserves its revision in the store.
+    pub fn apply_to(&self, options: &mut RestoreOptions, config: &BackupConfig) {
+        options.store_options = config.store_options.clone();
+        options.key_file.clone_from(&config.key_file);
+        options.planned_index = Some(self.index);
+    }
+}
+
+/// The state with the most writes of a cluster whose id was drawn at random. The backups named in `except` are left out. Blocks on disk or
+/// network I/O.
+///
+/// # Errors
+/// `Io`, except that a directory that does not exist has no backups; `Config` for invalid settings.
+pub(crate) fn last_of_cluster(config: &BackupConfig, cluster_id: u64, except: &[String]) -> Result<Option<RestorePoint>> {
+    let store = location::existing_store(config, &CancellationToken::new())?;
+    let catalog = match Catalog::read(&*store) {
+        Err(error) if is_missing(&error) => return Ok(None),
+        listed => listed?,
+    };
+    let chain = choice::longest_of_cluster(&catalog, cluster_id, except, store.keys().encrypts());
+    chain.map(|chain| RestorePoint::of(chain, &catalog, &*store)).transpose()
+}
+
+/// The action that a store calls for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Finding {
+    Empty,
+    Restore(RestorePoint),
+    /// The reason, with the remedy if it needs an operator.
+    Wait(String),
+}
+
+/// Observes a store. Dropping it cancels its requests.
+pub(crate) struct StoreSurvey {
+    store: Arc<dyn BackupStore>,
+    /// The read in flight, and when it began.
+    pending: Option<(Instant, JoinHandle<Result<(Catalog, Finding)>>)>,
+    observation: Option<Observation>,
+    /// The last reason to wait, and until when it is repeated without reading the store.
+    waiting: Option<(String, Instant)>,
+    _stop: DropGuard,
+}
+
+/// The content of the store since it last changed.
+struct Observation {
+    catalog: Catalog,
+    since: Instant,
+    has_changed: bool,
+}
+
+impl StoreSurvey {
+    /// Checks the settings, without contacting the store.
+    ///
+    /// # Errors
+    /// `Config`.
+    pub fn new(config: &BackupConfig) -> Result<StoreSurvey> {
+        let stop = CancellationToken::new();
+        let store = location::existing_store(config, &stop)?;
+        Ok(StoreSurvey { store, pending: None, observation: None, waiting: None, _stop: stop.drop_guard() })
+    }
+
+    /// Reads the store again, if that is due. Cancel-safe.
+    pub async fn poll(&mut self) -> Finding {
+        if let Some((reason, _)) = self.waiting.as_ref().filter(|(_, until)| Instant::now() < *until) {
+            return Finding::Wait(reason.clone());
+        }
+
+        let store = self.store.clone();
+        let (began, read) = self.pending.get_or_insert_with(|| (Instant::now(), tokio::task::spawn_blocking(move || examine(&*store))));
+        let began = *began;
+        let Ok(outcome) = tokio::time::timeout(POLL_TIMEOUT, read).await else {
+            return Finding::Wait(format!("the backup store {} has not answered yet", self.store.path("").display()));
+        };
+        self.pending = None;
+
+        match outcome.map_err(join_error).flatten() {
+            Ok((catalog, finding)) => self.observe(catalog, finding, began),
+            Err(error) => {
+                // A running cluster may have been unable to write its heartbeat too.
+                self.observation = None;
+                let remedy = if is_missing(&error) { "; mount it, or create it if this is a new cluster" } else { "" };
+                Finding::Wait(format!("the backup store is not usable: {error}{remedy}"))
+            }
+        }
+    }
+
+    /// Withholds a finding until the store has been quiet for long enough. The read of `catalog` began at `began`.
+    fn observe(&mut self, catalog: Catalog, finding: Finding, began: Instant) -> Finding {
+        let needed = observation_time(&catalog);
+        let observation = match self.observation.take() {
+            Some(earlier) if earlier.catalog == catalog => earlier,
+            earlier => Observation { catalog, since: Instant::now(), has_changed: earlier.is_some() },
+        };
+        let Observation { since, has_changed, .. } = *self.observation.insert(observation);
+
+        let store = self.store.path("");
+        let reason = match finding {
+            Finding::Wait(reason) => reason,
+            finding if began.saturating_duration_since(since) >= needed => return finding,
+            _ if has_changed => format!(
+                "the backup store {} has changed within the last {needed:?}, so its cluster may still run; stop that cluster, or use \
+                 another store",
+                store.display()
+            ),
+            _ => format!("watching the backup store {} for {needed:?}, to make sure that its cluster no longer runs", store.display()),
+        };
+        self.waiting = Some((reason.clone(), Instant::now() + needed / READS_PER_OBSERVATION));
+        Finding::Wait(reason)
+    }
+}
+
+/// How long a store must stay unchanged: two heartbeats, so that an election may cost one, and time for the upload.
+fn observation_time(catalog: &Catalog) -> Duration {
+    let periods = catalog.logs.values().map(|log| log.heartbeat.map_or(heartbeat::PERIOD_MAX, |beat| beat.period));
+    periods.max().unwrap_or_default() * 9 / 4
+}
+
+fn examine(store: &dyn BackupStore) -> Result<(Catalog, Finding)> {
+    let catalog = Catalog::read(store)?;
+    let finding = match choice::latest(&catalog, store.keys().encrypts()) {
+        Ok(chain) => Finding::Restore(RestorePoint::of(chain, &catalog, store)?),
+        Err(Refusal::Empty) => Finding::Empty,
+        Err(refusal) => Finding::Wait(refusal.explain_in_one_line(store)),
+    };
+    Ok((catalog, finding))
+}
