@@ -19,6 +19,13 @@ class Binary(Case):
         self.assertIn("quorate.debug", run("readelf", "--string-dump=.gnu_debuglink", BINARY))
         self.assertIn(".symtab", run("readelf", "--sections", DIST / "quorate.debug"))
 
+    def test_the_archive_has_it_with_symbols_and_licences(self):
+        archive = run(DEPLOY / "package/archive", BINARY, self.new_dir()).strip()
+        run("tar", "--extract", "--strip-components=1", "--file", archive, "--directory", self.dir)
+        self.assertEqual(run(self.dir / "quorate", "--version"), run(BINARY, "--version"))
+        run("cmp", self.dir / "quorate.debug", DIST / "quorate.debug")
+        self.assertIn("\nopenraft ", (self.dir / "copyright").read_text("utf-8"))
+
     def test_wrong_files_are_refused(self):
         cases = [("deb", __file__, "not a binary"), ("sbom", "/bin/true", "not quorate"), ("split", BINARY, "stripped already")]
         if not IS_STATIC:
