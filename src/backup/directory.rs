@@ -297,8 +297,6 @@ impl BackupWriter for FileWriter {
         self.file.sync_all().map_err(|err| Error::io("sync", &self.path, err))?;
         // Read back from the disk rather than the page cache, where the system supports it.
         crate::system::evict(&self.file, 0, 0);
-        let (head, Summary { header, size, .. }) = format::verify(open_file(&self.path)?, &self.path)?;
-        let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
         let stored = self.keys.decrypt(open_file(&self.path)?, &self.path)?;
         let (head, Summary { header, .. }) = format::verify(stored, &self.path).map_err(as_damage)?;
         let size = self.file.metadata().map_err(|err| Error::io("read", &self.path, err))?.len();
