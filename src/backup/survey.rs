@@ -29,7 +29,7 @@ use super::maker::join_error;
 use super::store::{BackupStore, is_missing};
 use super::{format, heartbeat, location};
 use crate::config::{BackupConfig, RestoreOptions};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// How long one poll waits for the store. The request goes on, and a later poll takes its result.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -98,7 +98,7 @@ impl RestorePoint {
 /// network I/O.
 ///
 /// # Errors
-/// `Io`, except that a directory that does not exist has no backups; `Config` for invalid settings.
+/// `Io`, except that a directory that does not exist has no backups; `Config` for invalid settings, or a key that does not fit.
 pub(crate) fn last_of_cluster(config: &BackupConfig, cluster_id: u64, except: &[String]) -> Result<Option<RestorePoint>> {
     let store = location::existing_store(config, &CancellationToken::new())?;
     let catalog = match Catalog::read(&*store) {
@@ -106,6 +106,11 @@ pub(crate) fn last_of_cluster(config: &BackupConfig, cluster_id: u64, except: &[
         listed => listed?,
     };
     let chain = choice::longest_of_cluster(&catalog, cluster_id, except, store.keys().encrypts());
+    if chain.is_none()
+        && let Err(refusal @ (Refusal::Unreadable(_) | Refusal::Plain(_))) = choice::latest(&catalog, store.keys().encrypts())
+    {
+        return Err(Error::Config(refusal.explain(&*store)));
+    }
     chain.map(|chain| RestorePoint::of(chain, &catalog, &*store)).transpose()
 }
 
@@ -175,8 +180,11 @@ impl StoreSurvey {
     /// Withholds a finding until the store has been quiet for long enough. The read of `catalog` began at `began`.
     fn observe(&mut self, catalog: Catalog, finding: Finding, began: Instant) -> Finding {
         let needed = observation_time(&catalog);
+        // A reservation may be the caller's own, and is no sign of a running cluster.
+        let catalog = Catalog { reserved: 0, ..catalog };
         let observation = match self.observation.take() {
-            Some(earlier) if earlier.catalog == catalog => earlier,
+            // The time of the read does not count: while a store hangs, it takes no heartbeat either.
+            Some(earlier) if earlier.catalog == catalog => Observation { since: earlier.since + began.elapsed(), ..earlier },
             earlier => Observation { catalog, since: Instant::now(), has_changed: earlier.is_some() },
         };
         let Observation { since, has_changed, .. } = *self.observation.insert(observation);
@@ -184,7 +192,7 @@ impl StoreSurvey {
         let store = self.store.path("");
         let reason = match finding {
             Finding::Wait(reason) => reason,
-            finding if began.saturating_duration_since(since) >= needed => return finding,
+            finding if since.elapsed() >= needed => return finding,
             _ if has_changed => format!(
                 "the backup store {} has changed within the last {needed:?}, so its cluster may still run; stop that cluster, or use \
                  another store",
