@@ -2,6 +2,8 @@
 //!
 //! `QUORATE_BACKUP_ROUNDS` sets the number of rounds of backup, kill and restore (default 3).
 
+mod continuous;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;

@@ -1,0 +1,377 @@
+//! Continuous and encrypted backups: the states that they restore, and their behaviour when the store, its objects or the leader fail.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use harness::bucket::{Fault, Store};
+use harness::in_process::{self, insist, put, single_member_config, start_all, stop_all};
+use harness::load::Load;
+use harness::{http1, until, until_some};
+use quorate::backup::{self, BUMP_REVISION, BackupConfig, Backups, Listing, RestoreOptions, Soundness, StoreOptions, restore};
+use quorate::proto::KeyValue;
+use quorate::proto::etcdserverpb::RangeRequest;
+use quorate::{Client, Server};
+use serde_json::Value;
+use tempfile::TempDir;
+
+/// A store, and a home for the members that use it.
+struct Site {
+    home: TempDir,
+    config: BackupConfig,
+}
+
+impl Site {
+    fn new() -> Site {
+        let home = tempfile::tempdir().unwrap();
+        let mut config = BackupConfig::new(home.path().join("store"));
+        config.continuous = Some(Duration::from_millis(100));
+        Site { home, config }
+    }
+
+    fn with_bucket(mut self, bucket: &Store) -> Site {
+        self.config.dir = bucket.url().into();
+        self.config.store_options = StoreOptions::new(bucket.options());
+        self
+    }
+
+    fn with_new_key(mut self, name: &str) -> Site {
+        backup::create_key_file(self.path(name)).unwrap();
+        self.config.key_file = Some(self.path(name));
+        self
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Starts a single member, and waits until it has a base.
+    async fn start(&self, data_dir: &str) -> Running {
+        let mut config = single_member_config(&self.path(data_dir));
+        config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
+        let server = Server::start(config).await.unwrap();
+        let backups = Backups::start_shared(&server, self.config.clone()).unwrap();
+        until_saved(&server).await;
+        Running { client: server.client(), server, backups }
+    }
+
+    /// Restores the latest state or a revision, and starts the new member.
+    async fn restore(&self, revision: Option<i64>) -> Result<Server, String> {
+        self.restore_from(&self.config.dir, revision).await
+    }
+
+    async fn restore_from(&self, source: &Path, revision: Option<i64>) -> Result<Server, String> {
+        let mut options = RestoreOptions::new(tempfile::tempdir_in(self.home.path()).unwrap().keep());
+        options.store_options = self.config.store_options.clone();
+        options.key_file = self.config.key_file.clone();
+        options.latest = revision.is_none();
+        options.to_revision = revision;
+
+        if let Err(error) = restore(source, &options) {
+            assert!(!options.data_dir.join("member/state").exists());
+            return Err(error.to_string());
+        }
+        Ok(Server::start(single_member_config(&options.data_dir)).await.unwrap())
+    }
+
+    async fn restored_keys(&self, revision: Option<i64>) -> Result<Vec<KeyValue>, String> {
+        let server = self.restore(revision).await?;
+        let found = keys(&server.client(), 0).await;
+        server.shutdown().await.unwrap();
+        Ok(found)
+    }
+
+    fn listing(&self) -> Listing {
+        Listing::verified(&self.config).unwrap()
+    }
+
+    fn segments(&self) -> Vec<PathBuf> {
+        let folder = &Listing::read(&self.config).unwrap().logs[0].path;
+        let mut files: Vec<PathBuf> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+        files.retain(|file| name_of(file).contains(".log"));
+        files.sort();
+        files
+    }
+}
+
+struct Running {
+    server: Server,
+    client: Client,
+    backups: Backups,
+}
+
+impl Running {
+    /// Writes a key, and waits until it is saved.
+    async fn save(&self, key: &str) -> i64 {
+        let revision = put(&self.client, key, "confidential value").await;
+        until_saved(&self.server).await;
+        revision
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let response = http1::request(self.server.client_addrs()[0], &http1::get("/status.json"), "").unwrap();
+        let status: Value = serde_json::from_str(&response.body).unwrap();
+        status["problems"].as_array().unwrap().iter().map(|problem| problem["id"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Returns the keys that the member had.
+    async fn stop(self) -> Vec<KeyValue> {
+        let found = keys(&self.client, 0).await;
+        until_saved(&self.server).await;
+        self.backups.shutdown().await;
+        self.server.shutdown().await.unwrap();
+        found
+    }
+}
+
+fn name_of(path: &Path) -> &str {
+    path.file_name().unwrap().to_str().unwrap()
+}
+
+fn gauge(server: &Server, name: &str) -> f64 {
+    server.metrics().text().lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+}
+
+fn has_saved(server: &Server, revision: i64) -> bool {
+    gauge(server, "quorate_backup_saved_revision") >= revision as f64
+}
+
+async fn until_saved(server: &Server) {
+    let revision = server.client().revision();
+    until("the revision is saved", async || has_saved(server, revision)).await;
+}
+
+async fn keys(client: &Client, revision: i64) -> Vec<KeyValue> {
+    insist("a range", || client.range(RangeRequest { revision, ..RangeRequest::prefix("") })).await.key_values().unwrap()
+}
+
+#[tokio::test]
+async fn revision_is_restored_with_its_keys_versions_leases_and_users() {
+    let site = Site::new().with_new_key("key");
+    let member = site.start("data").await;
+    let client = &member.client;
+    client.user_add("root", None).await.unwrap();
+    client.user_grant_role("root", "root").await.unwrap();
+    client.user_add("early", None).await.unwrap();
+    client.auth_enable().await.unwrap();
+    client.lease_grant(7, 600).await.unwrap();
+    client.key("leased").put_with_lease("value", 7).await.unwrap();
+
+    // Concurrent writes share log entries, so the first of these revisions lies within one.
+    let keys_to_write: Vec<String> = (0..40).map(|number| format!("key/{}", number % 3)).collect();
+    let last = join_all(keys_to_write.iter().map(|key| put(client, key, "value"))).await.into_iter().max().unwrap();
+    let expected = [(last - 20, keys(client, last - 20).await), (last, keys(client, last).await)];
+
+    // The first mistakes write no revision, and are in a backup of the last good one.
+    client.user_delete("early").await.unwrap();
+    client.user_add("late", None).await.unwrap();
+    client.lease_grant(8, 600).await.unwrap();
+    assert_eq!(member.backups.back_up().await.unwrap().revision, last);
+    client.lease_revoke(7).await.unwrap();
+    client.prefix("key/").delete().await.unwrap();
+    client.compact(client.revision()).await.unwrap();
+    let end = member.save("end").await;
+    let final_keys = member.stop().await;
+
+    for (revision, expected) in expected {
+        let server = site.restore(Some(revision)).await.unwrap();
+        let client = server.client();
+        assert_eq!(keys(&client, 0).await, expected);
+        assert_eq!(client.leases().await.unwrap(), [7]);
+        assert_eq!(client.user_list().await.unwrap(), ["early", "root"]);
+        assert!(client.is_auth_enabled().await.unwrap());
+        assert_eq!(client.revision(), revision + BUMP_REVISION as i64);
+
+        client.lease_revoke(7).await.unwrap();
+        assert_eq!(client.get("leased").await.unwrap(), None);
+        server.shutdown().await.unwrap();
+    }
+    assert_eq!(site.restored_keys(None).await.unwrap(), final_keys);
+    let error = site.restored_keys(Some(end + 1)).await.unwrap_err();
+    assert!(error.contains(&format!("end at revision {end}")), "{error}");
+}
+
+#[tokio::test]
+async fn missing_cut_or_swapped_segment_is_named_and_its_loss_can_be_accepted() {
+    for site in [Site::new(), Site::new().with_new_key("key")] {
+        let member = site.start("data").await;
+        let good = member.save("a").await;
+        let intact = site.segments().len();
+        member.save("b").await;
+        member.save("c").await;
+        member.stop().await;
+        assert_eq!(site.listing().logs[0].soundness, Soundness::Verified);
+
+        let segments = site.segments();
+        let [victim, next] = [&segments[intact], &segments[intact + 1]];
+        let whole = fs::read(victim).unwrap();
+        for content in [Some(whole[..whole.len() - 1].to_vec()), Some(Vec::new()), Some(fs::read(next).unwrap()), None] {
+            let named = name_of(if content.is_some() { victim } else { next });
+            content.map_or_else(|| fs::remove_file(victim), |content| fs::write(victim, content)).unwrap();
+
+            let error = site.restored_keys(None).await.unwrap_err();
+            assert!(error.contains(named), "{error}");
+            assert!(error.contains("--to-revision"), "{error}");
+            assert!(matches!(&site.listing().logs[0].soundness, Soundness::Damaged(what) if what.contains(named)));
+            assert_eq!(site.restored_keys(Some(good)).await.unwrap().len(), 1);
+        }
+
+        // The member mends the gap with a new base.
+        let expected = site.start("data").await.stop().await;
+        assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+    }
+}
+
+#[tokio::test]
+async fn bucket_holds_no_plain_text_and_needs_the_right_key() {
+    let bucket = Store::start();
+    let mut site = Site::new().with_bucket(&bucket).with_new_key("key");
+    let member = site.start("data").await;
+    member.save("confidential key").await;
+    let made = member.backups.back_up().await.unwrap();
+    member.save("confidential too").await;
+    let expected = member.stop().await;
+
+    for suffix in [".base.age", ".backup.age", ".log.age"] {
+        assert!(bucket.objects().iter().any(|name| name.ends_with(suffix)), "{:?}", bucket.objects());
+    }
+    for name in bucket.objects() {
+        assert!(!String::from_utf8_lossy(&bucket.get(&name).unwrap()).contains("confidential"), "{name}");
+    }
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+
+    site.config.key_file = None;
+    let error = site.restored_keys(None).await.unwrap_err();
+    assert!(error.contains(&format!("{}: it is encrypted, and no key file is set", made.name)), "{error}");
+    let error = site.with_new_key("other").restored_keys(None).await.unwrap_err();
+    assert!(error.contains(&format!("{}: it is encrypted with a key that is not in the key file", made.name)), "{error}");
+}
+
+#[tokio::test]
+async fn each_new_key_gets_a_base_and_old_chains_expire() {
+    let mut site = Site::new();
+    site.config.keep = 2;
+    let member = site.start("data").await;
+    let regular = member.backups.back_up().await.unwrap();
+    member.save("plain").await;
+    member.stop().await;
+    let plain_segments = site.segments();
+
+    let mut all_keys = String::new();
+    let mut expected = Vec::new();
+    for name in ["first", "second"] {
+        site = site.with_new_key(name);
+        if all_keys.is_empty() {
+            assert!(site.restored_keys(None).await.unwrap_err().contains("is not encrypted"));
+        }
+        all_keys.insert_str(0, &fs::read_to_string(site.path(name)).unwrap());
+        fs::write(site.path("all"), &all_keys).unwrap();
+        site.config.key_file = Some(site.path("all"));
+
+        let member = site.start("data").await;
+        member.save(name).await;
+        if name == "second" {
+            until("the first chain is removed", async || !plain_segments.iter().any(|file| file.exists())).await;
+        }
+        expected = member.stop().await;
+    }
+
+    let backups = site.listing().backups;
+    assert_eq!(backups.len(), 3);
+    assert_eq!(backups[0].name, regular.name, "bases displace no other backup");
+    site.config.key_file = Some(site.path("second"));
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn hanging_store_delays_no_write_and_shows_in_health() {
+    let bucket = Store::start();
+    let site = Site::new().with_bucket(&bucket);
+    let member = site.start("data").await;
+    assert_eq!(member.problems(), [""; 0]);
+
+    bucket.set(Fault::Hang);
+    let unsaved = put(&member.client, "first", "value").await;
+    until("health reports the unsaved writes", async || {
+        put(&member.client, "more", "value").await;
+        member.problems().contains(&"backup-lags".into())
+    })
+    .await;
+    assert!(!has_saved(&member.server, unsaved));
+    assert!(gauge(&member.server, "quorate_backup_unsaved_age_seconds") > 10.0);
+
+    bucket.set(Fault::None);
+    until("health recovers", async || member.problems().is_empty()).await;
+    let expected = member.stop().await;
+    assert_eq!(site.listing().backups.len(), 1, "the log was retained, so no second base was needed");
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+}
+
+#[tokio::test]
+async fn emptied_store_gets_a_new_base() {
+    let site = Site::new();
+    let member = site.start("data").await;
+    member.save("before").await;
+    fs::rename(&site.config.dir, site.path("lost")).unwrap();
+    member.save("after").await;
+    let expected = member.stop().await;
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
+}
+
+#[tokio::test]
+async fn rolled_back_member_neither_mixes_with_nor_prunes_the_lost_writes() {
+    let site = Site::new();
+    site.start("data").await.stop().await;
+    harness::run(std::process::Command::new("cp").arg("-a").arg(site.path("data")).arg(site.path("image")));
+    let member = site.start("data").await;
+    member.save("lost").await;
+    let lost = member.stop().await;
+    let original = site.listing().backups.pop().unwrap();
+
+    let member = site.start("image").await;
+    member.save("other").await;
+    member.save("more").await;
+    until("health reports the two timelines", async || member.problems() == ["backup-store"]).await;
+    member.stop().await;
+    assert!(site.restored_keys(None).await.unwrap_err().contains("different timelines"));
+
+    let server = site.restore_from(&original.path, None).await.unwrap();
+    assert_eq!(keys(&server.client(), 0).await, lost);
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_leader_continues_the_chain_of_the_last() {
+    let site = Site::new();
+    let ports = in_process::ports();
+    let servers = start_all(|at| in_process::config(site.home.path(), &ports, at)).await;
+    let backups: Vec<Backups> = servers.iter().map(|server| Backups::start_shared(server, site.config.clone()).unwrap()).collect();
+    let client = servers[0].client();
+    let shipper_of =
+        async |revision| until_some("the revision is saved", async || servers.iter().position(|server| has_saved(server, revision))).await;
+    shipper_of(put(&client, "first", "value").await).await;
+    let first_base = site.listing().backups.remove(0);
+
+    let load = Load::start(&client, "load", 2, Duration::from_millis(10));
+    for _ in 0..3 {
+        let leader = shipper_of(put(&client, "mark", "value").await).await;
+        until("the leader has changed", async || {
+            let _ = servers[leader].client().move_leader(servers[(leader + 1) % 3].member_id()).await;
+            gauge(&servers[leader], "quorate_backup_interval_seconds") == 0.0
+        })
+        .await;
+    }
+    load.stop().await;
+    let last = put(&client, "last", "value").await;
+    shipper_of(last).await;
+    let expected = keys(&client, last).await;
+    join_all(backups.into_iter().map(Backups::shutdown)).await;
+    stop_all(servers).await;
+
+    let server = site.restore_from(&first_base.path, Some(last)).await.unwrap();
+    assert_eq!(keys(&server.client(), 0).await, expected);
+    assert_eq!(server.client().member_list().await.unwrap().len(), 1);
+    server.shutdown().await.unwrap();
+}
