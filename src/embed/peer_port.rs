@@ -128,9 +128,9 @@ async fn serve_poll(
     // A request may be old. Only a response proves that its sender is running now.
     if is_twin
         && node.report().is_checking
-        && let Some((twin, report)) = identify(node, &who.peer_url).await.filter(|(twin, _)| twin.node == who.node)
+        && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)
     {
-        meet_twin(node, &twin, report.as_ref());
+        meet_twin(node, &twin.who, twin.report.as_ref());
     }
 
     let sender = observe(node, who, cluster, view.as_ref(), theirs.report.as_ref()).await;

@@ -27,12 +27,20 @@ pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, the
     }
 }
 
-/// Asks the node at a URL who it is, without announcing this node.
-pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<(NodeInfo, Option<Report>)> {
+/// A node's description of itself.
+pub(in crate::embed) struct Identified {
+    pub who: NodeInfo,
+    pub view: ClusterView,
+    /// `None` from releases up to 0.1.1.
+    pub report: Option<Report>,
+}
+
+/// Asks the node at a URL who it is, without announcing this node. `None` if it is silent, or belongs to no cluster.
+pub(in crate::embed) async fn identify(node: &NodeContext, url: &str) -> Option<Identified> {
     let mut client = node.client(url.to_owned());
     let reply = timeout(HOLDER_TIMEOUT, client.request(None, &NodeRequest::Present { from: None })).await.ok()?.ok()?;
-    let NodeResponse::Present { who, .. } = reply.response else { return None };
-    Some((who, reply.extension.report))
+    let NodeResponse::Present { who, known, .. } = reply.response else { return None };
+    Some(Identified { who, view: known, report: reply.extension.report })
 }
 
 /// The URL of another process with the sender's id, if one still runs where that node was last known.
@@ -59,8 +67,8 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
 
 /// The node at a URL, if it is another run of the same node.
 pub(super) async fn twin_at(node: &NodeContext, url: &str, run: Run<'_>) -> Option<NodeInfo> {
-    let (found, report) = identify(node, url).await?;
-    Run::new(&found, report.as_ref()).is_twin_of(run).then_some(found)
+    let Identified { who, report, .. } = identify(node, url).await?;
+    Run::new(&who, report.as_ref()).is_twin_of(run).then_some(who)
 }
 
 /// Handles a response with this node's own id.

@@ -12,8 +12,8 @@ use crate::proto::node::Report;
 
 /// Whether the sender of a report belongs to a cluster that was restored or recovered to replace ours.
 pub(super) fn is_successor(ours: &ClusterView, theirs: &Report) -> bool {
-    let adopted = theirs.origin.iter().flat_map(|origin| &origin.adopts);
-    adopted.copied().any(|id| Some(id) == raft_cluster_id(&ours.decision))
+    let Some(origin) = &theirs.origin else { return false };
+    raft_cluster_id(&ours.decision).is_some_and(|id| origin.adopts.contains(&id))
 }
 
 /// Handles a node of another cluster. If that cluster was restored to replace this node's cluster, this node joins it. If it is an

@@ -12,11 +12,11 @@ use futures_util::future::{join, join_all};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::copies::{HOLDER_TIMEOUT, twin_at};
+use super::copies::{HOLDER_TIMEOUT, identify, twin_at};
 use super::foreign::is_successor;
 use super::{absorb, announcement};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
-use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, NodeResponse, Role};
+use crate::embed::bootstrap::paxos::{ClusterView, NodeRequest, Role};
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::Run;
 use crate::embed::cluster::member::raft_cluster_id;
@@ -74,11 +74,7 @@ fn known_urls(node: &NodeContext, known: &ClusterView) -> BTreeSet<String> {
 
 /// Asks the servers and `JOIN` who they are, without announcing this node. Yields the view and the report of each that has a cluster.
 fn ask_around<'a>(node: &'a NodeContext, known: &ClusterView) -> impl Stream<Item = (ClusterView, Report)> + Unpin + use<'a> {
-    let ask = move |url: String| async move {
-        let reply = node.client(url).request(None, &NodeRequest::Present { from: None }).await.ok()?;
-        let NodeResponse::Present { known, .. } = reply.response else { return None };
-        Some((known, reply.extension.report?))
-    };
+    let ask = move |url: String| async move { identify(node, &url).await.and_then(|found| Some((found.view, found.report?))) };
     let others = known_urls(node, known).into_iter().filter(|url| *url != node.me().peer_url);
     others.map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
 }

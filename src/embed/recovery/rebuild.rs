@@ -21,7 +21,7 @@ use crate::embed::cluster::recovery::{Offer, Order};
 use crate::embed::cluster::refusal::{HAS_QUORUM, NOT_SUPERVISED};
 use crate::embed::config::EmbedConfig;
 use crate::embed::exchange::announcement;
-use crate::embed::exchange::copies::identify;
+use crate::embed::exchange::copies::{Identified, identify};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::ineligible;
 use crate::proto::node::source::Kind;
@@ -91,7 +91,7 @@ async fn reaches_quorum(node: &NodeContext) -> bool {
 
 async fn has_quorum(node: &NodeContext, server: &NodeInfo) -> bool {
     match identify(node, &server.peer_url).await {
-        Some((who, Some(report))) => who.node == server.node && report.has_quorum == Some(true),
+        Some(Identified { who, report: Some(report), .. }) => who.node == server.node && report.has_quorum == Some(true),
         _ => false,
     }
 }
