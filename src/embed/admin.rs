@@ -246,12 +246,9 @@ impl Admin {
             _ => return Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use the address, or the id", nodes.len()))),
         };
 
-        let mut client = self.dialer.client(self.dialer.url(&node.address));
-        let (who, ticket) = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
-            Ok(NodeResponse::Present { who, ticket, .. }) if who.node.to_string() == node.id => (who.node, ticket),
-            _ => return Err(ineligible(UNREACHABLE, format!("{name} does not answer at {}; replace a server that is down", node.address))),
-        };
-        send(&mut client, who, ticket, &Request::Command(Kind::Drain(Hello {}))).await?;
+        let id = NodeId(u128::from_str_radix(&node.id, 16).unwrap_or_default());
+        let silent = || ineligible(UNREACHABLE, format!("{name} does not answer at {}; replace a server that is down", node.address));
+        self.send_to_node(self.dialer.url(&node.address), id, Kind::Drain(Hello {})).await.ok_or_else(silent)??;
 
         let deadline = Instant::now() + self.drain_timeout;
         let is_drained = |nodes: Vec<NodeSummary>| nodes.iter().all(|other| other.id != node.id || other.role == Role::Client);
@@ -308,21 +305,27 @@ impl Admin {
         self.send_to_server(&Request::Command(Kind::Resume(Hello {}))).await.map(drop)
     }
 
+    /// Fetches a ticket from one node, and sends it a command. `None` if that node does not answer at the URL, so nothing was sent.
+    async fn send_to_node(&self, url: String, node: NodeId, command: Kind) -> Option<Result<Outcome>> {
+        let mut client = self.dialer.client(url);
+        let reply = client.request(Some(node), &NodeRequest::Present { from: None }).await.ok()?;
+        let NodeResponse::Present { ticket, .. } = reply.response else { return None };
+        Some(send(&mut client, node, ticket, &Request::Command(command)).await)
+    }
+
     /// Finds a server and sends it the request. Tries the configured addresses first, then the server addresses that those nodes report.
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
         let mut tried = Vec::new();
         let mut cluster = self.cluster;
         let mut next: VecDeque<String> = self.first_urls(LOOKUP_TIMEOUT).await.into();
         let mut seen: BTreeSet<String> = next.iter().cloned().collect();
-        let mut local = self.local.as_ref().filter(|(url, _)| !seen.contains(url));
         loop {
             // The node on this machine is the last resort.
             if next.is_empty()
-                && let Some((url, join_digest)) = local.take()
-                && self.has_join(url, join_digest).await
-                && seen.insert(url.clone())
+                && let Some(url) = self.local_url(&seen).await
             {
-                next.push_back(url.clone());
+                seen.insert(url.clone());
+                next.push_back(url);
             }
             let Some(url) = next.pop_front() else { break };
 
@@ -359,10 +362,12 @@ impl Admin {
         records.iter().map(|record| self.dialer.url(record)).chain(self.addresses.clone()).collect()
     }
 
-    /// Whether the node at a URL has the same `JOIN`. If it does not, it may belong to another cluster.
-    async fn has_join(&self, url: &str, join_digest: &Bytes) -> bool {
-        let reply = self.dialer.client(url.to_owned()).request(None, &NodeRequest::Hello).await;
-        reply.is_ok_and(|reply| reply.extension.report.is_some_and(|report| report.join_digest == join_digest))
+    /// The peer URL of the node on this machine, unless it is already `known`. A node with another `JOIN` does not count, because it may
+    /// belong to another cluster.
+    async fn local_url(&self, known: &BTreeSet<String>) -> Option<String> {
+        let (url, join_digest) = self.local.as_ref().filter(|(url, _)| !known.contains(url))?;
+        let reply = self.dialer.client(url.clone()).request(None, &NodeRequest::Hello).await.ok()?;
+        (reply.extension.report?.join_digest == join_digest).then(|| url.clone())
     }
 }
 

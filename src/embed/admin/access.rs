@@ -1,6 +1,6 @@
 //! The access of the binary's commands to the nodes' status, and to the servers' client ports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -65,10 +65,7 @@ impl Admin {
         // The entries of JOIN are asked at once, without waiting for the lookup of their records.
         requests.push(async { Found::Nodes(self.addresses.clone()) }.boxed_local());
         requests.push(self.first_urls(QUICK_LOOKUP_TIMEOUT).map(Found::Nodes).boxed_local());
-        if let Some((url, join_digest)) = &self.local {
-            let found = move |is_ours: bool| Found::Nodes(if is_ours { vec![url.clone()] } else { Vec::new() });
-            requests.push(self.has_join(url, join_digest).map(found).boxed_local());
-        }
+        requests.push(async { Found::Nodes(Vec::from_iter(self.local_url(&BTreeSet::new()).await)) }.boxed_local());
 
         while let Ok(Some(found)) = timeout_at(deadline, requests.next()).await {
             match found {

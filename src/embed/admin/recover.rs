@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::{Admin, LOOKUP_TIMEOUT, POLL_INTERVAL, REQUEST_TIMEOUT, Request, send};
+use super::{Admin, LOOKUP_TIMEOUT, POLL_INTERVAL, REQUEST_TIMEOUT};
 use crate::embed::bootstrap::client::{self, Reply};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
 use crate::embed::bootstrap::wire;
@@ -138,6 +138,8 @@ struct Census {
     failures: BTreeMap<String, String>,
     /// Those among them at which a node has answered, but has not completed its survey.
     incomplete: Vec<String>,
+    /// The arrival of the last answer. Only the wait after it can be saved by asking again: a slow backup store would be slow again.
+    last_answer: Option<Instant>,
 }
 
 /// The outcome of a survey at one address.
@@ -339,24 +341,19 @@ impl Admin {
     /// The peer URLs of `JOIN`, and of the node on this machine.
     async fn known_urls(&self) -> Vec<String> {
         let mut urls = self.first_urls(LOOKUP_TIMEOUT).await;
-        if let Some((url, join_digest)) = &self.local
-            && !urls.contains(url)
-            && self.has_join(url, join_digest).await
-        {
-            urls.push(url.clone());
-        }
+        let listed = urls.iter().cloned().collect();
+        urls.extend(self.local_url(&listed).await);
         urls
     }
 
     /// Asks the nodes at these URLs, and all that they name, for their sources. The `silent` addresses are left out.
     async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
-        let began = Instant::now();
         let first = self.survey(urls, silent, &SurveyRequest { with_sources: true, damaged: Vec::new() }).await;
 
         // The nodes are asked again if their answers have aged during the wait for the silent ones. They are also told of damaged backups,
         // or every node that shares the store would have to fail with the same one.
         let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
-        if damaged.is_empty() && began.elapsed() < ANSWER_AGE_MAX {
+        if damaged.is_empty() && first.last_answer.is_none_or(|at| at.elapsed() < ANSWER_AGE_MAX) {
             return first;
         }
         let urls = first.nodes().map(|(url, _)| url).chain(first.unbound.iter().cloned()).collect();
@@ -383,6 +380,7 @@ impl Admin {
 
             match outcome {
                 Surveyed::Answer(answer) => {
+                    census.last_answer = Some(Instant::now());
                     let servers = answer.view.servers.iter().map(|server| &server.peer_url);
                     for named in servers.chain(answer.survey.iter().flat_map(|survey| &survey.nodes)) {
                         if request.with_sources && seen.len() < ADDRESSES_MAX && seen.insert(named.clone()) {
@@ -439,11 +437,8 @@ impl Admin {
 
     /// Sends a command that needs a ticket to one node.
     async fn command_at(&self, url: &str, node: NodeId, command: Kind) -> Result<()> {
-        let mut client = self.dialer.client(url.to_owned());
-        match client.request(Some(node), &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
-            Ok(NodeResponse::Present { ticket, .. }) => send(&mut client, node, ticket, &Request::Command(command)).await.map(drop),
-            _ => Err(ineligible(UNREACHABLE, format!("the node at {url} has stopped answering; run the command again"))),
-        }
+        let silent = || ineligible(UNREACHABLE, format!("the node at {url} has stopped answering; run the command again"));
+        self.send_to_node(url.to_owned(), node, command).await.ok_or_else(silent)?.map(drop)
     }
 }
 
