@@ -21,6 +21,7 @@
 //! | delete a node's old copy | a quorum of the same cluster has replaced the node's server three times since | `bootstrap::aside` |
 //! | turn read-only until `quorate node resume` | an older cluster has a quorum | `exchange::foreign` |
 //! | replace a cluster without a quorum | an operator, and no majority answers; the former data is kept | `recovery` |
+//! | abandon a recovered cluster that has never served | a server of the cluster that it replaces reports a quorum; the data is set aside | `exchange::start_check` |
 //! | restore, force a new cluster, ban a node | an operator | `backup`, `server::force_new_cluster`, `membership` |
 //!
 //! # Advice
@@ -29,6 +30,6 @@
 //!
 //! # Caveats
 //! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a
-//!   standalone member (as in etcd), and at the restart of a sole server.
+//!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
 //! - A majority of the servers that is rolled back together is a quorum, and its word counts.
 //! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.

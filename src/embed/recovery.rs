@@ -21,7 +21,8 @@
 //! - Only an operator starts a recovery, because a partition looks like a loss. It is refused while a majority of the servers answers.
 //! - No data is deleted. The chosen node keeps its former content in `old-<time>/`, and the others in `removed-<time>/`.
 //! - An order is never stored. A node that is killed while it works returns to its old cluster, which may have recovered by then.
-//!   One that is killed after its work, and before its server has run, joins the old cluster if that has a quorum again.
+//!   One that is killed after its work, and before its server has run, joins the old cluster if a server with a quorum answers at `JOIN`
+//!   within a second of its next start.
 //! - Two operators get one cluster if a node with data answers both: they choose alike, or that node's pledge stops one of them.
 //!
 //! # Caveats

@@ -1,4 +1,5 @@
-//! Restores a backup offline into a node's directory, as the only server of a new cluster.
+//! Restores a backup into a node's directory, as the first server of a new cluster. An operator does that offline; a running node
+//! [stages](stage) the new content itself during a [recovery](crate::embed::recovery).
 //!
 //! A node's directory has the node's state (`kv-state.json`) and, on a server, its data (`server/`). A restore recreates both: the state is
 //! that of a bootstrap with this node as the only founder, and the data is that of a member of the new cluster, filled from the backup. The
@@ -28,7 +29,7 @@
 //! - A node never serves data from a different cluster than its state file names: it checks at startup that the two match.
 //!
 //! # Caveats
-//! - The restored cluster has one server, whatever `KV_SERVERS` says.
+//! - After an offline restore the cluster has one server, until it is grown or `KV_REPLACE_AFTER` has passed.
 //! - etcd clients other than nodes do not send the id of the cluster that they expect, so they may not notice the restore.
 
 use std::fs;
