@@ -40,7 +40,7 @@
 //! | `probe`, [`availability`] | probes of the store, the servers and other nodes |
 //! | `reconcile`, `placement` | the next step towards the desired servers; the ranking of nodes as servers |
 //! | [`membership`], [`admin`] | operators' requests |
-//! | `recovery` | the replacement of a cluster that has lost its quorum |
+//! | `recovery` | the replacement of a cluster that has lost its quorum, or all its data |
 //! | `irreversible` | every step that cannot be undone, and the evidence that it needs |
 //! | `health`, `backups` | the health report and metrics; backups, and restoring a cluster from one |
 //! | `compat` | the deprecated names of release 0.1.0 |

@@ -9,6 +9,7 @@
 //! | `driver` | runs the consensus: the timer, the messages, the disk, and log lines that name the missing nodes (`report`) |
 //! | `records`, `entries` | the DNS records of the names in the list, and the acceptors that follow from them |
 //! | `greetings` | which entries of a long list a waiting node asks, and how often |
+//! | `restoration` | whether the cluster starts empty or from the backup store, and which node restores it |
 //! | `node_dir`, `locked_dir`, `aside`, `state_file`, `record_file`, `saver` | the node's directory, its files `kv-state.json` and `cluster-record`, and the thread that writes them |
 //! | `client`, `wire`, `token` | requests to other nodes, their messages, and the seal by which nodes with a shared token authenticate each other |
 //! | `admin` | the queue of membership changes, and the tickets for operators' requests |
@@ -76,6 +77,7 @@ pub mod paxos;
 pub(crate) mod record_file;
 pub(crate) mod records;
 mod report;
+pub(crate) mod restoration;
 pub(crate) mod saver;
 pub(crate) mod state_file;
 pub(crate) mod token;

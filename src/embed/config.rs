@@ -52,6 +52,9 @@
 //! | `KV_BACKUP_STORE` | | a directory for backups, on a shared file system or local to this node; or `s3://bucket/prefix`, `gs://`, `az://` (cargo feature `object-store`), with the variables of the object store, such as `AWS_ACCESS_KEY_ID` |
 //! | `KV_BACKUP_SCHEDULE` | | when the leader makes backups: a cron expression in UTC, such as `0 */12 * * *` |
 //! | `KV_BACKUP_KEEP`, `KV_BACKUP_JITTER` | 5, `5s` | how many backups are kept (0: all), and the largest random delay of a scheduled backup |
+//! | `KV_BACKUP_CONTINUOUS` | | the interval at which the leader ships its log to the store, such as `5s` |
+//! | `KV_BACKUP_KEY_FILE` | | a file from `quorate backup key`, with which backups are encrypted (cargo feature `encryption`) |
+//! | `KV_RESTORE` | `never` | `auto`: nodes that would bootstrap an empty cluster restore the latest state in `KV_BACKUP_STORE` instead |
 //! | `KV_PROMOTE_TIMEOUT` | `5m` | how long a node that was promoted to server may make no progress before it reverts to a client. Formerly `KV_ENLIST_TIMEOUT` |
 //! | `KV_REPLACE_AFTER` | never | how long a server may be silent before a client replaces it automatically: seconds, or a time such as `3m`, which is a good value; 30 s or more. Set the same value on all nodes |
 //! | `ETCD_NAMESPACE` | | a prefix for every key, in the nodes themselves and in an external etcd |
@@ -238,6 +241,9 @@ pub struct EmbedConfig {
     pub health_port: Option<u16>,
     /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
+    /// Whether nodes that would bootstrap an empty cluster restore the latest state in the store of `backup` instead (`KV_RESTORE=auto`).
+    /// In any doubt they wait. It has no effect on a node that has or finds a cluster. [`Node::start`](super::Node::start) refuses it.
+    pub auto_restore: bool,
     /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
     /// members and certificate files. The default differs from [`Config::default`] in that history is compacted: a thousand revisions are
     /// kept. Defragmentation needs no schedule: the server reclaims space automatically.
@@ -291,6 +297,7 @@ impl Default for EmbedConfig {
             mirror_max_bytes: crate::config::MIRROR_BYTES_MAX,
             health_port: None,
             backup: None,
+            auto_restore: false,
             misread: Vec::new(),
             unknown: Vec::new(),
             interceptor: None,
@@ -330,6 +337,7 @@ impl EmbedConfig {
         with_mirror_max_bytes(mirror_max_bytes: usize);
         with_replace_after(replace_after: some Duration);
         with_backup(backup: some BackupConfig);
+        with_auto_restore(auto_restore: bool);
     }
 
     /// Checks every setting by itself and against the others, and normalizes the JOIN list.
@@ -415,6 +423,9 @@ impl EmbedConfig {
     }
 
     fn validate_backup(&self) -> Result<()> {
+        if self.auto_restore && self.backup.is_none() {
+            return invalid("KV_RESTORE is auto, but KV_BACKUP_STORE is not set; name the store to restore from");
+        }
         let Some(backup) = &self.backup else { return Ok(()) };
         if backup.dir.as_os_str().is_empty() {
             let hint = "the other settings of backups need it: a directory, or a URL such as s3://bucket/prefix";

@@ -8,6 +8,9 @@
 //! | write a node's identity, key or record | it goes to the directory that was locked and read | `bootstrap::locked_dir` |
 //! | write a member's identity, or mark it as removed | the path still leads to its lock | `storage::dir` |
 //! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none of them knows of a cluster, or has left one | `bootstrap` |
+//! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
+//! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and no sign that its cluster runs | `recovery::self_restore` |
+//! | delete a cluster that was staged for that | the node has never proposed it, or belongs to another; the store still has the data | `backups::restore` |
 //! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
@@ -16,7 +19,7 @@
 //! | set data aside as replaced | the same | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |
 //! | set data aside as a copy, and take a new id | another run of the node has just answered, to this node or to a server with a leader | `cluster::identity` |
-//! | set data aside for a restored cluster | the operator's `--rejoin` or `node recover` names this cluster | `exchange::foreign` |
+//! | set data aside for a restored cluster | the operator's `--rejoin` or `node recover` names this cluster, or a self-restore continues its history | `exchange::foreign` |
 //! | set a damaged state aside | the log or a peer can replace it | `server::recovery` |
 //! | delete a node's old copy | a quorum of the same cluster has replaced the node's server three times since | `bootstrap::aside` |
 //! | turn read-only until `quorate node resume` | an older cluster has a quorum | `exchange::foreign` |
@@ -31,5 +34,6 @@
 //! # Caveats
 //! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a
 //!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
+//! - A self-restore takes a cluster for lost if it reaches no listed node, and sends no heartbeat to the store.
 //! - A majority of the servers that is rolled back together is a quorum, and its word counts.
 //! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.

@@ -34,6 +34,7 @@ use super::config::{Backend, EmbedConfig};
 use super::exchange::start_check;
 use super::probe::nodes::NodeProber;
 use super::recovery::rebuild;
+use super::recovery::self_restore::SelfRestore;
 use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
@@ -88,6 +89,12 @@ pub(super) type Started = Option<oneshot::Sender<Result<RunningNode>>>;
 /// Runs a node on its own runtime until it stops. Once the node is running, takes `started` and signals it. An error before that point is
 /// returned, and `started` is left in place.
 pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut Started) -> Result<()> {
+    if config.auto_restore && !control.is_supervised {
+        return Err(Error::Config(
+            "KV_RESTORE is auto, which needs nodes that change their roles by themselves; use Node::supervise".into(),
+        ));
+    }
+
     let security = Security::open(&config)?;
     let (outputs, requests) = Outputs::new(&config, control.is_supervised);
     let start_timeout = config.start_timeout;
@@ -324,16 +331,8 @@ impl Supervisor<'_> {
         }
         parts.open_port(&config).await?;
 
-        let moved = tokio::select! {
-            biased;
-            joined = parts.join(&config, &self.late, wall_clock_ms) => joined.map(|()| None)?,
-            ip = advertise::until_changed(self.detected_address(), self.has_moved, &node) => Some(ip),
-        };
-        if let Some(ip) = moved {
-            return Ok(self.move_to(ip).await);
-        }
-        if matches!(*node.departure.borrow(), Some(Departure::Copied | Departure::Displaced | Departure::Superseded(_))) {
-            return self.depart(&node).await;
+        if let Some(end) = self.join(parts, &config).await? {
+            return Ok(end);
         }
         // A new node learns only now how its cluster connects.
         if keep_finished_move(&mut self.config, &mut self.security, node.known().as_ref()) {
@@ -358,6 +357,34 @@ impl Supervisor<'_> {
             end = self.serve(parts, &node, &prober) => end,
             never = background => match never {},
         }
+    }
+
+    /// Waits until the node belongs to a cluster, which it may have to restore first. Returns the end of the role, if that comes earlier.
+    async fn join(&mut self, parts: &mut NodeParts, config: &EmbedConfig) -> Result<Option<RoleEnd>> {
+        let node = parts.node.clone();
+        let mut self_restore = SelfRestore::new(&node, config, parts.dir.clone());
+        let mut has_store_changed = false;
+        let mut moved = None;
+        tokio::select! {
+            biased;
+            joined = parts.join(config, &self.late, wall_clock_ms) => joined?,
+            ip = advertise::until_changed(self.detected_address(), self.has_moved, &node) => moved = Some(ip),
+            ended = self_restore.run(), if node.known().is_none() => has_store_changed = ended.map(|()| true)?,
+        }
+
+        // A restore keeps the directory locked, so it has to end before the next role begins.
+        let is_staged = tokio::select! {
+            biased;
+            is_staged = self_restore.finish() => is_staged?,
+            () = self.control.stop.cancelled() => return Err(Error::Stopped),
+        };
+        if let Some(ip) = moved {
+            return Ok(Some(self.move_to(ip).await));
+        }
+        if matches!(*node.departure.borrow(), Some(Departure::Copied | Departure::Displaced | Departure::Superseded(_))) {
+            return self.depart(&node).await.map(Some);
+        }
+        Ok((is_staged || has_store_changed).then_some(RoleEnd::Changed))
     }
 
     /// Serves until the node's role ends. If the server fails in the meantime, a supervised node restarts it.

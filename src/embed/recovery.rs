@@ -16,6 +16,7 @@
 //! | [`plan`] | the decision, from all answers; pure |
 //! | [`rebuild`] | the chosen node's work |
 //! | `admin/recover` | the operator's side |
+//! | [`self_restore`] | the same work without an operator, when no node of the cluster is left |
 //!
 //! # Invariants
 //! - Only an operator starts a recovery, because a partition looks like a loss. It is refused while a majority of the servers answers.
@@ -31,4 +32,5 @@
 
 pub(super) mod plan;
 pub(super) mod rebuild;
+pub(super) mod self_restore;
 pub(super) mod survey;

@@ -41,14 +41,14 @@ pub enum RecoverySource {
     Server,
     /// A former server's data, in this directory below the node's data directory. The writes since its replacement are lost.
     SetAside(String),
-    /// A backup in the node's backup store. The writes after it are lost.
+    /// A backup in the node's backup store, with the log that was shipped after it. Later writes are lost.
     #[non_exhaustive]
     Backup {
         /// Its name.
         name: String,
-        /// Its revision.
+        /// The revision that is recovered at least.
         revision: i64,
-        /// When it was made.
+        /// When it was made, or when its log was last known to be complete.
         created: SystemTime,
     },
 }

@@ -43,7 +43,7 @@ use crate::embed::bootstrap::{node_dir, record_file, state_file};
 use crate::embed::cluster::member::{raft_cluster_id, token};
 use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
-use crate::proto::node::{Origin, RecordFile};
+use crate::proto::node::{Origin, RecordFile, RestoreSource};
 use crate::storage::files::{if_existing, lock_dir, make_dir, remove_tree, sync_dir};
 use crate::storage::replace::free_names;
 use crate::telemetry::status::unix_ms;
@@ -81,8 +81,8 @@ pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64)
     restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
 }
 
-/// As [`restore()`], with the options `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir`, `etcd_max_learners` and `progress`.
-/// The other options follow from the node's configuration.
+/// As [`restore()`], with the options `bump_revision`, `skip_hash_check`, `rejoin`, `etcd_wal_dir`, `etcd_max_learners`, `progress`,
+/// `latest`, `to_revision` and `key_file`. The other options follow from the node's configuration, and so does the key file by default.
 ///
 /// # Errors
 /// As [`restore()`].
@@ -171,6 +171,7 @@ pub(in crate::embed) fn stage(
     options.initial_cluster_token = token(&decision);
     options.mark_compacted = options.bump_revision > 0;
     options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
+    options.key_file = options.key_file.or_else(|| config.backup.as_ref()?.key_file.clone());
     let revision = if options.bump_revision > 0 { known_in(data_dir) } else { 0 };
     let former = FormerNode { revision, store: config.backup.as_ref().map(|backup| backup.dir.as_path()) };
     let server = restore_as(file, &options, Some(former))?;
@@ -212,7 +213,25 @@ pub(in crate::embed) fn discard_staged(data_dir: &Path) {
     let _ = fs::remove_dir_all(working);
 }
 
-/// Completes a restore that was interrupted between its first and its last move, and discards one that had moved nothing.
+/// A cluster that a node has staged without an operator. It takes effect only if the bootstrap chooses it.
+pub(in crate::embed) struct Candidate {
+    pub decision: Decision,
+    pub source: RestoreSource,
+}
+
+/// The candidate in a directory, if one is completely staged.
+///
+/// # Errors
+/// `Corrupt` or `Format` for an invalid file; `Io`.
+pub(in crate::embed) fn candidate(data_dir: &Path) -> Result<Option<Candidate>> {
+    let working = data_dir.join(RESTORING);
+    let Some((_, NodeState::Bound { known, .. })) = state_file::read(&working)? else { return Ok(None) };
+    let source = record_file::read(&working)?.and_then(|file| file.restored_from);
+    Ok(source.map(|source| Candidate { decision: known.decision, source }))
+}
+
+/// Completes a restore that was interrupted between its first and its last move, and discards one that had moved nothing. A [`Candidate`]
+/// is installed if it was chosen, and kept as long as it may be.
 ///
 /// # Errors
 /// `Locked`; otherwise as [`install_staged`].
@@ -223,8 +242,18 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
     }
     let _lock = lock_dir(data_dir)?;
 
-    if data_dir.join(state_file::FILE).exists() {
-        discard_staged(data_dir);
+    if let Some((_, state)) = state_file::read(data_dir)? {
+        match (state, candidate(data_dir)?) {
+            (NodeState::Bound { known, .. }, Some(Candidate { decision, source })) if known.decision == decision => {
+                install_staged(data_dir)?;
+                tracing::warn!(revision = source.revision, "this node has restored the cluster, and is its first server");
+            }
+            // A proposer is the first to accept its proposal. Other nodes may still choose it after this one has accepted another.
+            (NodeState::Unbound(unbound), Some(_)) if unbound.accepted.is_some() => {}
+            // A candidate that cannot be removed is an error, because the node would keep starting over.
+            (_, Some(_)) => begin_staging(data_dir).map(|_| discard_staged(data_dir))?,
+            (_, None) => discard_staged(data_dir),
+        }
     } else if working.join(state_file::FILE).exists() {
         // A part that is no longer staged is already the new one.
         let new: Vec<&str> = PARTS.into_iter().filter(|part| working.join(part).exists()).collect();
@@ -299,6 +328,7 @@ fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Resul
 mod tests {
     use super::*;
     use crate::embed::bootstrap::node_dir::{DirOptions, NodeDir};
+    use crate::embed::bootstrap::paxos::{Ballot, NodeId, Unbound};
     use crate::state::snapshot;
     use crate::storage::dir::identity_in;
 
@@ -380,6 +410,42 @@ mod tests {
             let identity = identity_in(&data_dir.join("server/member")).unwrap().unwrap();
             assert_eq!(identity.cluster_id, expected.server.cluster_id, "after {moved} moves");
         }
+    }
+
+    #[test]
+    fn candidate_is_kept_while_it_may_be_chosen_and_installed_once_it_is() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = backup(dir.path());
+        let data_dir = dir.path().join("data");
+        let mut config = config(&data_dir);
+        config.validate().unwrap();
+
+        // Returns whether the candidate is still staged after a restart in this state, and whether it is installed.
+        let restart = |state: fn(Decision) -> NodeState| {
+            let _ = fs::remove_dir_all(&data_dir);
+            let (node, _) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
+            begin_staging(&data_dir).unwrap();
+            let record = RecordFile { restored_from: Some(RestoreSource::default()), ..RecordFile::default() };
+            stage(&file, &config, &RestoreOptions::new(""), record).unwrap();
+            node.save(&state(candidate(&data_dir).unwrap().unwrap().decision)).unwrap();
+            drop(node);
+
+            finish_interrupted(&data_dir).unwrap();
+            let (_, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
+            (data_dir.join(RESTORING).exists(), matches!(state, NodeState::Bound { role: Role::Server, .. }))
+        };
+        fn accepted(decision: Decision) -> NodeState {
+            NodeState::Unbound(Unbound { accepted: Some((Ballot { round: 1, by: NodeId(1) }, decision)), ..Unbound::default() })
+        }
+        fn joined(decision: Decision) -> NodeState {
+            NodeState::Bound { role: Role::Client, known: ClusterView { servers: decision.founders.clone(), decision, as_of: 0 } }
+        }
+
+        assert_eq!(restart(|_| NodeState::Unbound(Unbound::default())), (false, false));
+        assert_eq!(restart(accepted), (true, false));
+        assert_eq!(restart(|own| accepted(Decision { cluster: 1, ..own })), (true, false));
+        assert_eq!(restart(joined), (false, true));
+        assert_eq!(restart(|own| joined(Decision { cluster: 1, ..own })), (false, false));
     }
 
     /// If the staged content is gone too, no node starts in the directory until the restore is repeated.

@@ -23,12 +23,15 @@ use tonic::{Code, Status};
 use super::client::{Dialer, NodeClient, Reply};
 use super::entries::JoinEntries;
 use super::greetings::{self, FULL_MESH_MAX, Greeting, Outcome};
-use super::paxos::{ClusterView, Effect, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role};
+use super::paxos::{
+    ClusterView, Effect, EntryStatus, Mandate, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeState, PaxosNode, PromotionGrant, Role,
+};
 use super::records::{self, Records};
 use super::report::{conflict, waiting_for};
+use super::restoration::{LocalRestore, Participant, RestoreTask, Verdict};
 use super::saver::Saver;
 use crate::error::{Error, Result};
-use crate::proto::node::SeenRecords;
+use crate::proto::node::{RestoreReport, SeenRecords};
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -97,14 +100,17 @@ pub(crate) struct Driver {
     pub records: watch::Receiver<Records>,
     /// The records that this node reports to others while it belongs to no cluster.
     pub seen: watch::Receiver<SeenRecords>,
+    /// This node's progress in a self-restore, and the work that the bootstrap needs next.
+    pub restore: watch::Sender<LocalRestore>,
+    pub restore_task: watch::Receiver<RestoreTask>,
     stop: CancellationToken,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Driver {
     /// Starts the driver on the current runtime. `join` is the configured list, which may differ from the list in effect. With `is_auto`,
-    /// the number of servers follows from the number of machines.
-    pub fn start(paxos: PaxosNode, join: &[String], is_auto: bool, saver: Saver, dialer: &Dialer) -> Driver {
+    /// the number of servers follows from the number of machines. With `restores`, the bootstrap waits for a survey of the backup store.
+    pub fn start(mut paxos: PaxosNode, join: &[String], is_auto: bool, restores: bool, saver: Saver, dialer: &Dialer) -> Driver {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
             .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
@@ -118,7 +124,18 @@ impl Driver {
         let (seen_sender, seen) = watch::channel(SeenRecords::default());
         let session = environment::random();
 
+        let restore = watch::Sender::<LocalRestore>::default();
+        let (task_sender, restore_task) = watch::channel(RestoreTask::Idle);
+        if restores && !paxos.is_forbidden() {
+            restore.send_replace(LocalRestore::checking());
+            paxos.set_mandate(Mandate::None);
+        }
+
         let core = Core {
+            restore: restore.subscribe(),
+            restore_task: task_sender,
+            verdict: Verdict::default(),
+            was_greeted: false,
             entries: Vec::new(),
             join: JoinEntries::new(paxos.list(), is_auto),
             records: records.clone(),
@@ -145,7 +162,20 @@ impl Driver {
                 () = core.run(queue) => {}
             }
         }));
-        Driver { inputs, progress, promoted, promotion, me, session, records, seen, stop, task: Mutex::new(Some(task)) }
+        Driver {
+            inputs,
+            progress,
+            promoted,
+            promotion,
+            me,
+            session,
+            records,
+            seen,
+            restore,
+            restore_task,
+            stop,
+            task: Mutex::new(Some(task)),
+        }
     }
 
     /// Whether the node has been promoted since it started, and so becomes a server at its next start.
@@ -256,6 +286,8 @@ struct JoinEntry {
     greeting: Greeting,
     /// Whether this node greets the entry at all.
     is_greeted: bool,
+    /// The node's view of its backup store, in its last response.
+    restore: Option<RestoreReport>,
 }
 
 impl JoinEntry {
@@ -268,6 +300,7 @@ impl JoinEntry {
             error: None,
             greeting: Greeting::default(),
             is_greeted: true,
+            restore: None,
         }
     }
 }
@@ -286,6 +319,11 @@ struct Core {
     join: JoinEntries,
     records: watch::Receiver<Records>,
     seen: watch::Sender<SeenRecords>,
+    restore: watch::Receiver<LocalRestore>,
+    restore_task: watch::Sender<RestoreTask>,
+    verdict: Verdict,
+    /// Whether a `Hello` has arrived. Only listed nodes get one, and in a large pool they may have no other way to tell.
+    was_greeted: bool,
     dialer: Dialer,
     session: u64,
     requests: FuturesUnordered<BoxFuture<'static, EntryResponse>>,
@@ -325,6 +363,7 @@ impl Core {
 
     async fn tick(&mut self) -> Result<()> {
         self.update_entries();
+        self.plan_restore();
         self.select_greeted();
         let effects = self.paxos.tick();
         self.report();
@@ -340,6 +379,7 @@ impl Core {
     async fn handle(&mut self, input: Input) -> Result<()> {
         let effects = match input {
             Input::Request(request, answer) => {
+                self.was_greeted |= request == NodeRequest::Hello;
                 let effects = self.paxos.handle_request(&request);
                 return self.carry_out(effects, Some(answer)).await;
             }
@@ -393,12 +433,45 @@ impl Core {
         self.paxos.set_entries(addresses, open);
     }
 
+    /// Decides whether the bootstrap has to wait for the backup store, or for a restore; see [`restoration`](super::restoration).
+    fn plan_restore(&mut self) {
+        if self.paxos.bound().is_some() {
+            return;
+        }
+        let local = self.restore.borrow().clone();
+        let me = self.paxos.me().clone();
+
+        // This node comes first, so that it shows its own doubt.
+        let mut participants = Vec::from_iter(local.report.as_ref().map(|report| Participant { who: me.clone(), report }));
+        if self.entries.iter().any(|entry| entry.restore.is_some()) {
+            for (entry, status) in self.entries.iter().zip(self.paxos.standings()) {
+                if let (EntryStatus::Ready(who), Some(report)) = (status, &entry.restore) {
+                    participants.push(Participant { who, report });
+                }
+            }
+        }
+        self.verdict = Verdict::of(&participants);
+        self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
+
+        let task = match &self.verdict {
+            _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
+            Verdict::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {
+                RestoreTask::Build { servers: self.paxos.servers() }
+            }
+            _ => RestoreTask::Survey { may_build: self.paxos.may_be_sole_founder() },
+        };
+        self.restore_task.send_if_modified(|current| std::mem::replace(current, task) != task);
+    }
+
     /// Decides which entries get a `Hello`; see [`greetings`].
     fn select_greeted(&mut self) {
         if self.paxos.bound().is_some() {
             return;
         }
-        if !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
+        // Any node may be chosen for a restore, and all have to know which.
+        let has_source = |report: &Option<RestoreReport>| report.as_ref().is_some_and(|report| report.source.is_some());
+        let has_backup = has_source(&self.restore.borrow().report) || self.entries.iter().any(|entry| has_source(&entry.restore));
+        if has_backup || !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
             self.entries.iter_mut().for_each(|entry| entry.is_greeted = true);
             return;
         }
@@ -482,6 +555,7 @@ impl Core {
 
         entry.who = Some(response.who());
         entry.error = None;
+        entry.restore = extension.report.as_ref().and_then(|report| report.restore.clone());
         // The response's records may add entries that a quorum must include, so they are applied before Paxos sees the response.
         self.join.note(&address, Some(extension.records.unwrap_or_default()));
         self.update_entries();
@@ -555,13 +629,19 @@ impl Core {
 
         let errors: Vec<Option<&str>> = self.entries.iter().map(|entry| entry.error.as_deref()).collect();
         let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
-        let text = waiting_for(&self.paxos, &errors, &greeted);
+        let mut text = waiting_for(&self.paxos, &errors, &greeted);
+        let restore = self.verdict.description().filter(|_| *self.restore_task.borrow() != RestoreTask::Idle);
+        if let Some(restore) = &restore {
+            text = if self.paxos.has_enough_nodes() { restore.clone() } else { format!("{text}; {restore}") };
+        }
 
         let pause = if text == self.logged { REPORT } else { REPORT_CHANGED };
         if self.logged_at.is_none_or(|at| at.elapsed() >= pause) {
             let at = &self.paxos.me().peer_url;
             if conflict(&self.paxos).is_some() {
                 tracing::error!(%at, "bootstrap: {text}");
+            } else if restore.is_some() {
+                tracing::warn!(%at, "bootstrap: {text}");
             } else {
                 tracing::info!(%at, "bootstrap: {text}");
             }

@@ -52,6 +52,7 @@ use self::join::KnownClusters;
 pub use self::message::{NodeRequest, NodeResponse};
 pub(crate) use self::open_list::OpenList;
 use self::policy::BootstrapPolicy;
+pub(crate) use self::policy::Mandate;
 use self::proposer::ClusterProposal;
 pub use self::proposer::{ATTEMPT_TICKS, RANK_TICKS};
 #[cfg(test)]

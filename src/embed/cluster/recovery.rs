@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::backup::RestorePoint;
 use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::config::EmbedConfig;
 use crate::error::Result;
@@ -27,6 +28,8 @@ pub(in crate::embed) struct Offer {
     pub path: PathBuf,
     /// The server's log, unless it is in `path`.
     pub wal_dir: Option<PathBuf>,
+    /// For a backup: the end of the shipped log that continues it.
+    pub point: Option<RestorePoint>,
 }
 
 /// An accepted order to rebuild the cluster.
@@ -155,7 +158,7 @@ mod tests {
     async fn order_names_an_offer_and_is_taken_once() {
         let state = RecoveryState::new(&EmbedConfig::default());
         let source = Source { name: "server".into(), ..Source::default() };
-        state.set_offers(vec![Offer { source, path: "data/server".into(), wal_dir: None }]);
+        state.set_offers(vec![Offer { source, path: "data/server".into(), wal_dir: None, point: None }]);
         assert!(state.accept("/etc", 3).is_err());
 
         state.accept("server", 3).unwrap();

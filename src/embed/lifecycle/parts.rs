@@ -39,6 +39,7 @@ use crate::embed::membership;
 use crate::embed::peer_port;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
+use crate::embed::recovery::rebuild;
 use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_move};
 use crate::error::{Error, Result};
 use crate::net::tls::{self, Acceptor};
@@ -113,7 +114,7 @@ impl NodeParts {
 
         let dir = Arc::new(dir);
         let (saver, thread) = Saver::start(dir.clone())?;
-        let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), saver.clone(), &security.dialer);
+        let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), config.auto_restore, saver.clone(), &security.dialer);
         let record = RecordStore::new(file, saver);
         let node = Arc::new(NodeContext::new(config, is_supervised, is_drained, driver, security.dialer.clone(), record));
         node.apply_record();
@@ -358,8 +359,13 @@ impl NodeParts {
         let record_start = async {
             node.log_failure("store the cluster record", node.record.update_file(|file| file.started_member = server.member_id()).await);
         };
+        let first_backup = async {
+            if let Some(backups) = &self.backups {
+                rebuild::make_first_backup(node, backups).await;
+            }
+        };
         let tasks = async {
-            tokio::join!(record_start, membership::requests::serve(server, node, config.peer_port), cluster.reconcile());
+            tokio::join!(record_start, first_backup, membership::requests::serve(server, node, config.peer_port), cluster.reconcile());
             pending().await
         };
         tokio::select! {

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 
 use super::survey::blocking;
 use crate::backup::{self, BUMP_REVISION, InspectOptions, RestoreOptions};
-use crate::embed::backups::restore;
+use crate::embed::backups::{NodeBackups, restore};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::node_dir::NodeDir;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
@@ -24,11 +25,14 @@ use crate::embed::exchange::announcement;
 use crate::embed::exchange::copies::{Identified, identify};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::ineligible;
-use crate::proto::node::source::Kind;
 use crate::proto::node::{LogEnd, Record, RecordFile, RecoveryOrder};
+use crate::util::backoff::Backoff;
 
 /// The file in the staging directory into which a server's data is saved.
 const SAVED: &str = "source.backup";
+
+/// The pause before the new cluster's first backup is tried again.
+const BACKUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 /// How many nodes are invited at a time.
 const INVITATIONS_IN_FLIGHT: usize = 32;
@@ -97,7 +101,7 @@ async fn has_quorum(node: &NodeContext, server: &NodeInfo) -> bool {
 }
 
 /// The part of this node's record that the new cluster takes over.
-fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
+pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     let old = node.record.file();
     let Record { origin, authorities, removed_nodes, ledger, .. } = old.record.unwrap_or_default();
 
@@ -108,8 +112,15 @@ fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
         record: Some(record),
         clock_offset_ms: old.clock_offset_ms,
         server_target: Some(node.server_setting.after_recovery(servers)),
+        // Continuous backups begin with a base anyway.
+        is_backup_due: node.recovery.config.backup.as_ref().is_some_and(|backup| backup.continuous.is_none()),
         ..RecordFile::default()
     }
+}
+
+/// The options for a cluster that succeeds that of its source.
+pub(super) fn restore_options() -> RestoreOptions {
+    RestoreOptions { bump_revision: BUMP_REVISION, rejoin: true, ..RestoreOptions::new("") }
 }
 
 enum Built {
@@ -123,7 +134,9 @@ enum Built {
 
 fn build(config: &EmbedConfig, offer: &Offer, inherited: RecordFile) -> Result<Built> {
     let staging = restore::begin_staging(&config.data_dir)?;
-    let file = if offer.source.kind() == Kind::Backup {
+    let mut options = restore_options();
+    let file = if let (Some(point), Some(backup)) = (&offer.point, &config.backup) {
+        point.apply_to(&mut options, backup);
         offer.path.clone()
     } else {
         let file = staging.join(SAVED);
@@ -133,7 +146,6 @@ fn build(config: &EmbedConfig, offer: &Offer, inherited: RecordFile) -> Result<B
         file
     };
 
-    let options = RestoreOptions { bump_revision: BUMP_REVISION, rejoin: true, ..RestoreOptions::new("") };
     match restore::stage(&file, config, &options, inherited) {
         Ok(_) => Ok(Built::Staged),
         Err(err @ (Error::Corrupt { .. } | Error::Format { .. })) => Ok(Built::Damaged { end: None, detail: err.to_string() }),
@@ -149,6 +161,21 @@ fn save_server(offer: &Offer, file: &Path) -> Result<Option<Built>> {
     let end = found.recoverable.map(|contents| LogEnd { term: contents.term, index: contents.index });
     let is_complete = end.map(LogEnd::rank) >= offer.source.end.map(LogEnd::rank);
     Ok((!is_complete).then(|| Built::Damaged { end, detail: found.damage.join("; ") }))
+}
+
+/// Makes a backup if this node has rebuilt its cluster, and has made none since. Without it the store would not know the new cluster
+/// until the next scheduled time, so that another loss would bring back the old one, and reuse revisions.
+pub(in crate::embed) async fn make_first_backup(node: &NodeContext, backups: &NodeBackups) {
+    if !node.record.file().is_backup_due {
+        return;
+    }
+
+    // A failure is logged and shown in health, like that of any backup.
+    let mut backoff = BACKUP_BACKOFF;
+    while backups.back_up().await.is_err() {
+        tokio::time::sleep(backoff.next_delay()).await;
+    }
+    node.log_failure("store the cluster record", node.record.update_file(|file| file.is_backup_due = false).await);
 }
 
 /// Announces this node's cluster at these peer URLs. A node of a cluster that it replaces then starts over, and one without a cluster

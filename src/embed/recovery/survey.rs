@@ -103,7 +103,7 @@ async fn find_offers(node: &NodeContext, cluster: u64, damaged_elsewhere: &[Stri
 }
 
 fn directory_offer(kind: Kind, name: String, path: PathBuf, wal_dir: Option<PathBuf>) -> Offer {
-    Offer { source: Source { kind: kind.into(), name, ..Source::default() }, path, wal_dir }
+    Offer { source: Source { kind: kind.into(), name, ..Source::default() }, path, wal_dir, point: None }
 }
 
 fn own_server(config: &EmbedConfig, id: NodeId) -> Offer {
@@ -144,9 +144,14 @@ async fn newest_backup(node: &NodeContext, cluster: u64, damaged: Vec<String>) -
 
     Ok(found.map(|backup| {
         let end = Some(LogEnd { term: backup.term, index: backup.index });
-        let source =
-            Source { kind: Kind::Backup.into(), name: backup.name, end, revision: backup.revision, created_ms: unix_ms(backup.created) };
-        Offer { source, path: backup.base, wal_dir: None }
+        let source = Source {
+            kind: Kind::Backup.into(),
+            name: backup.name.clone(),
+            end,
+            revision: backup.revision,
+            created_ms: unix_ms(backup.created),
+        };
+        Offer { source, path: backup.base.clone(), wal_dir: None, point: Some(backup) }
     }))
 }
 

@@ -28,7 +28,9 @@ impl PaxosNode {
                 NodeRequest::Hello | NodeRequest::Present { .. } | NodeRequest::Enlist { .. } | NodeRequest::Order { .. } => {
                     vec![self.present_unbound()]
                 }
-                NodeRequest::Prepare { list, .. } | NodeRequest::Accept { list, .. } if *list != self.list.id || !self.may_bootstrap() => {
+                NodeRequest::Prepare { list, ballot } | NodeRequest::Accept { list, ballot, .. }
+                    if *list != self.list.id || !self.may_support(*ballot) =>
+                {
                     vec![self.present_unbound()]
                 }
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),

@@ -5,11 +5,24 @@
 use std::collections::BTreeMap;
 
 use super::open_list::reindex;
-use super::{NodeInfo, PaxosNode};
+use super::{Ballot, Decision, NodeId, NodeInfo, PaxosNode};
 use crate::embed::placement::Placement;
+
+/// The proposals that a node may make and support, given the backups that the nodes see.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) enum Mandate {
+    #[default]
+    Any,
+    None,
+    /// Only the proposals of this other node, which restores the cluster.
+    Support(NodeId),
+    /// Only its own proposal, of this restored cluster.
+    Propose(Decision),
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct BootstrapPolicy {
+    pub mandate: Mandate,
     /// The tick before which the node only listens for an existing cluster.
     listens_until: u64,
     is_forbidden: bool,
@@ -53,6 +66,41 @@ impl PaxosNode {
 
     pub(super) fn may_bootstrap(&self) -> bool {
         self.clusters.is_empty() && !self.is_forbidden() && !self.is_listening() && self.read_only_cluster().is_none()
+    }
+
+    /// Whether this node may bootstrap a cluster, and has not heard of one.
+    pub(crate) fn expects_bootstrap(&self) -> bool {
+        self.clusters.is_empty() && !self.is_forbidden()
+    }
+
+    /// Whether this node can propose a cluster with itself as the server.
+    pub(crate) fn may_be_sole_founder(&self) -> bool {
+        self.own.is_some_and(|own| self.is_eligible(own)) && !self.is_twice()
+    }
+
+    /// Sets the mandate. A proposal in flight is abandoned if it has changed.
+    pub(crate) fn set_mandate(&mut self, mandate: Mandate) {
+        if self.policy.mandate != mandate {
+            self.policy.mandate = mandate;
+            self.proposal = None;
+        }
+    }
+
+    pub(super) fn may_propose(&self) -> bool {
+        self.may_bootstrap() && matches!(self.policy.mandate, Mandate::Any | Mandate::Propose(_))
+    }
+
+    /// Whether this node may promise and accept in a ballot. Withholding even the promise keeps a node that ignores the
+    /// backups from accepting its own empty cluster, which every later proposer would have to adopt.
+    pub(super) fn may_support(&self, ballot: Ballot) -> bool {
+        self.may_bootstrap()
+            && match &self.policy.mandate {
+                Mandate::Any => true,
+                Mandate::Support(builder) => ballot.by == *builder,
+                // A node may be listed at several of its addresses, and so receive its own requests.
+                Mandate::Propose(_) => ballot.by == self.me.node,
+                Mandate::None => false,
+            }
     }
 
     pub(super) fn may_join(&self, cluster: u128) -> bool {
@@ -104,7 +152,7 @@ impl PaxosNode {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{ClusterView, Decision, JoinList, NodeId, NodeResponse, NodeState, Unbound, node_info};
+    use super::super::{ClusterView, Effect, JoinList, NodeRequest, NodeResponse, NodeState, Unbound, node_info};
     use super::*;
 
     #[test]
@@ -121,6 +169,22 @@ mod tests {
             paxos.bound().map(|(_, known)| known.decision.cluster)
         };
         assert_eq!((joined(false), joined(true)), (Some(8), Some(7)));
+    }
+
+    #[test]
+    fn only_the_builder_gets_a_promise() {
+        let list = JoinList::new(vec!["a:1".into(), "b:1".into(), "c:1".into()], 3);
+        let promises = |mandate: Mandate| {
+            let mut paxos = PaxosNode::new(node_info(0), list.clone(), NodeState::Unbound(Unbound::default()));
+            paxos.set_mandate(mandate);
+            [1, 2].map(|by| {
+                let effects = paxos.handle_request(&NodeRequest::Prepare { list: list.id, ballot: Ballot { round: 1, by: NodeId(by) } });
+                matches!(effects.last(), Some(Effect::Answer(NodeResponse::Promise { .. })))
+            })
+        };
+        assert_eq!(promises(Mandate::Any), [true, true]);
+        assert_eq!(promises(Mandate::Support(NodeId(2))), [false, true]);
+        assert_eq!(promises(Mandate::None), [false, false]);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::types::cluster_of;
-use super::{Ballot, Decision, Effect, EntryStatus, NodeId, NodeInfo, NodeRequest, PaxosNode};
+use super::{Ballot, Decision, Effect, EntryStatus, Mandate, NodeId, NodeInfo, NodeRequest, PaxosNode};
 
 /// Timeout for a proposal, in ticks. It doubles after each failure, up to four times, because disks and networks may be slow.
 pub const ATTEMPT_TICKS: u64 = 20;
@@ -47,6 +47,11 @@ impl PaxosNode {
         let since = *self.ready_since.get_or_insert(self.now);
         let turn = since + rank * RANK_TICKS * self.stretch();
         if self.now >= turn && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
+    }
+
+    /// Whether enough nodes are ready for a proposal by this node.
+    pub(crate) fn has_enough_nodes(&self) -> bool {
+        self.may_bootstrap() && self.rank().is_some()
     }
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
@@ -105,7 +110,7 @@ impl PaxosNode {
         let me = self.me.clone();
         let round = self.round;
         let began = self.now;
-        if self.is_twice() || !self.may_bootstrap() {
+        if self.is_twice() || !self.may_propose() {
             return Vec::new();
         }
         let Some(own) = self.own else { return Vec::new() };
@@ -184,6 +189,10 @@ impl PaxosNode {
     /// Chooses the founders if no acceptor has accepted a decision yet. Among equally placed nodes it prefers those that have promised,
     /// then those that were seen first, then the order of the list.
     fn choose(&self, ballot: Ballot, promises: &BTreeMap<usize, (NodeInfo, Accepted)>) -> Option<Decision> {
+        if let Mandate::Propose(restored) = &self.policy.mandate {
+            return Some(restored.clone());
+        }
+
         let first = |at: &usize| if self.own == Some(*at) { 0 } else { self.entries.get(at).map_or(u64::MAX, |entry| entry.first) };
         let ready = self.entries.iter().filter_map(|(at, entry)| match &entry.status {
             EntryStatus::Ready(who) if self.is_fresh(entry) && !promises.contains_key(at) => Some((*at, who)),

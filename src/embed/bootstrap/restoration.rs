@@ -1,0 +1,159 @@
+//! Decides from the nodes' views of their backup stores whether a bootstrap waits, starts empty, or restores, and which node restores.
+//! Pure logic; `recovery::self_restore` does the work.
+//!
+//! | the listed nodes that answer report | outcome |
+//! |---|---|
+//! | a doubt, or different histories | all wait |
+//! | no backup | an empty cluster |
+//! | backups of one history | an eligible node with the latest state restores it, and only that node's proposals are supported |
+//!
+//! Nodes may disagree for a moment, and two may restore. That wastes work, but Paxos still chooses only one cluster.
+
+use std::cmp::Reverse;
+
+use super::paxos::{Decision, Mandate, NodeInfo};
+use crate::proto::node::RestoreReport;
+
+/// A node's own progress.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LocalRestore {
+    /// `None` unless the node has `KV_RESTORE=auto`, and may bootstrap.
+    pub report: Option<RestoreReport>,
+    /// The restored cluster that is complete on this node's disk, and has the store's latest state.
+    pub staged: Option<Decision>,
+}
+
+impl LocalRestore {
+    /// The state before the store has answered.
+    pub fn checking() -> LocalRestore {
+        let report = RestoreReport { doubt: "the backup store has not answered yet".into(), ..RestoreReport::default() };
+        LocalRestore { report: Some(report), staged: None }
+    }
+}
+
+/// The work that the bootstrap needs from this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum RestoreTask {
+    /// None, because the node takes part in no bootstrap. It does not access the store.
+    #[default]
+    Idle,
+    /// Report on the store, and on whether this node can be chosen to restore.
+    Survey { may_build: bool },
+    /// Restore a cluster that is to have this many servers.
+    Build { servers: usize },
+}
+
+/// A listed node that is ready to bootstrap, and has `KV_RESTORE=auto`.
+pub(super) struct Participant<'a> {
+    pub who: NodeInfo,
+    pub report: &'a RestoreReport,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum Verdict {
+    #[default]
+    Empty,
+    Wait(String),
+    Restore {
+        builder: NodeInfo,
+        revision: i64,
+    },
+}
+
+impl Verdict {
+    /// The verdict for these participants. The choice of the builder does not depend on their order.
+    pub fn of(participants: &[Participant<'_>]) -> Verdict {
+        if let Some(node) = participants.iter().find(|node| !node.report.doubt.is_empty()) {
+            return Verdict::Wait(format!("node {} waits: {}", node.who.name, node.report.doubt));
+        }
+
+        // The sources differ if each node has a directory of its own.
+        let sources = || participants.iter().filter_map(|node| Some((node, node.report.source?)));
+        let Some((holder, latest)) = sources().max_by_key(|(_, source)| source.index) else { return Verdict::Empty };
+        let holder = &holder.who.name;
+        let by_hand = "run `quorate restore STORE --latest --node --rejoin`";
+        if let Some((other, _)) = sources().find(|(_, source)| (source.cluster, source.timeline) != (latest.cluster, latest.timeline)) {
+            return Verdict::Wait(format!(
+                "the stores of nodes {holder} and {} have different histories; stop the node with the right one, {by_hand} there, and start it",
+                other.who.name
+            ));
+        }
+
+        // A node that has begun keeps the job, and one that has failed lets the others try.
+        let able = sources().filter(|(node, source)| node.report.may_build && source.index == latest.index);
+        match able.min_by_key(|(node, _)| (Reverse(node.report.is_building), node.report.failures, node.who.node)) {
+            Some((builder, _)) => Verdict::Restore { builder: builder.who.clone(), revision: latest.revision },
+            None => Verdict::Wait(format!(
+                "node {holder} has the latest backup, but no node that has it is eligible (KV_ELIGIBLE) and reaches itself at JOIN"
+            )),
+        }
+    }
+
+    /// The proposals that the node `me` may make and support.
+    pub fn mandate(&self, me: &NodeInfo, staged: Option<&Decision>) -> Mandate {
+        match self {
+            Verdict::Empty => Mandate::Any,
+            Verdict::Wait(_) => Mandate::None,
+            Verdict::Restore { builder, .. } if builder.node != me.node => Mandate::Support(builder.node),
+            Verdict::Restore { .. } => staged.cloned().map_or(Mandate::None, Mandate::Propose),
+        }
+    }
+
+    /// The reason that no empty cluster is bootstrapped.
+    pub fn description(&self) -> Option<String> {
+        match self {
+            Verdict::Empty => None,
+            Verdict::Wait(why) => Some(format!("KV_RESTORE is auto, and {why}")),
+            Verdict::Restore { builder, revision } => Some(format!(
+                "KV_RESTORE is auto, and node {} is chosen to restore revision {revision} from the backup store",
+                builder.name
+            )),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::paxos::node_info;
+    use super::*;
+    use crate::proto::node::RestoreSource;
+
+    fn found(timeline: u64, index: u64) -> RestoreReport {
+        RestoreReport {
+            source: Some(RestoreSource { cluster: 1, timeline, index, revision: 9, alive_ms: 0 }),
+            may_build: true,
+            ..RestoreReport::default()
+        }
+    }
+
+    /// The verdict for the nodes 1, 2 and so on.
+    fn verdict(reports: &[RestoreReport]) -> Verdict {
+        let participant = |(id, report)| Participant { who: node_info(id), report };
+        Verdict::of(&(1..).zip(reports).map(participant).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn builder_has_the_latest_state() {
+        let second = Verdict::Restore { builder: node_info(2), revision: 9 };
+        assert_eq!(verdict(&[RestoreReport::default()]), Verdict::Empty);
+        assert_eq!(verdict(&[RestoreReport::default(), found(7, 5)]), second);
+        assert_eq!(verdict(&[found(7, 4), found(7, 5), found(7, 5)]), second);
+        assert_eq!(verdict(&[RestoreReport { failures: 1, ..found(7, 5) }, found(7, 5)]), second);
+        assert_eq!(verdict(&[found(7, 5), RestoreReport { is_building: true, ..found(7, 5) }]), second);
+    }
+
+    #[test]
+    fn any_doubt_stops_all_nodes() {
+        let doubt = RestoreReport { doubt: "no key".into(), ..RestoreReport::default() };
+        for (reports, reason) in [
+            (vec![RestoreReport::default(), doubt.clone()], "n2 waits: no key"),
+            (vec![found(7, 5), doubt], "n2 waits: no key"),
+            (vec![found(7, 5), found(8, 6)], "different histories"),
+            (vec![found(7, 5), RestoreReport { may_build: false, ..found(7, 6) }], "KV_ELIGIBLE"),
+        ] {
+            let verdict = verdict(&reports);
+            assert_eq!(verdict.mandate(&node_info(1), None), Mandate::None);
+            assert!(verdict.description().unwrap().contains(reason), "{verdict:?}");
+        }
+    }
+}

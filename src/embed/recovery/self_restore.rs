@@ -1,0 +1,186 @@
+//! `KV_RESTORE=auto`: nodes that would bootstrap an empty cluster restore the latest state in their backup store instead.
+//!
+//! ```text
+//! each listed node   surveys the store, and reports its finding to the others
+//! one of them        stages a restored cluster in its directory, as for a recovery; see `bootstrap::restoration` for the choice
+//!                    proposes that cluster in the bootstrap, with the staged node as its only founder
+//! once it is chosen  the others are its clients; the builder moves the staged node into place, and promotes some of them
+//! ```
+//!
+//! The restore comes before the decision, so no node is committed during the slow part. If the builder dies, another takes over. If a node
+//! of the old cluster returns, all join that cluster, and the work is discarded.
+//!
+//! # Invariants
+//! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
+//! - The founder's id exists only in the staged directory, beside the data. So no node of any release can start the cluster empty.
+//! - A staged cluster that may have been chosen survives a restart: see [`restore::finish_interrupted`].
+//! - The new cluster is the successor of all clusters in its history, so their nodes join it when they return.
+//!
+//! # Caveats
+//! - If the founder's disk is lost between the decision and the first backup, the other nodes wait for an operator's restore.
+
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::rebuild;
+use super::survey::blocking;
+use crate::backup::{BackupConfig, Finding, RestorePoint, StoreSurvey};
+use crate::embed::backups::restore::{self, Candidate};
+use crate::embed::bootstrap::node_dir::NodeDir;
+use crate::embed::bootstrap::restoration::{LocalRestore, RestoreTask};
+use crate::embed::cluster::context::NodeContext;
+use crate::embed::config::EmbedConfig;
+use crate::error::{Error, Result};
+use crate::proto::node::{Origin, RestoreReport, RestoreSource};
+use crate::telemetry::status::unix_ms;
+use crate::util::backoff::Backoff;
+
+/// How often the store is surveyed. After [`LONG_WAIT`] the longer interval applies, because each request may cost money.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL_LONG: Duration = Duration::from_secs(15);
+const LONG_WAIT: Duration = Duration::from_secs(120);
+
+/// The pause after a failed restore, during which all nodes show the failure.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
+
+/// Maximum characters of a doubt, which is sent with every response. The rest is cut off.
+const DOUBT_CHARS_MAX: usize = 2000;
+
+/// A node's part in a self-restore, while it belongs to no cluster.
+pub(in crate::embed) struct SelfRestore<'a> {
+    node: &'a NodeContext,
+    config: &'a EmbedConfig,
+    dir: Arc<NodeDir>,
+    /// Held by the thread that restores, which cannot be cancelled.
+    job: Arc<Mutex<()>>,
+    staged: Option<Candidate>,
+    failures: u32,
+}
+
+impl<'a> SelfRestore<'a> {
+    pub fn new(node: &'a NodeContext, config: &'a EmbedConfig, dir: Arc<NodeDir>) -> SelfRestore<'a> {
+        SelfRestore { node, config, dir, job: Arc::default(), staged: None, failures: 0 }
+    }
+
+    /// Surveys the store, and restores when the bootstrap asks for that. Returns only if the store has changed since the restore. The node
+    /// must then open its directory again, which discards the staged cluster if that is safe.
+    ///
+    /// # Errors
+    /// `Config` for the store's settings; the errors of [`restore::candidate`].
+    pub async fn run(&mut self) -> Result<()> {
+        let config = self.config;
+        let Some(backup) = config.backup.as_ref().filter(|_| config.auto_restore) else { return pending().await };
+        let mut survey = StoreSurvey::new(backup)?;
+        let mut tasks = self.node.driver.restore_task.clone();
+        let mut backoff = RETRY_BACKOFF;
+        let began = Instant::now();
+        self.staged = restore::candidate(self.dir.path())?;
+        let was_proposed = self.staged.is_some();
+
+        loop {
+            tasks.wait_for(|task| *task != RestoreTask::Idle).await.map_err(|_| Error::Stopped)?;
+            let finding = survey.poll().await;
+            let task = *tasks.borrow_and_update();
+
+            match (finding, &self.staged) {
+                (Finding::Wait(why), _) => self.report_doubt(&why),
+                (Finding::Empty, None) => self.report(None, false),
+                (Finding::Restore(point), None) => {
+                    self.report(Some(&point), matches!(task, RestoreTask::Build { .. }));
+                    if let RestoreTask::Build { servers } = task {
+                        if !self.build(point, backup, servers).await {
+                            sleep(backoff.next_delay()).await;
+                        }
+                        // The old cluster may have come back meanwhile, so the store is surveyed again before the proposal.
+                        continue;
+                    }
+                }
+                (Finding::Restore(point), Some(staged)) if staged.source == source_of(&point) => self.report(Some(&point), true),
+                (_, Some(_)) if was_proposed => self.report_doubt(
+                    "it has proposed to restore a state that is no longer the store's latest. If no cluster runs, stop the listed nodes, \
+                     move their data directories away, and start them",
+                ),
+                (_, Some(_)) => {
+                    tracing::warn!("the backup store has changed during the restore: starting over");
+                    return Ok(());
+                }
+            }
+
+            let interval = if began.elapsed() < LONG_WAIT { POLL_INTERVAL } else { POLL_INTERVAL_LONG };
+            let _ = timeout(interval, tasks.changed()).await;
+        }
+    }
+
+    /// Waits for a restore in progress. Returns whether a cluster is staged, so that the node has to open its directory again, which
+    /// installs or discards that cluster.
+    ///
+    /// # Errors
+    /// As [`restore::candidate`].
+    pub async fn finish(self) -> Result<bool> {
+        drop(self.job.lock().await);
+        Ok(restore::candidate(self.dir.path())?.is_some())
+    }
+
+    /// Stages the restored cluster. Returns false after a failure, which is then reported as a doubt.
+    async fn build(&mut self, point: RestorePoint, backup: &BackupConfig, servers: usize) -> bool {
+        let base = point.base.display().to_string();
+        tracing::warn!(base, revision = point.revision, "no node has the cluster's data: this node restores it from the backup store");
+
+        let mut options = rebuild::restore_options();
+        point.apply_to(&mut options, backup);
+        let mut record = rebuild::inherited_record(self.node, servers as u32);
+        record.restored_from = Some(source_of(&point));
+        record.record.get_or_insert_default().origin = Some(Origin { adopts: point.former_clusters.clone(), ..Origin::default() });
+
+        let config = self.config.clone();
+        let dir = self.dir.clone();
+        let job = self.job.clone().lock_owned().await;
+        let built = blocking(move || {
+            let _job = job;
+            dir.locked.check_in_place()?;
+            restore::begin_staging(dir.path())?;
+            restore::stage(&point.base, &config, &options, record).inspect_err(|_| restore::discard_staged(dir.path()))?;
+            restore::candidate(dir.path())
+        });
+
+        match built.await {
+            Ok(staged) => self.staged = staged,
+            Err(err) => {
+                tracing::error!(base, error = %err, "failed to restore from the backup store");
+                self.failures = self.failures.saturating_add(1);
+                self.report_doubt(&format!(
+                    "failed to restore {base}: {err}. The nodes keep trying. To use another backup, stop a node, run \
+                     `quorate restore FILE --node --rejoin` with its variables, and start it"
+                ));
+            }
+        }
+        self.staged.is_some()
+    }
+
+    /// Reports the store's latest state, and offers the staged cluster, which must have that state.
+    fn report(&self, latest: Option<&RestorePoint>, is_building: bool) {
+        let may_build = *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
+        let report = RestoreReport { source: latest.map(source_of), is_building, may_build, failures: self.failures, doubt: String::new() };
+        let staged = self.staged.as_ref().map(|staged| staged.decision.clone());
+        self.node.driver.restore.send_replace(LocalRestore { report: Some(report), staged });
+    }
+
+    fn report_doubt(&self, why: &str) {
+        let report = RestoreReport { doubt: why.chars().take(DOUBT_CHARS_MAX).collect(), ..RestoreReport::default() };
+        self.node.driver.restore.send_replace(LocalRestore { report: Some(report), staged: None });
+    }
+}
+
+fn source_of(point: &RestorePoint) -> RestoreSource {
+    RestoreSource {
+        cluster: point.cluster_id,
+        timeline: point.timeline,
+        index: point.index,
+        revision: point.revision,
+        alive_ms: unix_ms(point.created),
+    }
+}
