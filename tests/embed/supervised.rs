@@ -18,4 +18,5 @@ mod machines;
 mod placement;
 mod recovery;
 mod roles;
+mod self_restore;
 mod tls;

@@ -45,9 +45,15 @@ fn read_as_operator(fleet: &Fleet, server: usize, dir: &Path) -> Result<bool, St
     })
 }
 
-fn has_copy(fleet: &Fleet, node: usize, prefix: &str) -> bool {
+pub fn has_copy(fleet: &Fleet, node: usize, prefix: &str) -> bool {
     let mut entries = std::fs::read_dir(fleet.dir(node)).unwrap().map(Result::unwrap);
     entries.any(|entry| entry.file_name().to_string_lossy().starts_with(prefix) && entry.path().join("server/member").is_dir())
+}
+
+/// Waits until the store has a backup above this revision.
+pub async fn until_backed_up_after(store: &Path, revision: i64) {
+    let find = async || quorate::backup::list(store).unwrap().backups.into_iter().find(|backup| backup.revision > revision).ok_or("none");
+    eventually("a backup of the new cluster", TIMEOUT, find).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,6 +175,7 @@ async fn wiped_servers_are_recovered_from_the_newest_intact_backup() {
     assert!(output.contains("has 3 servers"), "{output}");
     until_settled(&fleet, &fleet.all()).await;
     assert_eq!(get(observer.node.client(), "key").await.as_deref(), Some("second"));
+    until_backed_up_after(store.path(), 1_000_000_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
