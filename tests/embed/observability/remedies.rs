@@ -22,6 +22,17 @@ async fn run_etcdctl(status: &Value) {
     }
 }
 
+/// Checks that the remedy has the first command in a disaster's row of the manual. A word in capitals there stands for any word.
+fn assert_matches_manual(status: &Value, disaster: &str) {
+    let manual = include_str!("../../../docs/recovery.md");
+    let row = manual.lines().find_map(|line| line.strip_prefix(&format!("| {disaster} |"))).expect("the manual has the row");
+    let documented = commands_in(row, "", &[]).remove(0);
+
+    let is_same = |(word, printed): (&String, &String)| word == printed || *word == word.to_uppercase();
+    let is_documented = |printed: &Vec<String>| printed.len() == documented.len() && documented.iter().zip(printed).all(is_same);
+    assert!(commands(status, "", &[]).iter().any(is_documented), "{documented:?} is not in {:#}", status["problems"]);
+}
+
 async fn put(client: &Client) {
     eventually("a put", TIMEOUT, async || client.put("key", "value").await).await;
 }
@@ -52,11 +63,14 @@ async fn remedies_mend_the_faults_of_members() {
     assert_has_key(trio[1].client()).await;
 
     trio[2].kill();
-    run_etcdctl(&until_status(&at, &["server-away"], |_| true).await).await;
+    let status = until_status(&at, &["server-away"], |_| true).await;
+    assert_matches_manual(&status, "standalone: one member of three is lost");
+    run_etcdctl(&status).await;
     until_status(&at, &[], |_| true).await;
 
     trio[1].kill();
     let status = until_status(&at, &["no-quorum"], |_| true).await;
+    assert_matches_manual(&status, "standalone: two of three are lost");
     let flag = column(&status["problems"], "action")[0].split('`').nth(1).unwrap();
     trio[0].stop().await;
     trio[0].spawn_with(&[flag]);
@@ -140,12 +154,14 @@ async fn remedies_mend_the_loss_of_servers() {
 
     fleet.kill(&[2]);
     let status = until_problems(&fleet, 0, &["server-away"]).await;
+    assert_matches_manual(&status, "embedded: one server of three is lost");
     let [replace] = &commands(&status, "quorate", &[("CLIENT_HOST", &fleet.address(3).to_string())])[..] else { panic!("{status:#}") };
     eventually("the replacement", TIMEOUT, async || try_run(fleet.node_command(0).args(replace))).await;
     until_problems(&fleet, 0, &[]).await;
 
     fleet.kill(&[1, 3]);
     let status = until_problems(&fleet, 0, &["no-quorum"]).await;
+    assert_matches_manual(&status, "embedded: most or all servers are lost");
     let [recover] = &commands(&status, "quorate", &[])[..] else { panic!("{status:#}") };
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("answer"), "yes\n").unwrap();
@@ -168,6 +184,8 @@ async fn remedy_restores_a_cluster_without_servers() {
 
     fleet.wipe(&[0]);
     let status = until_problems(&fleet, 1, &["no-server"]).await;
+    assert_matches_manual(&status, "embedded: most or all servers are lost");
+    assert_matches_manual(&status, "embedded: only a backup from elsewhere is left");
     let [recover, restore] = &commands(&status, "quorate", &[("FILE", backup.to_str().unwrap())])[..] else { panic!("{status:#}") };
     let refused = try_run(fleet.node_command(1).args(recover)).unwrap_err();
     assert!(refused.contains("KV_BACKUP_STORE"), "{refused}");
