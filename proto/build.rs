@@ -28,8 +28,14 @@ const PUBLIC: [&str; 6] = [
 ];
 
 /// The peer protocol and on-disk messages.
-const PRIVATE: [&str; 5] =
-    ["quorate/internal.proto", "quorate/peer.proto", "quorate/stream.proto", "quorate/founding.proto", "quorate/node.proto"];
+const PRIVATE: [&str; 6] = [
+    "quorate/internal.proto",
+    "quorate/peer.proto",
+    "quorate/stream.proto",
+    "quorate/founding.proto",
+    "quorate/node.proto",
+    "quorate/standalone.proto",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     select_system()?;

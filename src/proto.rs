@@ -101,6 +101,12 @@ mod quorate {
     }
 }
 
+/// The calls behind `initial-cluster-state=auto`.
+#[allow(clippy::all, clippy::pedantic)]
+pub(crate) mod standalone {
+    tonic::include_proto!("quorate.standalone");
+}
+
 /// The messages that manage a stream between members, and the extended forms of some messages in [`peer`].
 #[allow(clippy::all, clippy::pedantic)]
 pub(crate) mod stream {
