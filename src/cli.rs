@@ -35,6 +35,7 @@ mod args;
 mod assignments;
 mod backup;
 mod cluster;
+mod cluster_admin;
 mod commands;
 mod corrections;
 mod embed;
@@ -56,6 +57,7 @@ mod tests;
 mod tracing_config;
 mod yaml;
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Display;
 use std::io::{self, Read};
@@ -63,12 +65,13 @@ use std::path::Path;
 
 use clap::ArgMatches;
 
-use crate::config::Config;
+use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Result};
 use args::{Matched, match_args, required, utf8};
 use assignments::{ServerArgs, apply, etcd_variables, flag_of_variable, from_env};
 pub use backup::{BackupCommand, RestoreCommand};
 pub use cluster::ClusterSource;
+pub use cluster_admin::{ClusterCommand, ClusterOperation};
 pub use log::PrintLog;
 pub use log_config::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
 pub use node::NodeCommand;
@@ -98,6 +101,8 @@ pub enum Invocation {
     TestServer(Box<TestServerCommand>),
     /// Show the status of a cluster.
     Status(StatusCommand),
+    /// Shrink or recover a cluster of standalone members.
+    Cluster(Box<ClusterCommand>),
 }
 
 /// The action requested on the command line.
@@ -125,6 +130,20 @@ pub struct Run {
     pub log: LogConfig,
     /// Messages to log, in order, about where the configuration came from. They omit the values, which may be secret.
     pub notes: Vec<Note>,
+    /// The settings that only the binary acts on. Not part of the API.
+    #[doc(hidden)]
+    pub standalone: StandaloneOptions,
+}
+
+impl Run {
+    /// Refuses the settings that a server would ignore if it were started from `config` alone.
+    fn check_plain_server(&self) -> Result<()> {
+        if self.standalone == StandaloneOptions::default() {
+            return Ok(());
+        }
+        let settings = "initial-cluster-state=auto, restore, the root password and the settings of backups";
+        Err(Error::Config(format!("{settings} are available only to a standalone member of the binary")))
+    }
 }
 
 /// A message about the configuration, for the log.
@@ -149,13 +168,16 @@ impl Note {
 /// Like [`parse_invocation`], for the commands that are an [`Action`]. Prefer [`parse_invocation`], which knows all commands.
 ///
 /// # Errors
-/// As [`parse_invocation`], and for the commands `status`, `embed`, `node`, `grpc-proxy` and `test-server`.
+/// As [`parse_invocation`], and for the commands `status`, `embed`, `node`, `cluster`, `grpc-proxy` and `test-server`. Also for the
+/// settings that are not part of a [`Config`], such as the root password.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Action> {
     match parse_invocation(args, env, read_file)? {
+        Invocation::Action(Action::Run(run)) => run.check_plain_server().map(|()| Action::Run(run)),
+        Invocation::Cluster(_) => Err(Error::Config("the command cluster is available only in the binary".into())),
         Invocation::Action(action) => Ok(action),
         _ => Err(Error::Config("the commands status, embed, node, grpc-proxy and test-server are available only in the binary".into())),
     }
@@ -184,6 +206,7 @@ pub fn parse_invocation(
         Some(("status", matches)) => return status::parse(matches, env).map(Invocation::Status),
         Some(("embed", _)) => return Ok(Invocation::Embed),
         Some(("node", matches)) => return node::parse(matches).map(Invocation::Node),
+        Some(("cluster", matches)) => return cluster_admin::parse(matches, env, read_file).map(Box::new).map(Invocation::Cluster),
         Some(("grpc-proxy", matches)) => return proxy::parse(matches).map(Box::new).map(Invocation::Proxy),
         Some(("test-server", matches)) => return test_server::parse(matches),
         Some(("backup", matches)) => Action::Backup(backup::parse_backup(matches, env)?),
@@ -211,11 +234,28 @@ fn parse_server(
     let mut settings = ServerSettings::default();
     let mut notes = Vec::new();
     load_settings(args, env, read_file, &mut settings, &mut notes, &mut Err)?;
-    Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes })))
+    Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes, standalone: settings.standalone })))
 }
 
 /// Reads and validates a server's settings. `refuse` is called for each invalid value, and decides whether to go on.
 fn load_settings(
+    args: ServerArgs,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+    settings: &mut ServerSettings,
+    notes: &mut Vec<Note>,
+    refuse: &mut dyn FnMut(Error) -> Result<()>,
+) -> Result<()> {
+    read_settings(args, env, read_file, settings, notes, refuse)?;
+    corrections::correct(settings, notes);
+    settings.configure_rotation(notes)?;
+    settings.log.validate()?;
+    settings.config.validate()?;
+    settings.standalone.validate(&settings.config)
+}
+
+/// Like [`load_settings`], but checks each value only by itself.
+fn read_settings(
     ServerArgs { assignments, config_file, .. }: ServerArgs,
     env: impl IntoIterator<Item = (OsString, OsString)>,
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
@@ -230,6 +270,16 @@ fn load_settings(
             notes.push(Note::info(format!(
                 "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided: {path}"
             )));
+
+            // The root password applies even then, because the store would be open otherwise.
+            let (passwords, variables): (BTreeMap<_, _>, _) =
+                variables.into_iter().partition(|(name, _)| name.starts_with("ETCD_ROOT_PASSWORD"));
+            let (password_flags, assignments): (Vec<_>, _) =
+                assignments.into_iter().partition(|given| given.flag.name.starts_with("root-password"));
+            let mut passwords = from_env(passwords, &password_flags, notes);
+            passwords.extend(password_flags);
+            apply(settings, notes, &passwords, refuse)?;
+
             let flags = assignments.iter().map(|assignment| assignment.source.as_str());
             let ignored: Vec<&str> =
                 flags.chain(variables.keys().filter(|name| flag_of_variable(name).is_some()).map(String::as_str)).collect();
@@ -253,10 +303,7 @@ fn load_settings(
             apply(settings, notes, &all, refuse)?;
         }
     }
-    corrections::correct(settings, notes);
-    settings.configure_rotation(notes)?;
-    settings.log.validate()?;
-    settings.config.validate()
+    Ok(())
 }
 
 fn config_text(path: &str, bytes: io::Result<Vec<u8>>) -> Result<String> {

@@ -28,6 +28,7 @@
 //! - The lists of listen URLs may be empty: an embedded server then opens no socket at all.
 //! - Host names are not resolved here. Listen URLs need an IP address or `localhost`, as in etcd.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -41,6 +42,7 @@ pub(crate) mod credentials;
 mod discovery;
 mod duration;
 mod proxy;
+mod standalone;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
@@ -59,6 +61,9 @@ pub(crate) use backup::{BackupLocation, redacted_location};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;
 pub use proxy::ProxyConfig;
+pub(crate) use standalone::Password;
+#[doc(hidden)]
+pub use standalone::StandaloneOptions;
 #[cfg(feature = "cli")]
 pub(crate) use tls::VALIDITY_YEARS_MAX;
 pub use tls::{CIPHER_SUITES, TlsFiles, TlsVersion, TransportSecurity};
@@ -148,6 +153,8 @@ pub struct Config {
     pub initial_cluster_state: ClusterState,
     /// A token that gives clusters with the same members different IDs. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
+    /// The ids of the initial members by name, if this member bootstraps the cluster for all of them. If empty, the ids are derived.
+    pub(crate) member_ids: BTreeMap<String, u64>,
     /// Reject membership changes that could lose the quorum.
     pub strict_reconfig_check: bool,
     /// Maximum number of learners in the cluster. Default: 1.
@@ -270,6 +277,7 @@ impl Default for Config {
             discovery: Discovery::default(),
             initial_cluster_state: ClusterState::New,
             initial_cluster_token: "etcd-cluster".into(),
+            member_ids: BTreeMap::new(),
             strict_reconfig_check: true,
             max_learners: 1,
             pre_vote: true,
@@ -376,7 +384,7 @@ impl Config {
     /// # Errors
     /// [`Error::Config`](crate::Error::Config) if the text is not of the form `name=url,name=url`.
     pub fn initial_members(&self) -> Result<Vec<(String, Vec<Url>)>> {
-        let mut members: std::collections::BTreeMap<String, Vec<Url>> = Default::default();
+        let mut members: BTreeMap<String, Vec<Url>> = Default::default();
         if self.initial_cluster.trim().is_empty() {
             return Ok(Vec::new());
         }

@@ -62,6 +62,9 @@ pub mod proto;
 pub mod proxy;
 mod raft;
 mod server;
+// For the binary. Not part of the API.
+#[doc(hidden)]
+pub mod standalone;
 mod state;
 // For the binary and the test harness. Not part of the API.
 #[doc(hidden)]

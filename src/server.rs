@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::Api;
 use crate::api::intercept::TestHooks;
-use crate::api::peer::BootstrapHandler;
+use crate::api::peer::{BootstrapHandler, StandaloneHandler};
 use crate::client::Client;
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -51,10 +51,11 @@ pub(crate) use member::MemberParts;
 pub(crate) use member::client_port::ClientPort;
 #[cfg(feature = "testing")]
 pub(crate) use member::memory::{MemoryData, MemoryMember};
-pub(crate) use member::{OpenMember, Origin};
+pub(crate) use member::{OpenMember, Origin, is_blank};
 pub(crate) use state::load_state_machine;
 #[cfg(feature = "simulation")]
 pub(crate) use state::{OpenError, check_log_matches};
+pub(crate) use waiting::{Reason, Waiting};
 
 mod bind;
 mod bootstrap;
@@ -74,6 +75,7 @@ mod recovery;
 mod srv;
 mod state;
 mod status;
+mod waiting;
 
 pub(crate) use bind::bind_all;
 #[cfg(feature = "dns")]
@@ -137,6 +139,20 @@ pub(crate) struct NodeHooks {
     pub interceptor: Option<Arc<dyn TestHooks>>,
 }
 
+/// The hooks that the binary adds to a standalone member's server.
+pub(crate) struct StandaloneHooks {
+    /// Serves members that look for their cluster, on the peer port.
+    pub handler: StandaloneHandler,
+    /// If set, no client is served until the member's controls lift the delay.
+    pub startup_delay: Option<&'static str>,
+}
+
+/// The hooks of a server's owner.
+struct Hooks {
+    node: Option<NodeHooks>,
+    standalone: Option<StandaloneHooks>,
+}
+
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.
 type Shutdown = (Result<()>, Vec<&'static str>);
 
@@ -158,10 +174,19 @@ impl Server {
     /// empty. Once `cancel` is cancelled, startup stops waiting for other members and fails with `Stopped` or `Unavailable`; local work is
     /// still completed.
     pub(crate) async fn start_with(config: Config, node: Option<NodeHooks>, cancel: CancellationToken, origin: Origin) -> Result<Server> {
+        Server::launch(config, Hooks { node, standalone: None }, cancel, origin).await
+    }
+
+    /// Like [`start_with`](Self::start_with), for a standalone member.
+    pub(crate) async fn start_standalone(config: Config, hooks: StandaloneHooks, cancel: CancellationToken) -> Result<Server> {
+        Server::launch(config, Hooks { node: None, standalone: Some(hooks) }, cancel, Origin::Configured).await
+    }
+
+    async fn launch(config: Config, hooks: Hooks, cancel: CancellationToken, origin: Origin) -> Result<Server> {
         config.validate()?;
         let (started, wait) = oneshot::channel();
         let (finished, done) = oneshot::channel();
-        let thread = spawn(config, node, cancel, origin, started, finished);
+        let thread = spawn(config, hooks, cancel, origin, started, finished);
         let thread = thread.map_err(|err| Error::io("start the thread of", "the server", err))?;
         let running = match wait.await {
             Ok(Ok(running)) => running,
@@ -307,7 +332,7 @@ impl std::fmt::Debug for Server {
 #[inline(never)]
 fn spawn(
     config: Config,
-    node: Option<NodeHooks>,
+    hooks: Hooks,
     cancel: CancellationToken,
     origin: Origin,
     started: oneshot::Sender<Result<Arc<Running>>>,
@@ -323,7 +348,7 @@ fn spawn(
         let mut started = Some(started);
         // The runtime is dropped before the result is sent, so that the receiver only has to wait for the thread to exit.
         let ended = match runtime {
-            Ok(runtime) => runtime.block_on(run(config, node, &cancel, &origin, &mut started)),
+            Ok(runtime) => runtime.block_on(run(config, hooks, &cancel, &origin, &mut started)),
             Err(err) => Err(Error::io("create the runtime of", &name, err)),
         };
         // The receivers may be gone.
@@ -343,7 +368,7 @@ fn join(thread: JoinHandle<()>) {
 /// Runs a member until it stops. Takes and signals `started` once it serves; an earlier error is returned instead.
 async fn run(
     config: Config,
-    node: Option<NodeHooks>,
+    Hooks { node, standalone }: Hooks,
     cancel: &CancellationToken,
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Arc<Running>>>>,
@@ -368,7 +393,7 @@ async fn run(
 
     let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await?;
     let stop = CancellationToken::new();
-    let listeners = match opened.listen(&config, node.as_ref(), origin, &stop).await {
+    let listeners = match opened.listen(&config, node.as_ref(), standalone.as_ref(), origin, &stop).await {
         Ok(listeners) => listeners,
         Err(err) => {
             let _ = opened.close().await;

@@ -16,7 +16,7 @@
 //! # Differences from etcd
 //! - etcd prints checks in random order; quorate uses a fixed order.
 //! - `/health` also fails on a member whose disk is full or has stalled, or that has lost entries.
-//! - A member that waits to convert etcd's data directory answers too, and gives the reason.
+//! - A member that waits for its cluster, or to convert etcd's data directory, answers too, and gives the reason.
 //! - `/readyz?redundant` adds a check.
 //! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
 
@@ -60,6 +60,11 @@ const CORS: [(HeaderName, HeaderValue); 2] = [
 pub(crate) trait Checks: Send + Sync + 'static {
     /// The snapshot that the endpoints render.
     fn local_health(&self) -> LocalHealth;
+
+    /// Whether the member serves no clients yet.
+    fn is_starting(&self) -> bool {
+        false
+    }
 
     /// Whether clients may authenticate by certificate.
     fn knows_users_by_certificate(&self) -> bool {
@@ -148,22 +153,11 @@ pub(crate) struct Http {
     gateway: Option<Arc<Gateway>>,
     status: Option<StatusPage>,
     transport: Option<Arc<Transport>>,
-    pub(super) accepts_http2: bool,
 }
 
 impl Http {
     pub fn new(checks: Arc<dyn Checks>, metrics: Arc<Metrics>, versions: Versions) -> Self {
-        Http {
-            checks,
-            metrics,
-            versions,
-            extra: None,
-            access: Access::default(),
-            gateway: None,
-            status: None,
-            transport: None,
-            accepts_http2: true,
-        }
+        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
     }
 
     /// Restricts the allowed origins and host names.
@@ -184,11 +178,6 @@ impl Http {
     /// Accepts streams from other members. Used on the peer port.
     pub fn with_streams(self, transport: Arc<Transport>) -> Self {
         Http { transport: Some(transport), ..self }
-    }
-
-    /// Closes HTTP/2 connections at once.
-    pub fn without_http2(self) -> Self {
-        Http { accepts_http2: false, ..self }
     }
 
     /// Adds extra paths.
@@ -221,6 +210,9 @@ impl Http {
         let origin = self.access.origin(request.headers());
         let gateway = if request.method() == Method::OPTIONS { None } else { self.gateway.as_ref() };
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
+            Some(_) if self.checks.is_starting() => {
+                plain_text(StatusCode::SERVICE_UNAVAILABLE, "the member is starting: see /readyz\n").map(ResponseBody::whole)
+            }
             // The gateway does not pass the client's certificate on to its calls. A client that relies on its certificate therefore gets an
             // error, rather than being treated as anonymous.
             Some(_)

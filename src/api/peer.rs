@@ -16,6 +16,7 @@ use crate::member::{Member, REMOVED};
 use crate::net::peer::{Handler, MESSAGE_BYTES_MAX, Method, unary};
 use crate::net::tls::{ClientCertificate, NodeIdentity};
 use crate::proto::founding::Envelope;
+use crate::proto::standalone;
 use crate::proto::stream::Hello;
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::Metrics;
@@ -28,6 +29,13 @@ mod admission;
 /// Handles the messages that nodes exchange to bootstrap or discover a cluster; see `proto/quorate/founding.proto`.
 pub(crate) type BootstrapHandler =
     Arc<dyn Fn(Envelope, Option<NodeIdentity>) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
+
+/// Handles the calls of `proto/quorate/standalone.proto`.
+pub(crate) type StandaloneHandler =
+    Arc<dyn Fn(standalone::Request) -> BoxFuture<'static, Result<standalone::Response, Status>> + Send + Sync>;
+
+/// The path of those calls.
+pub(crate) const STANDALONE_CALL: &str = "/quorate.standalone.Standalone/Call";
 
 /// Maximum size of a bootstrap message. Larger ones are refused.
 const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
@@ -65,6 +73,11 @@ fn add_bootstrap(router: Router, handler: &BootstrapHandler) -> Router {
     router.unary(BOOTSTRAP, "Say", handler, |handler: BootstrapHandler, call: CallInfo, envelope| {
         handler(envelope, call.certificate.and_then(|certificate| certificate.node.clone()))
     })
+}
+
+/// Adds the service of a standalone member to a peer port's router.
+pub(crate) fn standalone_router(router: Router, handler: &StandaloneHandler) -> Router {
+    router.unary("quorate.standalone.Standalone", "Call", handler, |handler: StandaloneHandler, _, request| handler(request))
 }
 
 /// The router of a member's peer port. Requests that take longer than `slow` are logged.

@@ -67,7 +67,7 @@ use tokio_util::task::TaskTracker;
 
 use super::PipeServer;
 use super::grpc::Router;
-use super::http::Http;
+use super::http::{Checks, Http};
 use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
 use super::upgrade::Session;
 use crate::error::{Error, Result};
@@ -128,6 +128,8 @@ pub(crate) struct App {
     pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
     /// If set, these services handle the requests instead. They can be replaced while connections are open.
     pub delegate: Option<Arc<Mutex<App>>>,
+    /// While this member [is starting](Checks::is_starting), HTTP/2 connections are closed at once, so that gRPC clients use other endpoints.
+    pub gate: Option<Arc<dyn Checks>>,
 }
 
 impl App {
@@ -476,7 +478,7 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
     let mut io = ConnectionIo::new(stream, usage.clone());
     match stop.run_until_cancelled(tokio::time::timeout(PREFACE_TIMEOUT, io.is_http2())).await {
         None => {}
-        Some(Ok(Ok(true))) if app.http.as_ref().is_some_and(|http| !http.accepts_http2) => {}
+        Some(Ok(Ok(true))) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => {}
         Some(Ok(Ok(true))) => http2::serve(io, usage, app, stop).await,
         Some(Ok(Ok(false))) => http1(io, usage, app, stop).await,
         Some(Ok(Err(err))) => tracing::debug!(error = %err, "a connection closed before its first request"),

@@ -181,7 +181,7 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
         }
     };
     let known = catalogs.iter().map(Catalog::revision).fold(in_directory, i64::max);
-    let is_alone = config.initial_members()?.len() < 2;
+    let is_alone = config.initial_members()?.len() < 2 || !options.member_ids.is_empty();
     let first_revision = &|restored| first_revision(restored, known, options.bump_revision, is_alone);
     // Refuse a bump that is too small before anything is written.
     first_revision(options.to_revision.or(plan.as_ref().map(|plan| plan.chain.end.revision)).unwrap_or(source.revision()))?;

@@ -6,6 +6,7 @@
 //! It is silently [accepted](FlagEffect::Accepted) if nothing is lost, because the flag tunes a part of etcd that quorate does not have, or
 //! requests behaviour that is always on.
 
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -15,7 +16,9 @@ use super::flag::ValueKind::{self, Amount, Any, Bool, Duration as Time, List, Nu
 use super::flag::{Flag, Parsed, boolean, int, list, one_of, path, set, sorted, text, uint, undescribed, urls};
 use super::log_config::{LogFormat, LogLevel, LogOutput, ROTATION_JSON};
 use super::settings::ServerSettings;
-use crate::config::{AutoCompactionMode, ClusterState, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration, parse_endpoints};
+use crate::config::{
+    AutoCompactionMode, ClusterState, Password, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration, parse_endpoints,
+};
 
 const DISCOVERY: &str = "v2 discovery is not supported; use discovery-endpoints or discovery-srv, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
@@ -32,13 +35,17 @@ const MEMBER: &str = "Member";
 const CLUSTER: &str = "Clustering";
 const SECURITY: &str = "Security";
 const AUTH: &str = "Auth";
+const BACKUPS: &str = "Backups (not etcd flags)";
 const COMPACTION: &str = "Auto compaction";
 const MONITORING: &str = "Monitoring";
 const LOGGING: &str = "Logging";
 const TRACING: &str = "Distributed tracing";
 const UNSAFE: &str = "Unsafe";
 
-const CLUSTER_STATES: &[(&str, ClusterState)] = &[("new", ClusterState::New), ("existing", ClusterState::Existing)];
+/// `None` stands for `auto`, which the binary resolves before it starts the server.
+const CLUSTER_STATES: &[(&str, Option<ClusterState>)] =
+    &[("new", Some(ClusterState::New)), ("existing", Some(ClusterState::Existing)), ("auto", None)];
+const RESTORE_MODES: &[(&str, bool)] = &[("never", false), ("auto", true)];
 pub(super) const MIN_VERSIONS: &[(&str, TlsVersion)] =
     &[("", TlsVersion::V1_2), ("TLS1.2", TlsVersion::V1_2), ("TLS1.3", TlsVersion::V1_3)];
 pub(super) const MAX_VERSIONS: &[(&str, Option<TlsVersion>)] =
@@ -85,7 +92,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(CLUSTER, "advertise-client-urls", List, "", "Comma-separated client URLs of this member to advertise. Empty: the listen-client-urls.", config.advertise_client_urls = urls),
     set!(CLUSTER, "initial-advertise-peer-urls", List, "", "Comma-separated peer URLs of this member to advertise to the cluster. Empty: those in initial-cluster, or else the listen-peer-urls.", config.initial_advertise_peer_urls = urls),
     set!(CLUSTER, "initial-cluster", Text, "", "Members to bootstrap the cluster with, as name=url,name=url. Empty: only this member.", config.initial_cluster = text),
-    set!(CLUSTER, "initial-cluster-state", Text, "new", "'new' to bootstrap a cluster, 'existing' to join one. Ignored once the member has data.", config.initial_cluster_state = one_of(CLUSTER_STATES)),
+    Flag { name: "initial-cluster-state", kind: Text, default: "new", help: "For a member without data: 'new' to bootstrap a cluster, 'existing' to join one that has added it, or 'auto' to join the listed members by itself, and to bootstrap only if all of them are empty.", group: CLUSTER, effect: FlagEffect::Set(set_cluster_state) },
     set!(CLUSTER, "discovery-srv", Text, "", "Domain whose DNS SRV records list the members to bootstrap with: _etcd-server-ssl._tcp and _etcd-server._tcp.", config.discovery.srv = text),
     set!(CLUSTER, "discovery-srv-name", Text, "", "Suffix of those service names, as in _etcd-server-<name>._tcp.", config.discovery.srv_name = text),
     set!(CLUSTER, "discovery-token", Text, "", "Token by which the members of a new cluster find each other at discovery-endpoints.", config.discovery.token = text),
@@ -134,6 +141,15 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(AUTH, "auth-token", Text, "simple", "Type of authentication token: 'simple', or 'jwt' with options, as in jwt,pub-key=app.pub,priv-key=app.key,sign-method=RS256,ttl=10m.", config.auth_token = text),
     set!(AUTH, "auth-token-ttl", Number, "300", "Time for which a simple token is valid after its last use, in seconds.", config.auth_token_ttl = seconds_or(300)),
     set!(AUTH, "bcrypt-cost", Number, "10", "Cost of hashing a password with bcrypt, from 4 to 31. Each increment doubles the time.", config.bcrypt_cost = uint),
+    set!(AUTH, "root-password", Text, "", "Password of the user root, with which a new cluster enables authentication. Prefer the variable or the file: other users can see flags. Not an etcd flag.", standalone.root_password = password),
+    set!(AUTH, "root-password-file", Text, "", "Path of a file with that password; it takes precedence. Not an etcd flag.", standalone.root_password_file = path),
+
+    set!(BACKUPS, "backup-store", Text, "", "Directory or object store URL for backups, shared by all members. The leader writes to it.", standalone.backup.dir = location),
+    set!(BACKUPS, "backup-schedule", Text, "", "When to make backups: a cron expression in UTC, or @every 12h.", standalone.backup.schedule = optional_text),
+    set!(BACKUPS, "backup-keep", Number, "5", "Keep the newest N backups; 0 keeps all.", standalone.backup.keep = uint),
+    set!(BACKUPS, "backup-continuous", Time, "0s", "Interval at which the committed log is shipped to the store, such as 5s. 0: never.", standalone.backup.continuous = interval),
+    set!(BACKUPS, "backup-key-file", Text, "", "Path of a file from `quorate backup key`. Backups are encrypted with its first key.", standalone.backup.key_file = path),
+    set!(BACKUPS, "restore", Text, "never", "'auto' to restore the latest state in backup-store instead of bootstrapping an empty cluster. Needs initial-cluster-state=auto.", standalone.restores = one_of(RESTORE_MODES)),
 
     set!(COMPACTION, "auto-compaction-mode", Text, "periodic", "Unit of auto-compaction-retention: 'periodic' for time, 'revision' for a number of revisions.", config.auto_compaction_mode = one_of(COMPACTION_MODES)),
     set!(COMPACTION, "auto-compaction-retention", Amount, "0", "History to retain: a duration such as 5m, a number of hours, or (mode 'revision') a number of revisions. 0: auto compaction is off.", config.auto_compaction_retention = text),
@@ -222,6 +238,30 @@ pub(super) fn nearest(name: &str) -> Option<&'static str> {
     }
     let distance_max = 1 + name.len() / 4;
     all().map(|flag| (strsim::levenshtein(name, flag.name), flag.name)).filter(|(d, _)| *d <= distance_max).min().map(|(_, name)| name)
+}
+
+fn set_cluster_state(settings: &mut ServerSettings, value: &str) -> Parsed {
+    let state = one_of(CLUSTER_STATES)(value)?;
+    settings.standalone.is_auto = state.is_none();
+    settings.config.initial_cluster_state = state.unwrap_or(ClusterState::New);
+    Ok(())
+}
+
+fn optional_text(value: &str) -> Parsed<Option<String>> {
+    Ok((!value.is_empty()).then(|| value.to_owned()))
+}
+
+fn password(value: &str) -> Parsed<Option<Password>> {
+    Ok(optional_text(value)?.map(Password))
+}
+
+fn location(value: &str) -> Parsed<PathBuf> {
+    Ok(value.trim().into())
+}
+
+/// Parses a duration; zero means never.
+fn interval(value: &str) -> Parsed<Option<Duration>> {
+    Ok(Some(parse_duration(value)?).filter(|interval| !interval.is_zero()))
 }
 
 /// Parses a number; zero selects the default, as in etcd.

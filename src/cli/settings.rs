@@ -3,13 +3,14 @@
 use super::Note;
 use super::flag::invalid;
 use super::log_config::{LogConfig, ROTATION_JSON};
-use crate::config::Config;
+use crate::config::{Config, StandaloneOptions};
 use crate::error::Result;
 
 /// The settings that flags control.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ServerSettings {
     pub config: Config,
+    pub standalone: StandaloneOptions,
     pub log: LogConfig,
     /// The text of `log-rotation-config-json`, which is used only if rotation is enabled.
     pub rotation_json: String,
@@ -20,6 +21,7 @@ impl Default for ServerSettings {
         // Derive the thread count from the CPU count, because the binary does not share its CPUs with a host program.
         ServerSettings {
             config: Config { threads: 0, ..Config::default() },
+            standalone: StandaloneOptions::default(),
             log: LogConfig::default(),
             rotation_json: ROTATION_JSON.into(),
         }

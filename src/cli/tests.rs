@@ -170,6 +170,30 @@ fn node_flags_may_come_anywhere_but_only_with_their_command() {
 }
 
 #[test]
+fn standalone_settings_are_checked_together() {
+    for (line, culprit) in [
+        ("--restore=auto --backup-store=b", "initial-cluster-state"),
+        ("--restore=auto --initial-cluster-state=auto", "backup-store"),
+        ("--backup-continuous=5s", "backup-store"),
+        ("--backup-store=b --backup-schedule=noon", "noon"),
+        ("--initial-cluster-state=auto --discovery-srv=example.org", "discovery"),
+        ("test-server -- --root-password=secret", "root password"),
+    ] {
+        let error = invocation(line).err().unwrap().to_string();
+        assert!(error.contains(culprit), "{line}: {error}");
+    }
+}
+
+#[test]
+fn root_password_applies_beside_a_configuration_file_and_is_not_shown() {
+    let env = [("ETCD_ROOT_PASSWORD".into(), "hunter2".into())];
+    let parsed = parse_invocation(["--config-file=x".into()], env, |_| Ok(b"name: a".to_vec()));
+    let Ok(Invocation::Action(Action::Run(run))) = parsed else { panic!("not a server") };
+    assert!(!format!("{run:?}").contains("hunter2"));
+    assert_eq!(run.standalone.root_password.unwrap().0, "hunter2");
+}
+
+#[test]
 fn test_server_passes_flags_to_its_members() {
     let Ok(Invocation::TestServer(command)) = invocation("test-server -members 3 -- -max-txn-ops 7") else { panic!("not a test server") };
     assert_eq!((command.members, command.config.max_txn_ops), (3, 7));

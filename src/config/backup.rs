@@ -310,6 +310,8 @@ pub struct RestoreOptions {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Distinguishes the new cluster from others with the same members. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
+    /// The ids of all members by name, if only this one is restored, and the others get the data from it.
+    pub(crate) member_ids: BTreeMap<String, u64>,
     /// The amount to add to the backup's revision. If the data directory or the backup store knows of revisions that come close to the
     /// result, a single member adds it to the highest of them instead, and one of several members is refused. 0 keeps the backup's revision
     /// in any case. Default: [`BUMP_REVISION`].
@@ -353,6 +355,7 @@ impl RestoreOptions {
             initial_cluster: String::new(),
             initial_advertise_peer_urls: Vec::new(),
             initial_cluster_token,
+            member_ids: BTreeMap::new(),
             bump_revision: BUMP_REVISION,
             mark_compacted: true,
             store_options: StoreOptions::default(),
@@ -381,6 +384,7 @@ impl RestoreOptions {
         config.initial_cluster.clone_from(&self.initial_cluster);
         config.initial_advertise_peer_urls.clone_from(&self.initial_advertise_peer_urls);
         config.initial_cluster_token.clone_from(&self.initial_cluster_token);
+        config.member_ids.clone_from(&self.member_ids);
         // A restore connects to no peer, so it needs no certificates even if the peer URLs use https.
         config.validate_names_and_urls()?;
         config.validate_bootstrap()?;

@@ -17,7 +17,7 @@ impl Member {
 
         LocalHealth {
             is_stopped: self.ctx.check_running().is_err(),
-            startup_delay: None,
+            startup_delay: self.controls().startup_delay(),
             leader,
             is_joining: !leadership.is_member(),
             is_learner: leadership.is_learner(),

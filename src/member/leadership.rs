@@ -45,6 +45,8 @@ pub(crate) struct LeaderTracker {
     heard: Mutex<Option<Instant>>,
     is_sole_voter: AtomicBool,
     is_member: AtomicBool,
+    /// Whether a quorum has acknowledged this member as its leader since it started.
+    has_led: AtomicBool,
     is_learner: AtomicBool,
     /// Whether there are other members.
     has_peers: watch::Sender<bool>,
@@ -162,6 +164,7 @@ impl LeaderTracker {
             heard: Mutex::default(),
             is_sole_voter: AtomicBool::new(false),
             is_member: AtomicBool::new(false),
+            has_led: AtomicBool::new(false),
             is_learner: AtomicBool::new(false),
             has_peers: watch::Sender::new(false),
             role: watch::Sender::new(Role::Leaderless),
@@ -265,6 +268,11 @@ impl LeaderTracker {
         }
     }
 
+    /// Whether this member has led, or heard from a leader, since it started.
+    pub fn has_had_leader(&self) -> bool {
+        self.has_led.load(Ordering::Relaxed) || self.heard().is_some()
+    }
+
     /// When this member last heard from a leader. Both a message and progress on a large append count.
     pub(super) fn heard(&self) -> Option<Instant> {
         let transferred = self.network.transport.get(self.leader()).and_then(|link| link.entries_transferred());
@@ -293,6 +301,7 @@ impl LeaderTracker {
     /// Updates the tracker from Raft's metrics.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         self.term.store(now.current_term, Ordering::Relaxed);
+        self.has_led.fetch_or(now.last_quorum_acked.is_some(), Ordering::Relaxed);
         let leader = current_leader(now).unwrap_or(0);
         if leader != self.leader.swap(leader, Ordering::Relaxed) {
             *lock(&self.leader_since) = Instant::now();

@@ -39,7 +39,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::change_request::Change;
 use crate::proto::peer::change_response::Outcome;
 use crate::proto::peer::{AddMember, ChangeRequest, ChangeResponse, Enlist, Ineligible, Nothing, UpdateMember};
-use crate::raft::LogId;
+use crate::raft::{LogId, Membership};
 use crate::util::environment;
 use crate::util::member_ids::member_id;
 use crate::util::sync::lock;
@@ -114,6 +114,21 @@ impl ClusterMembership {
     /// Removes a member, this one or another.
     pub async fn remove(&self, id: u64) -> Result<()> {
         self.change(Change::Remove(id)).await.map(drop)
+    }
+
+    /// As the leader, removes a member if it stays silent for several election timeouts.
+    ///
+    /// # Errors
+    /// `Ineligible` if the member is up; `NotLeader`; the errors of `remove`.
+    pub async fn remove_dead(&self, id: u64) -> Result<()> {
+        let term = self.ctx.leadership.term();
+        let leads = || self.ctx.leadership.is_leader() && self.ctx.leadership.term() == term;
+        let has_waited = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
+
+        if self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), id).recent {
+            return Err(promotion::ineligible(promotion::reason::STILL_ALIVE, format!("member {id:x} is up")));
+        }
+        if has_waited && self.change_in_term(Change::Remove(id), term).await? { Ok(()) } else { Err(ApplyError::NotLeader.into()) }
     }
 
     /// Sets the URLs at which the other members reach a member.
@@ -406,7 +421,12 @@ impl ClusterMembership {
         })
     }
 
-    // ---- For simulations
+    // ---- The membership in the log
+
+    /// The latest membership in this member's log, which may not be committed.
+    pub fn latest(&self) -> Membership {
+        self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone()
+    }
 
     /// The voter sets in this member's log (two in a joint membership), and whether that membership is committed.
     pub fn voter_sets(&self) -> (Vec<std::collections::BTreeSet<u64>>, bool) {

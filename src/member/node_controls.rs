@@ -1,4 +1,4 @@
-//! Runtime settings through which an embedded node controls its member.
+//! Runtime settings through which an embedded node, or the binary, controls its member.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,13 +8,14 @@ use tonic::Code;
 use crate::error::{Error, Result};
 use crate::util::sync::lock;
 
-/// All controls are off outside the embedded mode.
+/// All controls are off by default.
 #[derive(Default)]
 pub(crate) struct NodeControls {
     is_embedded: AtomicBool,
     avoids_leading: AtomicBool,
     is_read_only: AtomicBool,
     read_only_reason: Mutex<String>,
+    startup_delay: Mutex<Option<String>>,
 }
 
 impl NodeControls {
@@ -35,6 +36,15 @@ impl NodeControls {
 
     pub(super) fn avoids_leading(&self) -> bool {
         self.avoids_leading.load(Ordering::Relaxed)
+    }
+
+    /// Keeps the client port closed to requests, and fails the readiness checks with this reason. `None` opens it.
+    pub fn set_startup_delay(&self, reason: Option<&str>) {
+        *lock(&self.startup_delay) = reason.map(str::to_owned);
+    }
+
+    pub fn startup_delay(&self) -> Option<String> {
+        lock(&self.startup_delay).clone()
     }
 
     /// Rejects client writes with the given reason. `None` allows writes again.

@@ -207,6 +207,17 @@ impl Tls {
         Ok(())
     }
 
+    /// The connector of a command that calls peer ports with a member's settings. It writes no files.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn peer_connector(config: &Config) -> Result<Option<Connector>> {
+        let files = &config.peer_transport_security;
+        let settings = Settings::new("peer-", files, config);
+        let settings = if files.is_generated() { settings.for_generated_peers() } else { settings };
+        config.has_tls_peers().then(|| Connector::open(settings)).transpose()
+    }
+
     fn open_peers(&mut self, config: &Config, settings: Settings) -> Result<()> {
         if config.has_tls_peers() {
             self.connector = Some(Connector::open(settings.clone())?);

@@ -96,13 +96,16 @@ impl IdScheme {
 }
 
 /// Returns the id, name and peer URLs of each initial member of a new cluster, sorted by id. The ids are derived from the peer URLs and the
-/// token.
+/// token, unless they are given.
 pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let mut members = config.initial_members()?;
     if members.is_empty() {
         members.push((config.name.clone(), peer_urls.to_vec()));
     }
-    let with_id = |(name, urls): (String, Vec<Url>)| (ids.member_id(&urls, &config.initial_cluster_token), name, urls);
+    let with_id = |(name, urls): (String, Vec<Url>)| {
+        let id = config.member_ids.get(&name).copied().unwrap_or_else(|| ids.member_id(&urls, &config.initial_cluster_token));
+        (id, name, urls)
+    };
     let mut members: Vec<_> = members.into_iter().map(with_id).collect();
     members.sort_by_key(|(id, ..)| *id);
     Ok(members)
@@ -132,7 +135,8 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
         cluster_id: ids.cluster_id(members.iter().map(|(id, ..)| *id).collect()),
         member_id: *member_id,
         name: config.name.clone(),
-        joined: false,
+        // Given ids are not stored, so a later start must not bootstrap with derived ones.
+        joined: !config.member_ids.is_empty(),
         incarnation: 0,
     })
 }

@@ -3,7 +3,7 @@
 //! quorate and etcd cannot replicate to each other, so all members of a cluster must migrate together. A member leaves etcd's directory
 //! untouched, and serves no clients, until a majority of the voters runs quorate and no member responds as etcd. Until then, etcd can still
 //! be restarted on the directory. A peer counts only if the two members confirm each other's ids. Meanwhile, the member's
-//! [listeners](waiting) say why it waits.
+//! [listeners](super::waiting) say why it waits.
 //!
 //! `--force-new-cluster` skips the wait, so that a copy of a directory can be tried while its cluster runs on.
 //!
@@ -19,16 +19,15 @@ use hyper_util::client::legacy::connect::dns::GaiResolver;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::waiting::{Reason, Waiting};
+use super::waiting::{Reason, Waiting};
+use crate::api::Router;
 use crate::config::{Config, Url};
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::unary::known_members_at;
 use crate::net::tls::Tls;
-use crate::proto::peer::MembersResponse;
-
-mod waiting;
+use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 
 /// The delay between rounds of probes, and the timeout for probing whether a peer runs etcd.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
@@ -60,7 +59,8 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
     etcd.notes.iter().for_each(|note| tracing::warn!("{note}"));
 
     tls.open_generated(config)?;
-    let mut waiting = Waiting::start(config, tls, &etcd).await?;
+    let checking = Reason { label: Some("converting"), text: "checking etcd's data directory".into() };
+    let mut waiting = Waiting::start(config, tls, etcd.member_id, checking).await?;
     let converted = async {
         let mut etcd = etcd;
         if !config.force_new_cluster && etcd.members.members.len() > 1 {
@@ -68,14 +68,14 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
             let wal_dir = config.wal_dir.clone();
             let checked = tokio::task::spawn_blocking(move || etcd.check_feasible(wal_dir.as_deref()).map(|()| etcd));
             etcd = checked.await.map_err(Error::failed)??;
-            waiting.serve_peers(config, tls, &etcd).await?;
+            waiting.serve_peers(config, tls, |router| add_members(router, &etcd)).await?;
             let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
             wait_for_peers(&etcd, &waiting, &connector, given_up).await?;
         }
 
         const CONVERTING: &str = "converting etcd's data directory";
         tracing::info!(cluster = format!("{:x}", etcd.cluster_id), member = format!("{:x}", etcd.member_id), "{CONVERTING}");
-        waiting.set_reason(&Reason { label: "converting", text: CONVERTING.into() });
+        waiting.set_reason(&Reason { label: Some("converting"), text: CONVERTING.into() });
         let path = path.clone();
         let wal_dir = config.wal_dir.clone();
         let name = etcd.name().unwrap_or(&config.name).to_owned();
@@ -93,6 +93,21 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
         "converted etcd's data directory; etcd's files are kept, and can be removed once the cluster serves"
     );
     Ok(())
+}
+
+/// Serves etcd's member list.
+fn add_members(router: Router, etcd: &EtcdDirectory) -> Router {
+    let members = etcd.members.list().into_iter().map(|member| ListedMember {
+        id: member.id,
+        published: !member.client_urls.is_empty(),
+        name: member.name,
+        peer_urls: member.peer_urls,
+        votes: !member.is_learner,
+    });
+    let response =
+        MembersResponse { cluster_id: etcd.cluster_id, member_id: etcd.member_id, members: members.collect(), ..Default::default() };
+    let respond = |response, _, _: MembersRequest| async move { Ok::<MembersResponse, Error>(response) };
+    router.unary("quorate.peer.Peer", "Members", &response, respond)
 }
 
 /// Waits until no member runs etcd, and a majority of the voters runs quorate.
@@ -122,18 +137,21 @@ async fn wait_for_peers(
         let runs = |kind| peers.iter().any(|(_, peer, _)| *peer == kind);
         let so_far = format!("{ready} of {} voters run quorate", voters.len());
         let reason = if runs(Peer::Etcd) {
-            let text =
-                format!("etcd still runs at {}, and quorate cannot replicate with etcd: stop etcd on all members", urls_of(Peer::Etcd));
-            Reason { label: "etcd_running", text }
+            let text = format!(
+                "etcd still runs at {}, and quorate cannot replicate with etcd: stop etcd on all members. A rolling update cannot do that: \
+                 in Kubernetes, delete all pods of the StatefulSet at once (kubectl delete pod -l SELECTOR)",
+                urls_of(Peer::Etcd)
+            );
+            Reason { label: Some("etcd_running"), text }
         } else if ready * 2 > voters.len() {
             return Ok(());
         } else if runs(Peer::Stranger) {
             let urls = urls_of(Peer::Stranger);
             let text =
                 format!("{so_far}; the members at {urls} disagree about the ids: compare `quorate import --check` of all directories");
-            Reason { label: "members_differ", text }
+            Reason { label: Some("members_differ"), text }
         } else {
-            Reason { label: "no_majority", text: format!("{so_far}: start it at {}", urls_of(Peer::Unreachable)) }
+            Reason { label: Some("no_majority"), text: format!("{so_far}: start it at {}", urls_of(Peer::Unreachable)) }
         };
 
         if waiting.set_reason(&reason) || logged_at.elapsed() >= LOG_INTERVAL {
@@ -199,7 +217,6 @@ async fn runs_etcd(url: &str, connector: &ChannelConnector) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::peer::ListedMember;
 
     #[test]
     fn peer_must_have_the_expected_id_and_know_this_member() {

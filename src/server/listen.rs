@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::bind::bind_all;
 use super::gauges::{gauges, write_gauges};
 use super::status::MemberStatus;
-use super::{DRAIN, NodeHooks, OpenMember, Origin, concurrency};
+use super::{DRAIN, NodeHooks, OpenMember, Origin, StandaloneHooks, concurrency};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
@@ -65,6 +65,7 @@ impl OpenMember {
         &self,
         config: &Config,
         node: Option<&NodeHooks>,
+        standalone: Option<&StandaloneHooks>,
         origin: &Origin,
         stop: &CancellationToken,
     ) -> Result<Listeners> {
@@ -73,6 +74,7 @@ impl OpenMember {
         if node.is_some() {
             self.member.controls().set_embedded();
         }
+        self.member.controls().set_startup_delay(standalone.and_then(|hooks| hooks.startup_delay));
 
         let offers_tls = node.is_some_and(|node| node.tls.is_some());
         let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
@@ -157,20 +159,22 @@ impl OpenMember {
         };
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let shared_http = if config.listen_client_http_urls.is_empty() { client_http.http.clone() } else { None };
-        let client = App { grpc: Some(grpc), http: shared_http, ..App::default() };
+        let client = App { grpc: Some(grpc), http: shared_http, gate: Some(self.member.clone()), ..App::default() };
         let plain =
             App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))), ..App::default() };
 
-        let router =
-            Arc::new(api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics));
+        let mut router = api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics);
+        if let Some(hooks) = standalone {
+            router = api::peer::standalone_router(router, &hooks.handler);
+        }
         let sealed_only =
             |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, config.warning_unary_request_duration, &metrics));
         let uncertified = node.map(|node| (uncertified_limits, sealed_only(node)));
         let peer = App {
-            grpc: Some(router),
+            grpc: Some(Arc::new(router)),
             http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))),
             uncertified,
-            delegate: None,
+            ..App::default()
         };
         let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
 
@@ -230,6 +234,10 @@ fn addrs_of(urls: &[Url], listeners: &[Listener]) -> Vec<SocketAddr> {
 impl Checks for Member {
     fn local_health(&self) -> LocalHealth {
         Member::local_health(self)
+    }
+
+    fn is_starting(&self) -> bool {
+        self.controls().startup_delay().is_some()
     }
 
     fn knows_users_by_certificate(&self) -> bool {

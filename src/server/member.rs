@@ -180,7 +180,7 @@ impl OpenMember {
         ignore_full_disk(dir.claim_log())?;
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
-        if matches!(origin, Origin::Configured) && !config.force_new_cluster {
+        if matches!(origin, Origin::Configured) && !config.force_new_cluster && !is_blank(&identity, &wal, &machine) {
             super::misplaced::check(config, &identity, &membership, &opener.connector).await?;
         }
         if matches!(origin, Origin::Configured) && identity.name != config.name {
@@ -302,7 +302,7 @@ impl OpenMember {
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
-        if !initialized && !identity.joined {
+        if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;
             Box::pin(raft.initialize(members)).await.map_err(Error::failed)?;
         }
@@ -365,6 +365,13 @@ impl OpenMember {
         self.member.machine.close();
         self.wal.close()
     }
+}
+
+/// Whether a member that was given its id has yet to receive an entry that could hold a write. The entries up to index 1 are the initial
+/// membership, and either the first leader's empty entry or the state of an automatic restore, which can be repeated.
+pub(crate) fn is_blank(identity: &Identity, wal: &Wal, machine: &StateMachine) -> bool {
+    let last = wal.log_state().last.map(|id| id.index).max(machine.applied_log_id().map(|id| id.index));
+    identity.joined && last <= Some(1)
 }
 
 /// The initial membership of a new cluster.

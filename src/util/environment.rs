@@ -61,6 +61,10 @@ pub enum Fault {
     BlindHealth,
     /// A sole server that was rolled back serves, although its cluster has grown.
     OutdatedDataServed,
+    /// With `initial-cluster-state=auto`, a member that does not answer counts as empty.
+    SilentMembersIgnored,
+    /// With `initial-cluster-state=auto`, a member whose bootstrap was interrupted does not start over.
+    StrandedMembersStay,
 }
 
 /// A limit in bytes. A simulation divides it by the same factor as the log's segments, so that its small loads reach the limit.

@@ -1,8 +1,8 @@
 //! Checks a caller's ids, taken from a stream's hello or the headers of a unary call.
 //!
 //! A caller is refused if it belongs to another cluster, addresses a different member, or was removed. The status is FAILED_PRECONDITION,
-//! with a message that names both sides. A joining node does not know these ids yet, and calls Members without them. Bootstrap messages
-//! carry no ids either; they are signed.
+//! with a message that names both sides. A joining node does not know these ids yet, and calls Members or the standalone service without
+//! them. Bootstrap messages carry no ids either; they are signed.
 //!
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
@@ -18,6 +18,7 @@
 use http::HeaderMap;
 use tonic::Status;
 
+use super::STANDALONE_CALL;
 use crate::member::{OTHER_DATA, REMOVED};
 use crate::net::peer::unary;
 use crate::net::tls::ClientCertificate;
@@ -49,7 +50,7 @@ pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, me
     }
     match unary::from_headers(headers)? {
         Some(hello) => check(ours, &hello, members),
-        None if path == MEMBERS => Ok(()),
+        None if path == MEMBERS || path == STANDALONE_CALL => Ok(()),
         None => Err(unary::missing_header(unary::CLUSTER)),
     }
 }

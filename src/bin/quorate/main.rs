@@ -1,7 +1,8 @@
-//! The binary: it starts a [`Server`] as configured by flags, environment variables or a file, or runs one of its commands.
+//! The binary: it runs a [`Standalone`] member as configured by flags, environment variables or a file, or runs one of its commands.
 //!
 //! `quorate backup`, `restore`, `import`, `export` and `inspect` are in `backups.rs`, `quorate embed` in `embedding.rs`, `quorate node`
-//! in `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate status` in `status.rs`, `quorate test-server` in `test_server.rs`.
+//! in `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate status` in `status.rs`, `quorate test-server` in `test_server.rs`,
+//! `quorate cluster` in `cluster.rs`.
 //!
 //! Exit codes: 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1
 //! if the server failed to start or failed later; 2 if the configuration is invalid, in which case nothing was changed. On a second signal,
@@ -9,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod backups;
+mod cluster;
 mod embedding;
 mod logging;
 mod nodes;
@@ -23,9 +25,10 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
+use quorate::Error;
 use quorate::cli::{self, Action, Invocation, PrintLog, Run};
 use quorate::embed::EmbedConfig;
-use quorate::{Error, Server};
+use quorate::standalone::Standalone;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
@@ -63,6 +66,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Status(command)) => status::run(&command),
         Ok(Invocation::Embed) => embed(),
         Ok(Invocation::Node(command)) => nodes::run(command),
+        Ok(Invocation::Cluster(command)) => cluster::run(*command),
         Ok(Invocation::Proxy(command)) => report(proxy::run(*command)),
         Ok(Invocation::TestServer(command)) => report(test_server::run(*command)),
         Ok(_) => failure(&unsupported()),
@@ -136,7 +140,7 @@ fn serve(run: Run) -> ExitCode {
             tracing::info!("{}", note.text);
         }
     }
-    let served = watch_signals().and_then(|shutdown_signal| new_runtime("the main thread")?.block_on(run_server(run, shutdown_signal)));
+    let served = watch_signals().and_then(|shutdown_signal| block_on(run_server(run, shutdown_signal)));
     // As in etcd: a removed member need not be restarted.
     if let Err(reason @ Error::Removed) = &served {
         tracing::info!(%reason, "server stopped");
@@ -156,32 +160,30 @@ fn exit_code(served: Result<(), Error>, message: &str) -> ExitCode {
 }
 
 /// Runs the server until a signal arrives. After a signal during startup, shutdown waits for startup to finish, because interrupted work
-/// would have to be redone. The wait is limited to [`START_GRACE`], because a startup that waits for other members may never finish.
-async fn run_server(run: Run, mut shutdown_signal: oneshot::Receiver<&'static str>) -> Result<(), Error> {
-    let mut start = std::pin::pin!(Server::start(run.config));
-    let server = tokio::select! {
+/// would have to be redone. The wait is limited to [`START_GRACE`].
+async fn run_server(run: Run, shutdown_signal: oneshot::Receiver<&'static str>) -> Result<(), Error> {
+    let member = Standalone::new(run.config, run.standalone);
+    let mut running = std::pin::pin!(member.run());
+    let signal = tokio::select! {
         biased;
-        server = &mut start => server?,
-        signal = &mut shutdown_signal => {
-            tracing::info!(signal = signal.unwrap_or("none"), "received signal during startup, shutting down once startup ends");
-            return match tokio::time::timeout(START_GRACE, start).await {
-                Ok(server) => server?.shutdown().await,
-                Err(_) => {
-                    tracing::warn!(waited = ?START_GRACE, "the start was interrupted");
-                    Ok(())
-                }
-            };
-        }
+        result = &mut running => return result,
+        never = systemd::report(|| member.readiness()) => match never {},
+        never = systemd::feed_watchdog(async || member.ping().await) => match never {},
+        signal = shutdown_signal => signal.unwrap_or("none"),
     };
-    tokio::select! {
-        biased;
-        result = server.stopped() => return result,
-        never = systemd::report(|| server.readiness()) => match never {},
-        never = systemd::feed_watchdog(async || server.ping().await) => match never {},
-        signal = shutdown_signal => tracing::info!(signal = signal.unwrap_or("none"), "received signal, shutting down"),
+
+    member.stop();
+    if !member.is_running() {
+        tracing::info!(signal, "received signal during startup, shutting down once startup ends");
+        return tokio::time::timeout(START_GRACE, running).await.unwrap_or_else(|_| {
+            tracing::warn!(waited = ?START_GRACE, "the start was interrupted");
+            Ok(())
+        });
     }
+
+    tracing::info!(signal, "received signal, shutting down");
     systemd::notify("STOPPING=1");
-    server.shutdown().await?;
+    running.await?;
     tracing::info!("server stopped");
     Ok(())
 }
@@ -224,7 +226,7 @@ fn new_runtime(what: &str) -> Result<Runtime, Error> {
     Builder::new_current_thread().enable_all().build().map_err(|error| failed(what, &error))
 }
 
-/// Runs a command's requests. A DNS lookup that still hangs afterwards is not waited for.
+/// Runs a member, or a command's requests. A DNS lookup that still hangs afterwards is not waited for.
 fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let runtime = new_runtime("the main thread")?;
     let outcome = runtime.block_on(work);

@@ -54,6 +54,10 @@ impl Tls {
         Ok(Tls::default())
     }
 
+    pub fn peer_connector(_: &Config) -> Result<Option<Connector>> {
+        Ok(None)
+    }
+
     pub fn open_generated(&mut self, _: &Config) -> Result<()> {
         Ok(())
     }

@@ -119,6 +119,11 @@ impl Settings {
         Settings { files, trusts_any_server: true, ..self }
     }
 
+    /// For a command that calls members with generated certificates, and needs none itself.
+    pub fn for_generated_peers(self) -> Settings {
+        Settings { files: TransportSecurity::default(), trusts_any_server: true, ..self }
+    }
+
     /// The files that [`server`](Self::server) reads.
     pub fn server_files(&self) -> Vec<PathBuf> {
         let files = [&self.files.cert_file, &self.files.key_file, &self.files.trusted_ca_file, &self.files.crl_file];

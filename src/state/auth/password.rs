@@ -40,7 +40,7 @@ mod recent;
 pub(super) use recent::{Digest, Recent};
 
 /// The longest password, as in Go's bcrypt.
-const PASSWORD_BYTES_MAX: usize = 72;
+pub(crate) const PASSWORD_BYTES_MAX: usize = 72;
 
 /// Maximum callers waiting for a thread. Further callers are refused, because at the default cost one thread needs more than a minute to
 /// drain a full queue, and clients would time out first.

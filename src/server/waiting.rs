@@ -1,8 +1,8 @@
-//! The listeners of a member that waits to convert etcd's data directory, or is converting it.
+//! The listeners of a member that cannot start yet: it waits for its cluster, or to convert etcd's data directory.
 //!
 //! | port | serves |
 //! |---|---|
-//! | peer | `Members`, so that the other members can count this one |
+//! | peer | the caller's service, so that the other members can count this one |
 //! | metrics, client HTTP | health checks and metrics, with the reason for waiting |
 //! | client | the same, over HTTP/1 only: a gRPC client must not take this member for a usable endpoint |
 
@@ -11,31 +11,29 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 
-use super::super::DRAIN;
-use super::super::bind::bind_all;
+use super::DRAIN;
+use super::bind::bind_all;
 use crate::api::http::{Access, Checks, Http, Versions};
 use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
-use crate::etcd_data::EtcdDirectory;
 use crate::net::tls::Tls;
-use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 use crate::telemetry::metrics::{Gauges, Metrics, WriteGauges};
 use crate::telemetry::status::LocalHealth;
 use crate::util::sync::lock;
 
 /// Maximum size of a request to a waiting member.
-const REQUEST_BYTES_MAX: usize = 4 << 10;
+const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Why a member does not serve yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Reason {
-    /// The label of the metric.
-    pub label: &'static str,
+pub(crate) struct Reason {
+    /// The label of the conversion's metric.
+    pub label: Option<&'static str>,
     pub text: String,
 }
 
-pub(super) struct Waiting {
+pub(crate) struct Waiting {
     reason: Arc<Mutex<Reason>>,
     serving: Vec<Serving>,
 }
@@ -43,13 +41,13 @@ pub(super) struct Waiting {
 impl Waiting {
     /// # Errors
     /// `Io` if a port cannot be opened.
-    pub async fn start(config: &Config, tls: &Tls, etcd: &EtcdDirectory) -> Result<Waiting> {
-        let reason = Arc::new(Mutex::new(Reason { label: "converting", text: "checking etcd's data directory".into() }));
+    pub async fn start(config: &Config, tls: &Tls, member_id: u64, reason: Reason) -> Result<Waiting> {
+        let reason = Arc::new(Mutex::new(reason));
         let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
-        let gauges = Gauges { member_id: etcd.member_id, quota_bytes: config.quota().unwrap_or(u64::MAX), ..Gauges::default() };
+        let gauges = Gauges { member_id, quota_bytes: config.quota().unwrap_or(u64::MAX), ..Gauges::default() };
         metrics.set_source(Some(Arc::new(move || gauges.clone())));
         let current = reason.clone();
-        metrics.set_write_source(Arc::new(move || WriteGauges { conversion: Some(lock(&current).label), ..WriteGauges::default() }));
+        metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
@@ -58,7 +56,7 @@ impl Waiting {
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
         let mut waiting = Waiting { reason: reason.clone(), serving: Vec::new() };
         for (urls, app, setting) in [
-            (&config.listen_client_urls, app(http(&config.host_whitelist).without_http2()), "listen-client-urls"),
+            (&config.listen_client_urls, App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) }, "listen-client-urls"),
             (&config.listen_client_http_urls, app(http(&config.host_whitelist)), "listen-client-http-urls"),
             (&config.listen_metrics_urls, app(http(&[])), "listen-metrics-urls"),
         ] {
@@ -71,9 +69,11 @@ impl Waiting {
     ///
     /// # Errors
     /// `Io` if a port cannot be opened.
-    pub async fn serve_peers(&mut self, config: &Config, tls: &Tls, etcd: &EtcdDirectory) -> Result<()> {
+    pub async fn serve_peers(&mut self, config: &Config, tls: &Tls, add_service: impl FnOnce(Router) -> Router) -> Result<()> {
+        let router = add_service(Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, "")));
+        let app = App { grpc: Some(Arc::new(router)), ..App::default() };
         let bound = bind_all(&config.listen_peer_urls, &tls.peer, config.socket_reuse_port, false).await;
-        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, &peer_app(etcd));
+        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, &app);
         Ok(())
     }
 
@@ -92,25 +92,14 @@ impl Waiting {
     }
 }
 
-fn peer_app(etcd: &EtcdDirectory) -> App {
-    let members = etcd.members.list().into_iter().map(|member| ListedMember {
-        id: member.id,
-        published: !member.client_urls.is_empty(),
-        name: member.name,
-        peer_urls: member.peer_urls,
-        votes: !member.is_learner,
-    });
-    let response =
-        MembersResponse { cluster_id: etcd.cluster_id, member_id: etcd.member_id, members: members.collect(), ..Default::default() };
-    let respond = |response, _, _: MembersRequest| async move { Ok::<MembersResponse, Error>(response) };
-    let router = Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, ""));
-    App { grpc: Some(Arc::new(router.unary("quorate.peer.Peer", "Members", &response, respond))), ..App::default() }
-}
-
-/// Liveness probes pass, because a restart would not end the wait, and would repeat a conversion.
+/// Liveness probes pass, because a restart would not end the wait, and would repeat a conversion or a restore.
 impl Checks for Mutex<Reason> {
     fn local_health(&self) -> LocalHealth {
         LocalHealth { startup_delay: Some(lock(self).text.clone()), ..LocalHealth::default() }
+    }
+
+    fn is_starting(&self) -> bool {
+        true
     }
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {

@@ -1,0 +1,98 @@
+//! The commands `quorate cluster shrink` and `quorate cluster recover`.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+
+use clap::{ArgMatches, Command};
+
+use super::args::apply;
+use super::assignments::ServerArgs;
+use super::flag::{self, Flag, FlagEffect, ValueKind, boolean, set};
+use super::settings::ServerSettings;
+use super::{read_settings, server_flags};
+use crate::config::Config;
+use crate::error::{Error, Result};
+
+/// A command for a cluster of standalone members.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ClusterCommand {
+    /// The settings of a member, of which the list of members and the peer certificates are used.
+    pub config: Config,
+    /// The operation.
+    pub operation: ClusterOperation,
+}
+
+/// The operation of a [`ClusterCommand`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ClusterOperation {
+    /// Remove the members that are not listed.
+    Shrink {
+        /// Whether to succeed if no member answers.
+        allows_unreachable: bool,
+    },
+    /// Recover from a lost quorum.
+    Recover {
+        /// Whether to carry out the plan, instead of only showing it.
+        is_confirmed: bool,
+    },
+}
+
+const SHRINK: &str = "Remove the members that are not in initial-cluster, one at a time, while they still run. A majority of the listed \
+members must be up. The removed members cannot join again for five minutes, unless this command is run with a list that has them.";
+
+const RECOVER: &str = "Build a new cluster from the surviving member with the newest data, after a majority is lost for good. Members \
+with initial-cluster-state=auto join it, and set their old data aside. The command refuses while a majority answers.";
+
+const NOTES: &str = "The command calls the members' peer ports. It reads the same ETCD_ variables and configuration file as a member.";
+
+/// The flags of a member that the commands take too.
+const MEMBER_FLAGS: [&str; 6] =
+    ["config-file", "initial-cluster", "peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-auto-tls"];
+
+#[derive(Default)]
+struct Switches {
+    allows_unreachable: bool,
+    is_confirmed: bool,
+}
+
+static SHRINK_FLAGS: &[Flag<Switches>] =
+    &[set!("Flags", "allow-unreachable", ValueKind::Bool, "false", "Succeed if no member answers.", allows_unreachable = boolean)];
+
+static RECOVER_FLAGS: &[Flag<Switches>] =
+    &[set!("Flags", "yes", ValueKind::Bool, "false", "Recover, instead of only showing the plan.", is_confirmed = boolean)];
+
+pub(super) fn command() -> Command {
+    let subcommand = |name: &'static str, flags: &[Flag<Switches>]| {
+        let of_member = flag::args(server_flags::FLAGS).filter(|arg| MEMBER_FLAGS.contains(&arg.get_id().as_str()));
+        Command::new(name).args(flag::args(flags)).args(of_member).after_help(NOTES)
+    };
+    Command::new("cluster")
+        .about("Shrink a cluster of standalone members, or recover it from a lost quorum.")
+        .subcommand_required(true)
+        .subcommand(subcommand("shrink", SHRINK_FLAGS).about("Remove the members that are not listed.").long_about(SHRINK))
+        .subcommand(subcommand("recover", RECOVER_FLAGS).about("Recover from a lost quorum.").long_about(RECOVER))
+}
+
+pub(super) fn parse(
+    matches: &ArgMatches,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+    read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+) -> Result<ClusterCommand> {
+    let (name, matches) = matches.subcommand().ok_or_else(|| Error::Config("the command cluster needs shrink or recover".into()))?;
+    let mut switches = Switches::default();
+    let operation = if name == "shrink" {
+        apply(matches, SHRINK_FLAGS, &mut switches)?;
+        ClusterOperation::Shrink { allows_unreachable: switches.allows_unreachable }
+    } else {
+        apply(matches, RECOVER_FLAGS, &mut switches)?;
+        ClusterOperation::Recover { is_confirmed: switches.is_confirmed }
+    };
+
+    // The settings are not validated as a whole, because the command may run without a member's name and files.
+    let mut settings = ServerSettings::default();
+    read_settings(ServerArgs::parse(matches)?, env, read_file, &mut settings, &mut Vec::new(), &mut Err)?;
+    Ok(ClusterCommand { config: settings.config, operation })
+}

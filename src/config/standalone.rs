@@ -1,0 +1,64 @@
+//! The settings that only the binary acts on, around its server.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use super::{BackupConfig, Config};
+use crate::error::{Error, Result};
+
+/// The settings of a [standalone member](crate::standalone) beyond its [`Config`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct StandaloneOptions {
+    /// Whether `initial-cluster-state` is `auto`.
+    pub(crate) is_auto: bool,
+    /// Whether `restore` is `auto`.
+    pub(crate) restores: bool,
+    /// Unused if its directory is empty.
+    pub(crate) backup: BackupConfig,
+    pub(crate) root_password: Option<Password>,
+    pub(crate) root_password_file: Option<PathBuf>,
+}
+
+/// A password, which `Debug` hides.
+#[derive(Clone, PartialEq)]
+pub(crate) struct Password(pub String);
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("<hidden>")
+    }
+}
+
+impl Default for StandaloneOptions {
+    fn default() -> Self {
+        StandaloneOptions { is_auto: false, restores: false, backup: BackupConfig::new(""), root_password: None, root_password_file: None }
+    }
+}
+
+impl StandaloneOptions {
+    /// The settings of backups, if there is a store.
+    pub(crate) fn backups(&self) -> Option<&BackupConfig> {
+        (!self.backup.dir.as_os_str().is_empty()).then_some(&self.backup)
+    }
+
+    /// Checks the settings against each other, and against the server's.
+    ///
+    /// # Errors
+    /// [`Error::Config`].
+    pub fn validate(&self, config: &Config) -> Result<()> {
+        let refuse = |what: &str| Err(Error::Config(what.into()));
+        if self.is_auto && !(config.discovery.srv.is_empty() && config.discovery.endpoints.is_empty()) {
+            return refuse("initial-cluster-state is auto, which does not work with discovery; name the members in initial-cluster");
+        }
+        if self.restores && !self.is_auto {
+            return refuse("restore is auto; it needs initial-cluster-state auto");
+        }
+
+        match self.backups() {
+            Some(backups) => backups.validate(),
+            None if self.restores => refuse("restore is auto; it needs backup-store"),
+            None if self.backup != Self::default().backup => refuse("backup-store is not set; the other settings of backups need it"),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! A member as the binary runs it: a [`Server`] with backups, a root password, and `initial-cluster-state=auto`.
+//!
+//! With `auto`, a member without usable data asks the listed members for their state, and acts on the answers. No member manages another:
+//! each decides only about itself.
+//!
+//! ```text
+//!           +-- a leader answers ------------ join, in place of its former member --+
+//! waiting --+-- all are empty, it is first -- bootstrap or restore, for all --------+--> running
+//!    ^      +-- a cluster lists its ticket -- take that seat -----------------------+       |
+//!    +------------------- its cluster has a successor, or can never form -------------------+
+//! ```
+//!
+//! | module | job |
+//! |---|---|
+//! | [`decision`] | the rules, without I/O |
+//! | [`lifecycle`] | the loop above, which the simulation runs too |
+//! | [`peers`], [`port`] | the two ends of `proto/quorate/standalone.proto` |
+//! | [`directory`], [`restore`] | changes to the data directory |
+//! | [`first_start`] | holds clients back until the member has caught up, and the root password is set |
+//! | [`admin`] | `quorate cluster shrink` and `recover` |
+//!
+//! # Tickets
+//! Only the member with the first name bootstraps. It has each of the others draw a random ticket, and asks again: equal tickets prove that
+//! all were empty at one moment. The tickets become the member ids, so all listed members vote from the first entry on. A process keeps
+//! its ticket in memory, and gives it up when it draws another or acts. So an outdated answer commits it to nothing.
+//!
+//! # Invariants
+//! - A member id is used by one data directory only, and each bootstrap has a new cluster id.
+//! - A cluster is created only if all listed members are empty. A member that is silent, or was removed, is not empty.
+//! - A member is replaced only if it is silent, and its replacement answers at its URL.
+//! - Data that may hold a write is set aside, never deleted, and only once a cluster has accepted the member.
+//! - A lost quorum is recovered only on an operator's order.
+//!
+//! # Caveats
+//! - If the disks of all members are missing at once, nothing but the backup store shows that there was a cluster.
+
+pub mod admin;
+mod decision;
+mod directory;
+mod first_start;
+pub(crate) mod lifecycle;
+mod peers;
+pub(crate) mod port;
+mod restore;
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use self::lifecycle::{Lifecycle, Machine};
+use self::port::Port;
+use crate::api::peer::standalone_router;
+use crate::config::{Config, StandaloneOptions};
+use crate::error::{Error, Result};
+use crate::net::channel::ChannelConnector;
+use crate::net::tls::Tls;
+use crate::server::{Reason, Server, StandaloneHooks, Waiting};
+use crate::telemetry::status::Readiness;
+
+/// A member, from the start of its process to the end.
+pub struct Standalone {
+    config: Config,
+    options: StandaloneOptions,
+    port: Arc<Port>,
+    stop: CancellationToken,
+}
+
+impl Standalone {
+    /// Prepares a member with validated settings.
+    pub fn new(config: Config, options: StandaloneOptions) -> Standalone {
+        let port = Port::new(&config, options.is_auto);
+        Standalone { config, options, port, stop: CancellationToken::new() }
+    }
+
+    /// Runs the member until it is [stopped](Self::stop).
+    ///
+    /// # Errors
+    /// As [`Server::start`] and [`Server::stopped`].
+    pub async fn run(&self) -> Result<()> {
+        let Standalone { config, options, port, stop } = self;
+        let machine = Host { member: self, waiting: None };
+        match Box::pin(Lifecycle { config, options, port, stop, machine }.run()).await {
+            // A start that was waiting for other members has been cancelled.
+            Err(Error::Stopped | Error::Unavailable(_)) if stop.is_cancelled() => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// Makes [`run`](Self::run) shut the member down, and return.
+    pub fn stop(&self) {
+        self.stop.cancel();
+    }
+
+    /// Whether the server has started.
+    pub fn is_running(&self) -> bool {
+        self.port.member().is_some()
+    }
+
+    /// As [`Server::readiness`].
+    pub fn readiness(&self) -> Readiness {
+        match self.port.member() {
+            Some(member) => member.local_health().readiness(),
+            None => Readiness { is_ready: false, reason: self.port.reason() },
+        }
+    }
+
+    /// As [`Server::ping`].
+    pub async fn ping(&self) {
+        if let Some(member) = self.port.member() {
+            // An error means that the thread has exited, which `run` reports.
+            let _ = member.runtime().spawn(async {}).await;
+        }
+    }
+}
+
+/// The real machine.
+struct Host<'a> {
+    member: &'a Standalone,
+    waiting: Option<(Waiting, ChannelConnector)>,
+}
+
+impl Machine for Host<'_> {
+    async fn listen(&mut self) -> Result<ChannelConnector> {
+        if let Some((_, connector)) = &self.waiting {
+            return Ok(connector.clone());
+        }
+
+        let config = &self.member.config;
+        let mut tls = Tls::open(config)?;
+        tls.open_generated(config)?;
+        let mut waiting = Waiting::start(config, &tls, 0, Reason { label: None, text: "asking the other members".into() }).await?;
+        waiting.serve_peers(config, &tls, |router| standalone_router(router, &self.member.port.handler())).await?;
+
+        let connector = ChannelConnector::for_peers(tls.connector, config.member_address());
+        self.waiting = Some((waiting, connector.clone()));
+        Ok(connector)
+    }
+
+    fn show(&self, reason: &str) {
+        if let Some((waiting, _)) = &self.waiting {
+            waiting.set_reason(&Reason { label: None, text: reason.into() });
+        }
+    }
+
+    async fn start_server(&mut self, config: Config, startup_delay: Option<&'static str>) -> Result<Server> {
+        if let Some((waiting, _)) = self.waiting.take() {
+            waiting.stop().await;
+        }
+        let hooks = StandaloneHooks { handler: self.member.port.handler(), startup_delay };
+        Server::start_standalone(config, hooks, self.member.stop.clone()).await
+    }
+
+    async fn stop_server(&mut self, server: Server) -> Result<()> {
+        server.shutdown().await
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads and changes the data directory while no server runs.
+//!
+//! The directory is locked only during a change, and read anew for each decision. So a disk that is mounted late, or a restore by the
+//! operator, ends a member's wait.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use crate::config::Config;
+use crate::error::{Error, Result};
+use crate::etcd_data::EtcdDirectory;
+use crate::storage::dir::{self, DataDir, Identity};
+use crate::storage::replace::{MEMBER, check_not_interrupted, finish_interrupted, free_names, replace_member, separate_log};
+use crate::storage::{files, log_dir};
+
+/// The file in `member` that exists until a new member may serve its first client.
+const FIRST_START: &str = "first-start";
+
+/// The content of a data directory.
+#[derive(Debug, PartialEq)]
+pub(super) enum Content {
+    Empty,
+    Member(Identity),
+    /// A member that was removed, or whose cluster has a successor.
+    Removed,
+    /// etcd's files, which the server converts.
+    Etcd,
+}
+
+fn member_dir(config: &Config) -> PathBuf {
+    config.effective_data_dir().join(MEMBER)
+}
+
+fn open(config: &Config) -> Result<DataDir> {
+    DataDir::open(&config.effective_data_dir(), config.wal_dir.as_deref())
+}
+
+/// # Errors
+/// As [`DataDir::open`]: a directory that the server would refuse does not count as empty.
+pub(super) fn read(config: &Config) -> Result<Content> {
+    let path = config.effective_data_dir();
+    finish_interrupted(&path)?;
+    check_not_interrupted(&path)?;
+    if EtcdDirectory::exists(&path) {
+        return Ok(Content::Etcd);
+    }
+
+    // A disk that is mounted in the middle of the first attempt looks like a foreign directory.
+    match open(config).or_else(|_| open(config)) {
+        Ok(dir) => Ok(dir.identity().cloned().map_or(Content::Empty, Content::Member)),
+        Err(Error::Removed) => Ok(Content::Removed),
+        Err(err) => Err(err),
+    }
+}
+
+/// Makes the directory that of a new member. The data of a removed member is set aside.
+///
+/// # Errors
+/// `Failed` if the directory has gained a member since it was read; `Io`.
+pub(super) fn create(config: &Config, identity: Identity) -> Result<()> {
+    let write = |dir: &mut DataDir| {
+        if dir.identity().is_some() {
+            return Err(Error::Failed(format!("{} has appeared during the start; start the member again", dir.member().display())));
+        }
+        files::write_whole(dir.member(), FIRST_START, b"")?;
+        dir.set_identity(identity)
+    };
+    if !dir::is_removed(&member_dir(config)) {
+        return write(&mut open(config)?);
+    }
+
+    if let Some(aside) = replace(config, write)? {
+        tracing::warn!(path = %aside.display(), "set the data of the former member aside; remove it once it is no longer needed");
+    }
+    Ok(())
+}
+
+/// Records that the member must not run again.
+pub(super) fn retire(config: &Config) -> Result<()> {
+    match open(config) {
+        Err(Error::Removed) => Ok(()),
+        dir => dir?.set_removed(),
+    }
+}
+
+/// Deletes a [blank](crate::server::is_blank) member, unless another disk has taken its place.
+pub(super) fn discard(config: &Config, blank: &Identity) -> Result<()> {
+    if dir::identity_in(&member_dir(config))?.as_ref() != Some(blank) {
+        return Ok(());
+    }
+    replace(config, |_| Ok(()))?.as_deref().map_or(Ok(()), files::remove_tree)
+}
+
+/// Exchanges the member for the one that `write` creates. Returns the previous member's new location.
+fn replace(config: &Config, write: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<Option<PathBuf>> {
+    let path = config.effective_data_dir();
+    let wal_dir = separate_log(&path, config.wal_dir.as_deref())?;
+    if let Some(wal) = wal_dir {
+        // After a crash, the member must not start with a part of its log.
+        retire(config)?;
+        log_dir::set_log_aside(wal, &free_names(wal).1)?;
+    }
+    replace_member(&path, wal_dir, write).map(|((), aside)| aside)
+}
+
+/// Removes a directory that a restore has set aside, if it holds nothing but its lock.
+pub(super) fn remove_if_empty(aside: &Path) {
+    let member = aside.join(MEMBER);
+    // The directories stay if they have other files.
+    let _ = fs::remove_file(member.join("LOCK")).and_then(|()| fs::remove_dir(member)).and_then(|()| fs::remove_dir(aside));
+}
+
+pub(super) fn begin_first_start(config: &Config) -> Result<()> {
+    files::write_whole(&member_dir(config), FIRST_START, b"")
+}
+
+pub(super) fn is_first_start(config: &Config) -> bool {
+    member_dir(config).join(FIRST_START).exists()
+}
+
+pub(super) fn end_first_start(config: &Config) -> Result<()> {
+    let member = member_dir(config);
+    let path = member.join(FIRST_START);
+    files::if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err))?;
+    files::sync_dir(&member)
+}

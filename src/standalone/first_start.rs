@@ -1,0 +1,136 @@
+//! The steps between a new member's start and its first client: it catches up, and a new cluster gets its root user.
+//!
+//! Enabling authentication takes four log entries. Every new member proposes the one that is due, so the loss of a member between two of
+//! them does no harm.
+//!
+//! # Invariants
+//! - Users are changed only by a member that has never served, in a cluster that has never had a key or another change of its users.
+
+use std::fs::File;
+use std::io::Read;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::config::{Password, StandaloneOptions};
+use crate::error::{Error, Result};
+use crate::member::Member;
+use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use crate::proto::internal::auth_change::Change;
+use crate::state::auth::Caller;
+use crate::state::auth::password::PASSWORD_BYTES_MAX;
+use crate::state::auth::store::{AuthStore, ROOT};
+use crate::util::sync::read;
+
+/// Why a new member serves no clients yet.
+pub(super) const CATCHING_UP: &str = "this new member serves clients once it votes, and has caught up with a leader";
+
+const RETRY: Duration = Duration::from_millis(100);
+
+/// How much of a password file is read. A longer file is refused, since it exceeds the length of a password.
+const FILE_BYTES_MAX: u64 = 1024;
+
+/// The root password, if one is set. The file takes precedence.
+///
+/// # Errors
+/// `Io`; `Config` if the password is empty or too long.
+pub(super) fn root_password(options: &StandaloneOptions) -> Result<Option<Password>> {
+    let (password, source) = match (&options.root_password_file, &options.root_password) {
+        (Some(path), _) => {
+            let mut text = String::new();
+            let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
+            read.map_err(|err| Error::io("read", path, err).of_setting("root-password-file"))?;
+            let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+            (password.to_owned(), format!("the password in root-password-file {}", path.display()))
+        }
+        (None, Some(Password(password))) => (password.clone(), "root-password".into()),
+        (None, None) => return Ok(None),
+    };
+
+    if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
+        return Err(Error::Config(format!("{source} must have from 1 to {PASSWORD_BYTES_MAX} bytes")));
+    }
+    Ok(Some(Password(password)))
+}
+
+/// Returns when a new member may serve clients.
+pub(super) async fn complete(member: &Member, password: Option<&Password>) {
+    while !has_seat(member) {
+        sleep(RETRY).await;
+    }
+
+    loop {
+        catch_up(member).await;
+        let Some(password) = password.filter(|_| member.store().revision() == 1) else { return };
+        let Some(change) = next_change(&read(&member.machine.auth), password) else { return };
+
+        member.controls().set_startup_delay(Some("enabling authentication"));
+        if let Err(error) = member.users.change(Caller::host(), change).await {
+            // Usually another member was faster.
+            member.controls().set_startup_delay(Some(&format!("enabling authentication: {error}")));
+            sleep(RETRY).await;
+        }
+    }
+}
+
+/// Warns if the cluster is open, although a root password is set.
+pub(super) async fn warn_if_open(member: &Member) {
+    catch_up(member).await;
+    if !member.machine.is_auth_enabled() {
+        tracing::warn!(
+            "a root password is set, but authentication is disabled: the password applies only to a new cluster. \
+             Run `etcdctl user add root` and `etcdctl auth enable`"
+        );
+    }
+}
+
+async fn catch_up(member: &Member) {
+    while member.reads.member_barrier().await.is_err() {
+        sleep(RETRY).await;
+    }
+}
+
+/// Whether the member votes, and the others know its directory.
+fn has_seat(member: &Member) -> bool {
+    let (_, members) = member.membership.members();
+    members.get(&member.identity.member_id).is_some_and(|own| own.votes && (own.published || members.len() == 1))
+}
+
+/// The next change towards enabling authentication; `None` if it is enabled, or the users have had any other change.
+fn next_change(auth: &AuthStore, Password(password): &Password) -> Option<Change> {
+    let has_role = auth.roles_of(ROOT).is_ok_and(|roles| roles == [ROOT]);
+    // Each change raises the revision by one.
+    Some(match (auth.revision(), auth.user(ROOT), auth.role(ROOT)) {
+        _ if auth.is_enabled() => return None,
+        (1, ..) => Change::UserAdd(AuthUserAddRequest { name: ROOT.into(), password: password.clone(), ..Default::default() }),
+        (2, Some(_), None) => Change::RoleAdd(AuthRoleAddRequest { name: ROOT.into() }),
+        (3, Some(_), Some(_)) => Change::UserGrantRole(AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() }),
+        (4, Some(_), Some(_)) if has_role => Change::Enable(AuthEnableRequest {}),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::AuthDisableRequest;
+
+    #[test]
+    fn repeated_changes_enable_authentication_once() {
+        let password = Password("secret".into());
+        let mut auth = AuthStore::default();
+        let mut proposed = Vec::new();
+        while let Some(change) = next_change(&auth, &password) {
+            auth.change(&change).unwrap();
+            proposed.push(change);
+            // The proposals of slower members arrive late.
+            for late in &proposed {
+                let _ = auth.change(late);
+            }
+        }
+        assert!(auth.is_enabled());
+
+        auth.change(&Change::Disable(AuthDisableRequest {})).unwrap();
+        assert_eq!(next_change(&auth, &password), None);
+    }
+}

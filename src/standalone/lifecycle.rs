@@ -1,0 +1,408 @@
+//! The loop of a standalone member: find a place in a cluster, run the server, and start over if that place is gone.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::decision::{self, RECOVER, Step};
+use super::directory::{self, Content};
+use super::peers::{Answer, Caller, listed};
+use super::port::{Phase, Port, describe, seats};
+use super::{first_start, restore};
+use crate::backup::{Backups, Finding, StoreSurvey};
+use crate::config::{ClusterState, Config, Password, StandaloneOptions};
+use crate::error::{Error, Result};
+use crate::member::Member;
+use crate::net::channel::ChannelConnector;
+use crate::proto::standalone::request::Order;
+use crate::proto::standalone::response::State;
+use crate::proto::standalone::{Join, Reserve, Response, Seat};
+use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
+use crate::storage::dir::Identity;
+use crate::storage::files::when_unlocked;
+use crate::util::environment::{self, Fault, has_fault};
+
+/// The delay between the surveys of a member that waits, and of a running member that misses a peer or a leader.
+const WAITING_POLL: Duration = Duration::from_millis(300);
+const RUNNING_POLL: Duration = Duration::from_secs(2);
+
+/// The delay between polls of the backup store, and after a failed restore.
+const STORE_POLL: Duration = Duration::from_secs(2);
+const RESTORE_RETRY: Duration = Duration::from_secs(30);
+
+/// How often an unchanged reason for waiting is logged.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The time for a join, in election timeouts. The leader first waits three of them to hear from the former member.
+const JOIN_TIMEOUTS: u32 = 15;
+
+/// The ports and the server of a process. The simulation replaces them.
+pub(crate) trait Machine {
+    /// Opens the ports without a server, unless they are open. Returns the connector to the other members.
+    async fn listen(&mut self) -> Result<ChannelConnector>;
+
+    /// Sets the reason that the health checks give until the server starts.
+    fn show(&self, reason: &str);
+
+    /// Starts the server, which takes over the ports. With a `startup_delay` it serves no clients yet.
+    async fn start_server(&mut self, config: Config, startup_delay: Option<&'static str>) -> Result<Server>;
+
+    async fn stop_server(&mut self, server: Server) -> Result<()>;
+}
+
+pub(crate) struct Lifecycle<'a, M> {
+    pub config: &'a Config,
+    pub options: &'a StandaloneOptions,
+    pub port: &'a Arc<Port>,
+    pub stop: &'a CancellationToken,
+    pub machine: M,
+}
+
+/// The outcome of an attempt to get a seat.
+enum Attempt {
+    /// The directory has a member. If that bootstraps its cluster, these are the ids of all members, by name.
+    Seated(BTreeMap<String, u64>),
+    /// Try again after this delay.
+    Wait(String, Duration),
+}
+
+impl Attempt {
+    fn wait(reason: impl Into<String>) -> Attempt {
+        Attempt::Wait(reason.into(), WAITING_POLL)
+    }
+}
+
+/// Why a server is stopped.
+enum End {
+    Shutdown,
+    Failed(Error),
+    Obsolete(String),
+    Stranded,
+    Recovery,
+}
+
+impl<M: Machine> Lifecycle<'_, M> {
+    /// Runs the member until `stop` is cancelled, or it fails.
+    pub async fn run(mut self) -> Result<()> {
+        // Wrong settings must fail before anything is written.
+        let password = first_start::root_password(self.options)?;
+        self.options.backups().map(StoreSurvey::new).transpose()?;
+
+        let stop = self.stop;
+        loop {
+            let Some(member_ids) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
+            let config = Config { member_ids: member_ids?, ..self.config.clone() };
+
+            self.port.enter(Phase::Starting);
+            let is_first_start = directory::is_first_start(self.config);
+            match self.machine.start_server(config, is_first_start.then_some(first_start::CATCHING_UP)).await {
+                Err(Error::Removed) if self.options.is_auto => directory::retire(self.config)?,
+                server => Box::pin(self.serve(server?, is_first_start, password.as_ref())).await?,
+            }
+        }
+    }
+
+    /// The other listed members.
+    fn others(&self) -> Vec<Seat> {
+        listed(self.config).into_iter().filter(|seat| seat.name != self.config.name).collect()
+    }
+
+    /// Publishes why the member does not serve. Returns whether the reason is new.
+    fn show(&self, reason: &str) -> bool {
+        self.machine.show(reason);
+        self.port.set_reason(reason)
+    }
+
+    // ---- Without a server
+
+    /// Returns when the server can be started on the directory, with the ids of [`Attempt::Seated`].
+    async fn prepare(&mut self, has_password: bool) -> Result<BTreeMap<String, u64>> {
+        let config = self.config;
+        if self.options.is_auto {
+            return self.find_seat().await;
+        }
+
+        let may_bootstrap = config.initial_cluster_state == ClusterState::New && (has_password || self.options.backups().is_some());
+        if may_bootstrap && when_unlocked(|| directory::read(config)).await? == Content::Empty {
+            restore::warn_of_backups(self.options).await;
+            if has_password {
+                directory::begin_first_start(config)?;
+            }
+        }
+        Ok(BTreeMap::new())
+    }
+
+    async fn find_seat(&mut self) -> Result<BTreeMap<String, u64>> {
+        if when_unlocked(|| directory::read(self.config)).await? == Content::Etcd {
+            return Ok(BTreeMap::new());
+        }
+        let caller = Caller::new(self.machine.listen().await?);
+
+        let mut store = None;
+        let mut logged_at = Instant::now();
+        loop {
+            let (reason, delay) = match self.attempt(&caller, &mut store).await {
+                Ok(Attempt::Seated(member_ids)) => return Ok(member_ids),
+                Ok(Attempt::Wait(reason, delay)) => (reason, delay),
+                // The operator may be restoring a backup into the directory.
+                Err(error @ Error::Locked { .. }) => {
+                    self.port.enter(Phase::Starting);
+                    (error.to_string(), WAITING_POLL)
+                }
+                Err(error) => return Err(error),
+            };
+
+            if self.show(&reason) || logged_at.elapsed() >= LOG_INTERVAL {
+                tracing::warn!(reason, "waiting for a cluster");
+                logged_at = Instant::now();
+            }
+            sleep(delay).await;
+        }
+    }
+
+    /// Reads the directory, and tells the other members its state from now on.
+    fn publish_content(&self) -> Result<Content> {
+        let content = directory::read(self.config)?;
+        match content {
+            Content::Member(_) | Content::Etcd => self.port.enter(Phase::Starting),
+            Content::Removed => self.port.enter(Phase::Removed),
+            Content::Empty if self.port.empty().is_none() => self.port.enter(Phase::Empty { ticket: 0 }),
+            Content::Empty => {}
+        }
+        Ok(content)
+    }
+
+    async fn attempt(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
+        match self.publish_content()? {
+            Content::Etcd => return Ok(Attempt::Seated(BTreeMap::new())),
+            Content::Member(identity) => return self.resume(caller, &identity).await,
+            Content::Empty | Content::Removed => self.config.validate_bootstrap()?,
+        }
+
+        let answers = caller.survey(&self.others(), None).await;
+        if answers.iter().any(|answer| answer.running().is_some()) {
+            // That cluster may write to the store, so earlier observations of it no longer count.
+            *store = None;
+        }
+
+        match decision::next_step(&self.config.name, self.port.empty().as_ref(), &answers) {
+            Step::Wait(reason) => Ok(Attempt::wait(reason)),
+            Step::Claim { cluster_id, ticket } if self.port.claim(ticket) => self.take_seat(cluster_id, ticket),
+            Step::Claim { .. } => Ok(Attempt::wait("another bootstrap has begun")),
+            Step::Join(leader) => self.join(caller, &leader).await,
+            Step::Bootstrap => self.bootstrap(caller, store).await,
+        }
+    }
+
+    /// Checks a member's data before Raft runs: together with other old members it could elect a leader, and accept writes.
+    async fn resume(&self, caller: &Caller, identity: &Identity) -> Result<Attempt> {
+        let caller = Caller { connector: caller.connector.clone(), member_id: identity.member_id };
+        let answers = caller.survey(&self.others(), None).await;
+        let Some(reason) = decision::obsolete(identity.cluster_id, &answers) else { return Ok(Attempt::Seated(BTreeMap::new())) };
+
+        // Another disk may have been mounted during the survey.
+        if directory::read(self.config)? == Content::Member(identity.clone()) {
+            directory::retire(self.config)?;
+        }
+        Ok(Attempt::wait(format!("this member joins again, because {reason}")))
+    }
+
+    async fn join(&self, caller: &Caller, leader: &Seat) -> Result<Attempt> {
+        let attempt = environment::random();
+        self.port.enter(Phase::Joining { attempt });
+
+        let Seat { name, peer_urls, .. } = listed(self.config).into_iter().find(|seat| seat.name == self.config.name).unwrap_or_default();
+        let limit = Duration::from_millis(self.config.election_timeout_ms) * JOIN_TIMEOUTS;
+        match caller.call(leader, Some(Order::Join(Join { name, peer_urls, attempt })), limit).await {
+            Ok(Response { state: Some(State::Running(leader)), added }) => self.take_seat(leader.cluster_id, added),
+            Ok(_) => Ok(Attempt::wait("the leader has stopped")),
+            Err(why) => Ok(Attempt::wait(format!("cannot join through {} yet: {why}", leader.name))),
+        }
+    }
+
+    fn take_seat(&self, cluster_id: u64, member_id: u64) -> Result<Attempt> {
+        tracing::info!(cluster = %format_args!("{cluster_id:x}"), member = %format_args!("{member_id:x}"), "joining the cluster");
+        let incarnation = environment::random().max(1);
+        directory::create(self.config, Identity { cluster_id, member_id, name: self.config.name.clone(), joined: true, incarnation })?;
+        Ok(Attempt::Seated(BTreeMap::new()))
+    }
+
+    /// Creates a cluster of all listed members, empty or from the backup store.
+    async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
+        if self.options.restores && store.is_none() {
+            *store = Some(StoreSurvey::new(&self.options.backup)?);
+        }
+        let point = match store {
+            Some(store) => match store.poll().await {
+                Finding::Empty => None,
+                Finding::Restore(point) => Some(point),
+                Finding::Wait(why) => return Ok(Attempt::Wait(format!("restore is auto: {why}"), STORE_POLL)),
+            },
+            None => {
+                restore::warn_of_backups(self.options).await;
+                None
+            }
+        };
+
+        // The store may have taken long to answer, so the members are asked last.
+        let Some(member_ids) = self.collect_tickets(caller).await? else { return Ok(Attempt::wait("a member has changed its state")) };
+        self.port.enter(Phase::Starting);
+        let config = Config { member_ids, ..self.config.clone() };
+
+        if let Some(point) = point {
+            tracing::warn!(revision = point.revision, "all members are empty: restoring the backup store's latest state");
+            self.show("restoring the backup store's latest state");
+            if let Err(error) = restore::from_store(&config, &self.options.backup, point).await {
+                self.publish_content()?;
+                return Ok(Attempt::Wait(format!("the restore has failed: {error}"), RESTORE_RETRY));
+            }
+        } else {
+            tracing::info!("all members are empty: bootstrapping a new cluster");
+            let identity = bootstrap_identity(&config, &[], IdScheme::Sha1)?;
+            directory::create(&config, Identity { incarnation: environment::random().max(1), ..identity })?;
+        }
+        Ok(Attempt::Seated(config.member_ids))
+    }
+
+    /// Returns a new [ticket](super#tickets) of each member, if all were empty at one moment.
+    async fn collect_tickets(&self, caller: &Caller) -> Result<Option<BTreeMap<String, u64>>> {
+        let others = self.others();
+        let drawn = caller.survey(&others, Some(Order::Reserve(Reserve {}))).await;
+        let confirmed = caller.survey(&others, None).await;
+        self.publish_content()?;
+
+        let are_empty = |answers: &[Answer]| decision::next_step(&self.config.name, self.port.empty().as_ref(), answers) == Step::Bootstrap;
+        if !are_empty(&drawn) || !are_empty(&confirmed) || !drawn.iter().map(Answer::ticket).eq(confirmed.iter().map(Answer::ticket)) {
+            return Ok(None);
+        }
+        let tickets = drawn.iter().filter_map(|answer| Some((answer.seat.name.clone(), answer.ticket()?)));
+        Ok(Some(tickets.chain([(self.config.name.clone(), environment::random().max(1))]).collect()))
+    }
+
+    // ---- With a server
+
+    /// Runs a server to its end, and prepares the directory for the next one.
+    async fn serve(&mut self, server: Server, is_first_start: bool, password: Option<&Password>) -> Result<()> {
+        let member = server.member().clone();
+        self.port.enter(Phase::Running(member.clone()));
+
+        let mut backups = None;
+        let end = tokio::select! {
+            biased;
+            stopped = server.stopped() => match stopped {
+                // A member that was removed while it was away joins again. One that is removed while it serves exits, as in etcd.
+                Err(Error::Removed) if self.options.is_auto && !member.leadership.has_had_leader() => {
+                    End::Obsolete("it was removed from its cluster".into())
+                }
+                Err(Error::Removed) => End::Failed(Error::Removed),
+                // Do not wait for a shutdown: the disk may be the cause.
+                stopped => return stopped.and(Err(Error::Stopped)),
+            },
+            () = self.stop.cancelled() => End::Shutdown,
+            () = self.port.recovery_ordered() => End::Recovery,
+            end = self.watch(&member), if self.options.is_auto => end,
+            Err(error) = self.open(&server, is_first_start, password, &mut backups) => End::Failed(error),
+        };
+
+        self.port.enter(Phase::Starting);
+        if let Some(backups) = backups {
+            backups.shutdown().await;
+        }
+        match self.machine.stop_server(server).await {
+            Ok(()) | Err(Error::Removed) => {}
+            Err(error) => return Err(error),
+        }
+
+        // Checked again, because entries may have arrived since the decision.
+        let is_blank = is_blank(&member.identity, member.wal(), &member.machine);
+        let identity = member.identity.clone();
+        drop(member);
+        match end {
+            End::Failed(error) => Err(error),
+            End::Obsolete(_) | End::Stranded if is_blank => {
+                tracing::warn!("starting over: the bootstrap or join of this member was interrupted");
+                directory::discard(self.config, &identity)
+            }
+            End::Obsolete(reason) => {
+                tracing::warn!(reason, "this member joins again");
+                directory::retire(self.config)
+            }
+            End::Recovery => self.recover().await,
+            End::Shutdown | End::Stranded => Ok(()),
+        }
+    }
+
+    /// Opens the server to clients, and starts the backups.
+    async fn open(&self, server: &Server, is_first_start: bool, password: Option<&Password>, backups: &mut Option<Backups>) -> Result<()> {
+        let member = server.member();
+        if is_first_start {
+            first_start::complete(member, password).await;
+            directory::end_first_start(self.config)?;
+            member.controls().set_startup_delay(None);
+        }
+
+        // Only now, so that no backup of a new cluster lacks its root user.
+        *backups = self.options.backups().map(|config| Backups::start_shared(server, config.clone())).transpose()?;
+        if password.is_some() {
+            first_start::warn_if_open(member).await;
+        }
+        Ok(())
+    }
+
+    /// Returns when the member has lost its place. The others are asked only while a peer or the leader is missing.
+    async fn watch(&self, member: &Member) -> End {
+        if has_fault(Fault::StrandedMembersStay) {
+            return pending().await;
+        }
+
+        let Identity { cluster_id, member_id, .. } = member.identity;
+        let caller = Caller { connector: member.transport().connector().clone(), member_id };
+        let mut logged_at = Instant::now();
+        loop {
+            sleep(RUNNING_POLL).await;
+            let mut peers = seats(member);
+            peers.retain(|seat| seat.id != member_id);
+            if member.leadership.has_leader() {
+                logged_at = Instant::now();
+                peers.retain(|seat| !member.transport().get(seat.id).is_some_and(|link| link.is_connected()));
+            } else {
+                let unknown: Vec<_> = self.others().into_iter().filter(|seat| !seat.is_among(&peers)).collect();
+                peers.extend(unknown);
+            }
+
+            let answers = caller.survey(&peers, None).await;
+            let own = describe(member);
+            if let Some(reason) = decision::obsolete(cluster_id, &answers) {
+                // The removal of a member that has served ends its process, whichever way it learns of it.
+                let is_removed = answers.iter().filter_map(Answer::running).any(|peer| peer.is_caller_removed);
+                return if is_removed && member.leadership.has_had_leader() { End::Failed(Error::Removed) } else { End::Obsolete(reason) };
+            }
+
+            let has_asked_all = self.others().iter().all(|seat| seat.is_among(&peers));
+            if own.leader == 0 && has_asked_all && decision::is_stranded(&own, &answers) {
+                return End::Stranded;
+            }
+            if logged_at.elapsed() >= LOG_INTERVAL {
+                tracing::warn!("this member has no leader; {RECOVER}");
+                logged_at = Instant::now();
+            }
+        }
+    }
+
+    /// Replaces the member by the only member of a new cluster. After a failure it stays as it was, and tells the operator.
+    async fn recover(&mut self) -> Result<()> {
+        tracing::warn!("an operator has ordered a recovery: this member builds a new cluster");
+        self.machine.listen().await?;
+        self.show("building a new cluster from this member's data");
+
+        if let Err(error) = restore::from_survivor(self.config, self.options.backups()).await {
+            tracing::error!(%error, "the recovery has failed; this member stays in its cluster");
+            self.port.set_recovery_failure(error.to_string());
+        }
+        Ok(())
+    }
+}

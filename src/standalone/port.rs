@@ -1,0 +1,298 @@
+//! Answers the other members and `quorate cluster`, with or without a running server.
+//!
+//! Any caller that the peer port admits may give orders: it could send Raft messages too.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::peers::{Caller, listed};
+use crate::api::peer::StandaloneHandler;
+use crate::config::Config;
+use crate::member::Member;
+use crate::member::membership::checked_urls;
+use crate::proto::standalone::request::Order;
+use crate::proto::standalone::response::State;
+use crate::proto::standalone::{Empty, Join, Removed, Request, Response, Running, Seat, Starting};
+use crate::server::is_blank;
+use crate::util::sync::lock;
+use crate::util::{environment, member_ids};
+
+/// How long a member that a shrink has removed cannot join again. Its supervisor may restart it before it is stopped for good. The bar
+/// expires so that the cluster heals if the shrink is abandoned.
+const BAR: Duration = Duration::from_secs(300);
+
+/// The phase of the process, as the others see it.
+#[derive(Clone, Default)]
+pub(super) enum Phase {
+    #[default]
+    Starting,
+    Empty {
+        ticket: u64,
+    },
+    Joining {
+        attempt: u64,
+    },
+    Removed,
+    Running(Arc<Member>),
+}
+
+/// The state that the lifecycle shares with the peer port.
+pub(crate) struct Port {
+    /// The URLs under which this process answers.
+    peer_urls: Vec<String>,
+    /// See [`Empty::settings`].
+    settings: u64,
+    /// Whether the lifecycle can carry out a recovery.
+    can_recover: bool,
+    shared: Mutex<Shared>,
+    recovery: Notify,
+}
+
+#[derive(Default)]
+struct Shared {
+    phase: Phase,
+    reason: Option<String>,
+    /// The peer URLs of the members that were removed within the last [`BAR`], each with the end of its bar.
+    barred: BTreeMap<String, Instant>,
+    /// Whether the running member is to be recovered.
+    is_recovery_ordered: bool,
+    recovery_failure: String,
+}
+
+impl Port {
+    pub fn new(config: &Config, is_auto: bool) -> Arc<Port> {
+        let seats = listed(config);
+        let entries = seats.iter().flat_map(|seat| seat.peer_urls.iter().map(|url| format!("{}={url},", seat.name)));
+        let settings = member_ids::member_id(entries.collect(), &config.initial_cluster_token, None);
+
+        let own = seats.into_iter().filter(|seat| seat.name == config.name).flat_map(|seat| seat.peer_urls);
+        let peer_urls = own.chain(config.initial_advertise_peer_urls.iter().map(ToString::to_string)).collect();
+        // A log in another directory cannot be exchanged atomically with the state.
+        let can_recover = is_auto && config.wal_dir.is_none();
+        Arc::new(Port { peer_urls, settings, can_recover, shared: Mutex::default(), recovery: Notify::new() })
+    }
+
+    pub fn handler(self: &Arc<Self>) -> StandaloneHandler {
+        let port = self.clone();
+        Arc::new(move |request| {
+            let port = port.clone();
+            Box::pin(async move { port.serve(request).await.map_err(Status::aborted) })
+        })
+    }
+
+    // ---- For the lifecycle
+
+    /// Enters a phase, and gives up the ticket.
+    pub(super) fn enter(&self, phase: Phase) {
+        let mut shared = lock(&self.shared);
+        shared.phase = phase;
+        shared.is_recovery_ordered = false;
+    }
+
+    /// This process's answer, if it is empty.
+    pub(super) fn empty(&self) -> Option<Empty> {
+        if let State::Empty(empty) = self.state(0) { Some(empty) } else { None }
+    }
+
+    /// Uses up a ticket. Returns false if the process has drawn another since.
+    pub(super) fn claim(&self, claimed: u64) -> bool {
+        let phase = &mut lock(&self.shared).phase;
+        let is_valid = matches!(*phase, Phase::Empty { ticket } if ticket == claimed);
+        if is_valid {
+            *phase = Phase::Starting;
+        }
+        is_valid
+    }
+
+    pub(super) fn member(&self) -> Option<Arc<Member>> {
+        if let Phase::Running(member) = &lock(&self.shared).phase { Some(member.clone()) } else { None }
+    }
+
+    /// Why the process last had to wait.
+    pub(super) fn reason(&self) -> Option<String> {
+        lock(&self.shared).reason.clone()
+    }
+
+    /// Returns whether the reason has changed.
+    pub(super) fn set_reason(&self, reason: &str) -> bool {
+        lock(&self.shared).reason.replace(reason.into()).as_deref() != Some(reason)
+    }
+
+    pub(super) async fn recovery_ordered(&self) {
+        while !lock(&self.shared).is_recovery_ordered {
+            self.recovery.notified().await;
+        }
+    }
+
+    pub(super) fn set_recovery_failure(&self, failure: String) {
+        lock(&self.shared).recovery_failure = failure;
+    }
+
+    // ---- For callers
+
+    async fn serve(&self, Request { peer_url, member_id, order }: Request) -> Result<Response, String> {
+        let member = self.member();
+        let has_seat_there =
+            |member: &Member| seats(member).iter().any(|seat| seat.id == member.identity.member_id && seat.peer_urls.contains(&peer_url));
+        if !self.peer_urls.contains(&peer_url) && !member.as_deref().is_some_and(has_seat_there) {
+            return Err(format!("{peer_url} leads to the member with the peer URL {}", self.peer_urls.first().map_or("", String::as_str)));
+        }
+
+        let mut added = 0;
+        match (order, &member) {
+            (Some(Order::Reserve(_)), _) => {
+                if let Phase::Empty { ticket } = &mut lock(&self.shared).phase {
+                    *ticket = environment::random().max(1);
+                }
+            }
+            (Some(Order::Join(join)), Some(member)) => added = self.admit(member, join).await?,
+            (Some(Order::Shrink(shrink)), Some(member)) => {
+                self.bar_unlisted(member, &shrink.listed);
+                if shrink.remove {
+                    remove_one_unlisted(member, &shrink.listed).await?;
+                }
+            }
+            (Some(Order::Recover(recover)), Some(member)) => self.order_recovery(member, recover.cluster_id)?,
+            (Some(Order::Join(_) | Order::Recover(_)), None) => return Err("the member is not running".into()),
+            (Some(Order::Shrink(_)), None) | (None, _) => {}
+        }
+        Ok(Response { state: Some(self.state(member_id)), added })
+    }
+
+    fn state(&self, caller: u64) -> State {
+        let phase = lock(&self.shared).phase.clone();
+        match phase {
+            Phase::Starting => State::Starting(Starting {}),
+            Phase::Empty { ticket } => {
+                State::Empty(Empty { ticket, settings: self.settings, reason: self.reason().unwrap_or_else(|| "starting".into()) })
+            }
+            Phase::Joining { attempt } => State::Joining(attempt),
+            Phase::Removed => State::Removed(Removed {}),
+            Phase::Running(member) => {
+                let is_caller_removed = lock(&member.machine.members).is_removed(caller);
+                let recovery_failure = lock(&self.shared).recovery_failure.clone();
+                State::Running(Running { is_caller_removed, recovery_failure, ..describe(&member) })
+            }
+        }
+    }
+
+    /// Adds the caller as a new member, and removes its former one first. Returns the new id.
+    async fn admit(&self, member: &Member, Join { name, peer_urls, attempt }: Join) -> Result<u64, String> {
+        let joiner = Seat { name, peer_urls: checked_urls(&peer_urls).map_err(|err| err.to_string())?, ..Seat::default() };
+        self.check_not_barred(&joiner)?;
+
+        // The former member is determined before the call back, so that a delayed request cannot remove the result of a later one.
+        let (former, others): (Vec<_>, Vec<_>) = seats(member).into_iter().partition(|seat| seat.is_at(&joiner.peer_urls));
+        if let Some(Seat { id, name, peer_urls, .. }) = others.iter().find(|other| other.name == joiner.name) {
+            return Err(format!("member {id:x} at {} is named {name} too: remove it, or choose another name", peer_urls.join(",")));
+        }
+
+        let caller = Caller::new(member.transport().connector().clone());
+        for answer in caller.survey(if former.is_empty() { std::slice::from_ref(&joiner) } else { &former }, None).await {
+            match answer.state {
+                Ok(State::Joining(found)) if found == attempt => {}
+                Ok(_) => return Err(format!("another process is running at {}", answer.seat.peer_urls.join(","))),
+                Err(why) => return Err(format!("the leader cannot reach this member ({why})")),
+            }
+        }
+
+        for Seat { id, .. } in former {
+            member.membership.remove_dead(id).await.map_err(|err| format!("cannot remove the former member {id:x}: {err}"))?;
+            tracing::warn!(member = %format_args!("{id:x}"), name = joiner.name, "removed a member that has returned without its data");
+        }
+        // A shrink may have begun meanwhile.
+        self.check_not_barred(&joiner)?;
+        member.membership.add(&joiner.peer_urls, false).await.map_err(|err| err.to_string())
+    }
+
+    fn check_not_barred(&self, joiner: &Seat) -> Result<(), String> {
+        let barred = &lock(&self.shared).barred;
+        if joiner.peer_urls.iter().filter_map(|url| barred.get(url)).any(|until| *until > Instant::now()) {
+            return Err(format!(
+                "`quorate cluster shrink` has removed this member: run it with a list that has the member, or wait {BAR:?}"
+            ));
+        }
+        Ok(())
+    }
+
+    fn bar_unlisted(&self, member: &Member, listed: &[Seat]) {
+        let now = Instant::now();
+        let unlisted = seats(member).into_iter().filter(|seat| !seat.is_among(listed));
+
+        let barred = &mut lock(&self.shared).barred;
+        barred.retain(|url, until| *until > now && !listed.iter().any(|seat| seat.peer_urls.contains(url)));
+        barred.extend(unlisted.flat_map(|seat| seat.peer_urls).map(|url| (url, now + BAR)));
+    }
+
+    fn order_recovery(&self, member: &Member, cluster_id: u64) -> Result<(), String> {
+        if member.identity.cluster_id != cluster_id || member.leadership.has_leader() {
+            return Err("the member has a leader again".into());
+        }
+        if !self.can_recover {
+            return Err("the member has a wal-dir, or its initial-cluster-state is not auto: start it once with --force-new-cluster".into());
+        }
+
+        let mut shared = lock(&self.shared);
+        shared.is_recovery_ordered = true;
+        shared.recovery_failure.clear();
+        self.recovery.notify_one();
+        Ok(())
+    }
+}
+
+/// As the leader, removes one member that is not listed. A leader that is not listed itself hands over instead.
+async fn remove_one_unlisted(member: &Member, listed: &[Seat]) -> Result<(), String> {
+    let contact = member.membership.voter_contact().ok_or("the leader has changed")?;
+    let is_up = |seat: &&Seat| contact.voters.get(&seat.id).is_some_and(|contact| contact.recent);
+    let (staying, leaving): (Vec<_>, Vec<_>) = seats(member).into_iter().partition(|seat| seat.is_among(listed));
+
+    // Members that are down go first, because each such removal makes the quorum safer.
+    let Some(next) = leaving.iter().min_by_key(is_up) else { return Ok(()) };
+    let up: Vec<_> = staying.iter().filter(is_up).collect();
+    if up.len() * 2 <= listed.len() {
+        return Err(format!("only {} of the {} listed members are up and vote, which is no majority", up.len(), listed.len()));
+    }
+
+    let done = if leaving.iter().any(|seat| seat.id == member.identity.member_id) {
+        // A random choice, because the last attempt may have failed on an unfit member.
+        member.transfer.move_leader_when_ready(up[environment::random() as usize % up.len()].id).await
+    } else {
+        member.membership.remove(next.id).await
+    };
+    done.map_err(|err| err.to_string())
+}
+
+/// The latest membership in a member's log.
+pub(super) fn seats(member: &Member) -> Vec<Seat> {
+    let membership = member.membership.latest();
+    let known = lock(&member.machine.members);
+    let seats = membership.nodes().map(|(&id, node)| Seat {
+        id,
+        name: known.attributes(id).map_or(&node.name, |attributes| &attributes.name).clone(),
+        peer_urls: node.peer_urls.clone(),
+        votes: membership.voter_ids().any(|voter| voter == id),
+    });
+    seats.collect()
+}
+
+/// The state of a running member.
+pub(super) fn describe(member: &Member) -> Running {
+    let last = member.wal().log_state().last;
+    Running {
+        cluster_id: member.identity.cluster_id,
+        member_id: member.identity.member_id,
+        leader: if member.leadership.has_leader() { member.leadership.leader() } else { 0 },
+        seats: seats(member),
+        is_membership_committed: member.membership.voter_sets().1,
+        last_term: last.map_or(0, |last| last.term),
+        last_index: last.map_or(0, |last| last.index),
+        is_blank: is_blank(&member.identity, member.wal(), &member.machine),
+        predecessors: member.timeline().predecessors.iter().map(|point| point.cluster_id).collect(),
+        ..Running::default()
+    }
+}
