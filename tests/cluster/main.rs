@@ -1,6 +1,7 @@
 //! Operation of a cluster: membership, snapshots, TLS, backups, and recovery from damage.
 #![forbid(unsafe_code)]
 
+mod auto;
 mod backup;
 mod basics;
 mod common;
