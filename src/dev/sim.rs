@@ -49,6 +49,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::api::http::health_failure;
+use crate::api::peer::StandaloneHandler;
 use crate::api::{Api, Info};
 use crate::client::Client;
 use crate::config::{ClusterState, Config, ETCD_VERSION};
@@ -174,6 +175,8 @@ struct Slot {
     removed: bool,
     /// The embedded node that runs the member, if any.
     node: nodes::NodeSlot,
+    /// The peer service of a member with `initial-cluster-state=auto`.
+    standalone: Option<StandaloneHandler>,
 }
 
 impl Slot {
@@ -335,6 +338,7 @@ impl Cluster {
             running: None,
             removed: false,
             node: nodes::NodeSlot::default(),
+            standalone: None,
         });
     }
 

@@ -13,10 +13,11 @@
 //! QUORATE_SIM_FROM=17 QUORATE_SIM_SEEDS=1 QUORATE_SIM_TRACE=/tmp/trace cargo sim   # one seed, with its trace in a file
 //! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim random_seeds # with a built-in bug, which must be found
 //! ```
-//! `nodes.rs` runs embedded nodes in the same way.
+//! `nodes.rs` runs embedded nodes in the same way, and `auto.rs` members with `initial-cluster-state=auto`.
 //!
 //! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. Coverage is
 //! checked as well: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
+mod auto;
 mod distance;
 mod faults;
 mod joint;
@@ -265,6 +266,17 @@ fn check_seeds(suite: &Suite) {
     assert!(fault.is_some() || seeds < COVERAGE_SEEDS || unseen.is_empty(), "{seeds} seeds have never seen {unseen:?}");
 }
 
+/// Checks that each of a suite's built-in bugs violates its invariant, and that the same seed passes without the bug.
+fn check_built_in_bugs(suite: &Suite) {
+    for &(fault, word) in suite.built_in_bugs {
+        let find = |seed| (suite.run)(seed, Some(fault), false).violations.into_iter().find(|violation| violation.starts_with(word));
+        let found = (1..=3 * DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
+        let (seed, violation) = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
+        assert_eq!((suite.run)(seed, None, false).violations, Vec::<String>::new(), "seed {seed} without {fault:?}");
+        println!("{fault:?}: found by seed {seed}: {}", violation.lines().next().unwrap_or_default());
+    }
+}
+
 #[test]
 fn random_seeds_violate_no_invariant() {
     check_seeds(&MEMBERS);
@@ -290,7 +302,7 @@ fn checkers_find_built_in_bugs() {
 #[cfg_attr(not(tokio_unstable), ignore = "needs a tokio with a seedable RNG: cargo sim")]
 fn same_seed_gives_same_run() {
     let mut lines = 0;
-    for (suite, seed) in (1..=6).map(|seed| (&MEMBERS, seed)).chain((1..=2).map(|seed| (&nodes::NODES, seed))) {
+    for (suite, seed) in (1..=6).map(|seed| (&MEMBERS, seed)).chain((1..=2).flat_map(|seed| [(&nodes::NODES, seed), (&auto::AUTO, seed)])) {
         let [once, again] = [(); 2].map(|()| (suite.run)(seed, None, true));
         if once.trace != again.trace {
             let differ = once.lines.iter().zip(&again.lines).position(|(a, b)| a != b).unwrap_or(0);

@@ -25,7 +25,7 @@ use tokio::task::LocalSet;
 
 use self::fleet::{Fleet, Violation};
 use crate::scenario::Report;
-use crate::{DETECTION_SEEDS_MAX, Suite, check_seeds, simulate};
+use crate::{Suite, check_built_in_bugs, check_seeds, simulate};
 
 /// Seeds that have found a bug, each with a short description. They run every time.
 const FAILED_BEFORE: &[(u64, &str)] = &[(20_048, "a moved server counted as redundant before the membership had its address")];
@@ -106,13 +106,7 @@ fn node_seeds_violate_no_invariant() {
 
 #[test]
 fn invariants_find_built_in_bugs() {
-    for (fault, word) in BUILT_IN_BUGS {
-        let find = |seed| run(seed, Some(fault), false).violations.into_iter().find(|violation| violation.starts_with(word));
-        let found = (1..=3 * DETECTION_SEEDS_MAX).find_map(|seed| Some((seed, find(seed)?)));
-        let (seed, violation) = found.unwrap_or_else(|| panic!("{fault:?} was not found"));
-        assert_eq!(run(seed, None, false).violations, Vec::<String>::new(), "seed {seed} without {fault:?}");
-        println!("{fault:?}: found by seed {seed}: {}", violation.lines().next().unwrap_or_default());
-    }
+    check_built_in_bugs(&NODES);
 }
 
 /// The nodes of a large pool wait for the last one, which has a random place among the records.

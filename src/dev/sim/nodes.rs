@@ -23,6 +23,8 @@ use crate::storage::mem::{Content, Mem};
 use crate::storage::wal::sim::SimDisk;
 use crate::util::environment::{self, Process};
 
+mod standalone;
+
 /// The content of a machine's disks at one moment. The default is an empty machine.
 #[derive(Clone, Default)]
 pub struct Image {
@@ -172,7 +174,7 @@ impl Cluster {
 
     /// Whether a host's peer port is open. A node closes it while its member starts.
     pub(super) fn is_listening(&self, host: usize) -> bool {
-        if self.is_running(host) { self.ready_member(host).is_some() } else { self.open_node(host).is_some() }
+        if self.is_running(host) { self.ready_member(host).is_some() } else { self.open_node(host).is_some() || self.runs_auto(host) }
     }
 }
 

@@ -53,6 +53,9 @@ fn dispatch(cluster: &Cluster, to: usize, call: SimulatedCall) -> Option<(JoinHa
         let (node, process, terminated) = cluster.open_node(to)?;
         return Some((tokio::spawn(process.enter(node.serve(call.message))), terminated));
     }
+    if call.path == peer::STANDALONE_CALL {
+        return cluster.call_auto(to, call.message);
+    }
     let (ready, process, terminated) = cluster.ready_member(to)?;
     Some((tokio::spawn(process.enter(async move { peer::serve(&ready.member, call).await })), terminated))
 }

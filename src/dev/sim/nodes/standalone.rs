@@ -1,0 +1,132 @@
+//! Members with `initial-cluster-state=auto` on the hosts of a simulated cluster. They are ended, wiped and imaged like nodes.
+//!
+//! Restores and recoveries are not simulated, because they write a real state and log.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::super::{Cluster, End, START_RETRY, no_such_member, open, run_in};
+use super::RunningNode;
+use crate::config::{Config, StandaloneOptions};
+use crate::error::{Error, Result};
+use crate::net::channel::ChannelConnector;
+use crate::server::{Origin, Server, is_blank};
+use crate::standalone::lifecycle::{Lifecycle, Machine};
+use crate::standalone::port::Port;
+use crate::storage::dir::identity_in;
+use crate::storage::files::write_whole;
+use crate::storage::mem::Mem;
+use crate::storage::replace::MEMBER;
+use crate::storage::wal::sim::SimDisk;
+use crate::util::environment;
+
+/// The file that marks the slot's disks as those of the member in its directory.
+const HAS_DISKS: &str = "has-disks";
+
+impl Cluster {
+    /// Starts a member whose list has all hosts, unless it is running. Must be called within a [`LocalSet`](tokio::task::LocalSet).
+    pub fn start_auto(self: &Arc<Self>, host: usize) {
+        let listed: Vec<_> = (0..self.slot_count()).map(|other| format!("{}={}", Self::name(other), Self::peer_url(other))).collect();
+        let config = Config::default().without_listeners().with_name(Self::name(host));
+        let config = config.with_initial_cluster(listed.join(",")).with_data_dir(self.node_dir(host));
+        let port = Port::new(&config, true);
+
+        let mut state = self.state();
+        let Some(slot) = state.slots.get_mut(host).filter(|slot| slot.node.running.is_none()) else { return };
+        let process = slot.new_process(host);
+        slot.node.running = Some(RunningNode { process: process.clone(), terminated: CancellationToken::new(), node: None });
+        slot.standalone = Some(port.handler());
+        drop(state);
+
+        let cluster = self.clone();
+        tokio::task::spawn_local(process.enter(async move {
+            let options = StandaloneOptions { is_auto: true, ..StandaloneOptions::default() };
+            let stop = CancellationToken::new();
+            loop {
+                let machine = Host { cluster: cluster.clone(), host };
+                match (Lifecycle { config: &config, options: &options, port: &port, stop: &stop, machine }).run().await {
+                    Err(Error::Removed) => tokio::time::sleep(START_RETRY).await,
+                    outcome => return cluster.record_failure(format!("member {host} has given up: {outcome:?}")),
+                }
+            }
+        }));
+    }
+
+    /// The cluster id and the member id in a host's directory.
+    pub fn stored_ids(&self, host: usize) -> Option<(u64, u64)> {
+        let identity = identity_in(&self.node_dir(host).join(MEMBER)).ok()??;
+        Some((identity.cluster_id, identity.member_id))
+    }
+
+    /// Whether a member has opened its client port.
+    pub fn accepts_clients(&self, host: usize) -> bool {
+        self.ready_member(host).is_some_and(|(ready, ..)| ready.member.controls().startup_delay().is_none())
+    }
+
+    /// Whether a member runs, and has entries that could hold a write.
+    pub fn has_entries(&self, host: usize) -> bool {
+        self.ready_member(host).is_some_and(|(ready, ..)| !is_blank(&ready.member.identity, ready.member.wal(), &ready.member.machine))
+    }
+
+    pub(super) fn runs_auto(&self, host: usize) -> bool {
+        self.state().slots.get(host).is_some_and(|slot| slot.standalone.is_some() && slot.node.running.is_some())
+    }
+
+    /// Passes a call to a host's process. Returns its task, and the token that is cancelled when the process terminates.
+    pub(in crate::dev::sim) fn call_auto(
+        &self,
+        host: usize,
+        message: Bytes,
+    ) -> Option<(JoinHandle<Result<Bytes, Status>>, CancellationToken)> {
+        let state = self.state();
+        let slot = state.slots.get(host)?;
+        let running = slot.node.running.as_ref()?;
+        let response = slot.standalone.as_ref()?(Message::decode(message).ok()?);
+        let task = running.process.enter(async move { Ok(response.await?.encode_to_vec().into()) });
+        Some((tokio::spawn(task), running.terminated.clone()))
+    }
+}
+
+struct Host {
+    cluster: Arc<Cluster>,
+    host: usize,
+}
+
+impl Machine for Host {
+    async fn listen(&mut self) -> Result<ChannelConnector> {
+        Ok(ChannelConnector::for_peers(None, None))
+    }
+
+    fn show(&self, reason: &str) {
+        self.cluster.note(&format!("member {} waits: {reason}", self.host));
+    }
+
+    async fn start_server(&mut self, config: Config, startup_delay: Option<&'static str>) -> Result<Server> {
+        let member_dir = config.effective_data_dir().join(MEMBER);
+        let identity = identity_in(&member_dir)?.ok_or_else(no_such_member)?;
+        if !member_dir.join(HAS_DISKS).exists() {
+            let mut state = self.cluster.state();
+            let slot = state.slots.get_mut(self.host).ok_or_else(no_such_member)?;
+            slot.disk = SimDisk::new(environment::random());
+            slot.mem = Mem::new();
+            write_whole(&member_dir, HAS_DISKS, b"")?;
+        }
+
+        let (process, terminated) = self.cluster.launch(self.host).ok_or(Error::Stopped)?;
+        let opening = open(self.cluster.clone(), self.host, config, Origin::Configured, identity, member_dir);
+        let opening = async move { opening.await.inspect(|ready| ready.member.controls().set_startup_delay(startup_delay)) };
+        let ready = run_in(&process, &terminated, opening).await.ok_or(Error::Stopped)?;
+        let ready = ready.inspect_err(|_| self.cluster.end(self.host, End::Killed))?;
+        Ok(Server::simulated(ready.api, ready.opened.metrics.clone()))
+    }
+
+    async fn stop_server(&mut self, _: Server) -> Result<()> {
+        self.cluster.end(self.host, End::Killed);
+        Ok(())
+    }
+}
