@@ -40,6 +40,8 @@ jobs:
           - conversion oldest-etcd
           - newest-openraft
           - kubernetes test-packages
+          - macos
+          - arm
     uses: ./.github/workflows/stages.yml
     with:
       script: long
@@ -72,6 +74,17 @@ jobs:
           config: tests/chart/kind.yaml
       - run: kind load image-archive "$RUNNER_TEMP/image.tar"
       - run: KUBECONFIG="$HOME/.kube/config" tests/chart/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup update --no-self-update stable
+      - uses: Swatinem/rust-cache@v2
+      - run: ulimit -n 10240 && tests/platforms/portable
 
   rust-version:
     runs-on: ubuntu-latest

@@ -44,6 +44,10 @@ jobs:
           cache: false
       - if: contains(inputs.stages, 'fuzz')
         run: rustup toolchain install nightly --profile minimal
+      - if: inputs.stages == 'macos'
+        run: rustup target add aarch64-apple-darwin
+      - if: inputs.stages == 'arm'
+        run: rustup target add aarch64-unknown-linux-gnu
       - if: contains(inputs.stages, 'kubernetes') || contains(inputs.stages, 'chart')
         uses: mamba-org/setup-micromamba@v2
         with:
