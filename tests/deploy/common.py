@@ -78,12 +78,12 @@ class Case(unittest.TestCase):
         process.terminate()
         self.assertEqual(process.wait(PATIENCE), 0, self.logs.pop(process).read_text())
 
-    def until(self, what, condition, all_run=True):
+    def until(self, what, condition):
         deadline = time.monotonic() + PATIENCE
         while True:
             holds = condition()
             for process, log in self.logs.items():
-                if all_run and process.poll() is not None:
+                if process.poll() is not None:
                     self.fail(f"a process ended before {what}:\n{log.read_text()[-3000:]}")
             if holds:
                 return

@@ -177,23 +177,8 @@ class Standalone(Cluster):
         schedule(first, second, lost)
         self.ready(first, second, lost)
         self.write(*first.flags())
-        lost.logs("ready to serve client requests")
-        member = re.search(r'ready to serve client requests.*"member":"(\w+)"', self.logs[lost.process].read_text())[1]
         lost.kill()
 
-        self.etcdctl(*first.flags(), "member", "remove", member, prints=["removed from", "member not found"])
-        url = f"--peer-urls=https://{lost.host}:2380"
-        self.etcdctl(*first.flags(), "member", "add", lost.name, url, prints=["added to", "already exists"])
-        lost.manifests.settings["ETCD_INITIAL_CLUSTER_STATE"] = "existing"
         lost.volumes = self.new_dir()
-
-        def has_joined():
-            if lost.process.poll() is not None:
-                # A start that reaches no leader in time ends, and the kubelet repeats it.
-                self.assertRegex(self.logs.pop(lost.process).read_text(), "cannot fetch cluster info|member count is unequal")
-                lost.start()
-            return lost.probe("readiness") == 200
-
-        lost.start()
-        self.until("the new member is ready", has_joined, all_run=False)
+        self.ready(lost.start())
         self.read(*lost.flags())

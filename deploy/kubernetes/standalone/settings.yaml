@@ -4,6 +4,6 @@ kind: ConfigMap
 metadata:
   name: quorate
 data:
-  # Set this to `existing` once the cluster runs: members that have lost their volumes then never bootstrap an empty one.
-  ETCD_INITIAL_CLUSTER_STATE: new
+  # An empty member takes its former place in the cluster. Members bootstrap a new one only if all of them are empty.
+  ETCD_INITIAL_CLUSTER_STATE: auto
   ETCD_AUTO_COMPACTION_RETENTION: 1h

@@ -6,9 +6,10 @@ spec:
   # As many as --initial-cluster names. Scaling does not change the membership.
   replicas: 3
   serviceName: quorate-members
-  # The first member is not ready until a second one runs.
+  # A bootstrap needs all members, and none is ready before it.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # DNS often caches for 30 s. Two restarted members must have found each other before the third one stops.
+  minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}
   template:
