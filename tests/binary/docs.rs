@@ -40,6 +40,7 @@ const EXCEPTIONS: &[(&str, &str, &str)] = &[
     ("sudo ", "", "it changes the machine; `tests/deploy/run` and `tests/kubernetes/run` do so in isolation"),
     ("skopeo copy", "", "it needs a registry"),
     ("kubectl ", "", "it needs Kubernetes; `tests/deploy/run` runs the manifests' processes"),
+    ("helm ", "", "it needs Kubernetes; `tests/chart/run` runs the chart"),
     ("kubeadm ", "", "it changes the machine; `tests/kubernetes/run` runs its static pod's command"),
     ("etcdctl $PKI", "", "the same"),
     ("PKI=", "", "the same"),

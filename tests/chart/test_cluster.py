@@ -208,7 +208,9 @@ class Bitnami(ReleaseTest):
         self.put("key/0", "from quorate")
         before = self.state()
 
-        self.deploy(exportToEtcd=True)
+        # The export can be repeated, as after a failure on one of the volumes.
+        for _ in range(2):
+            self.deploy(exportToEtcd=True)
         self.helm("rollback", "store", "1", "--wait")
         self.assertEqual(self.get("pod", "store-etcd-0")["spec"]["containers"][0]["name"], "etcd")
         self.assertEqual(self.state(), before)
