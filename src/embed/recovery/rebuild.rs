@@ -12,8 +12,9 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 
 use super::survey::blocking;
-use crate::backup::{self, BUMP_REVISION, InspectOptions, RestoreOptions};
-use crate::embed::backups::{NodeBackups, restore};
+use crate::backup::{self, BUMP_REVISION, InspectOptions, RestoreOptions, RestorePoint};
+use crate::embed::backups::NodeBackups;
+use crate::embed::backups::restore::{self, RestoredNode};
 use crate::embed::bootstrap::client::REQUEST_TIMEOUT;
 use crate::embed::bootstrap::node_dir::NodeDir;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
@@ -25,7 +26,7 @@ use crate::embed::exchange::announcement;
 use crate::embed::exchange::copies::{Identified, identify};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::ineligible;
-use crate::proto::node::{LogEnd, Record, RecordFile, RecoveryOrder};
+use crate::proto::node::{LogEnd, Origin, Record, RecordFile, RecoveryOrder};
 use crate::util::backoff::Backoff;
 
 /// The file in the staging directory into which a server's data is saved.
@@ -119,8 +120,21 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
 }
 
 /// The options for a cluster that succeeds that of its source.
-pub(super) fn restore_options() -> RestoreOptions {
+fn restore_options() -> RestoreOptions {
     RestoreOptions { bump_revision: BUMP_REVISION, rejoin: true, ..RestoreOptions::new("") }
+}
+
+/// Stages a cluster from a state in the node's backup store. It succeeds all clusters in the history of that state.
+pub(super) fn stage_point(point: &RestorePoint, config: &EmbedConfig, mut inherited: RecordFile) -> Result<RestoredNode> {
+    let mut options = restore_options();
+    if let Some(backup) = &config.backup {
+        point.apply_to(&mut options, backup);
+    }
+
+    // A node that has lost its disk, and has met no server since, knows of the earlier clusters only from the store.
+    let origin = &mut inherited.record.get_or_insert_default().origin;
+    origin.get_or_insert_with(|| Origin { adopts: point.former_clusters.clone(), ..Origin::default() });
+    restore::stage(&point.base, config, &options, inherited)
 }
 
 enum Built {
@@ -134,19 +148,17 @@ enum Built {
 
 fn build(config: &EmbedConfig, offer: &Offer, inherited: RecordFile) -> Result<Built> {
     let staging = restore::begin_staging(&config.data_dir)?;
-    let mut options = restore_options();
-    let file = if let (Some(point), Some(backup)) = (&offer.point, &config.backup) {
-        point.apply_to(&mut options, backup);
-        offer.path.clone()
+    let staged = if let Some(point) = &offer.point {
+        stage_point(point, config, inherited)
     } else {
         let file = staging.join(SAVED);
         if let Some(damaged) = save_server(offer, &file)? {
             return Ok(damaged);
         }
-        file
+        restore::stage(&file, config, &restore_options(), inherited)
     };
 
-    match restore::stage(&file, config, &options, inherited) {
+    match staged {
         Ok(_) => Ok(Built::Staged),
         Err(err @ (Error::Corrupt { .. } | Error::Format { .. })) => Ok(Built::Damaged { end: None, detail: err.to_string() }),
         Err(err) => Err(err),

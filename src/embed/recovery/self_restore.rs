@@ -28,14 +28,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::rebuild;
 use super::survey::blocking;
-use crate::backup::{BackupConfig, Finding, RestorePoint, StoreSurvey};
+use crate::backup::{Finding, RestorePoint, StoreSurvey};
 use crate::embed::backups::restore::{self, Candidate};
 use crate::embed::bootstrap::node_dir::NodeDir;
 use crate::embed::bootstrap::restoration::{LocalRestore, RestoreTask};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::config::EmbedConfig;
 use crate::error::{Error, Result};
-use crate::proto::node::{Origin, RestoreReport, RestoreSource};
+use crate::proto::node::{RestoreReport, RestoreSource};
 use crate::telemetry::status::unix_ms;
 use crate::util::backoff::Backoff;
 
@@ -92,7 +92,7 @@ impl<'a> SelfRestore<'a> {
                 (Finding::Restore(point), None) => {
                     self.report(Some(&point), matches!(task, RestoreTask::Build { .. }));
                     if let RestoreTask::Build { servers } = task {
-                        if !self.build(point, backup, servers).await {
+                        if !self.build(point, servers).await {
                             sleep(backoff.next_delay()).await;
                         }
                         // The old cluster may have come back meanwhile, so the store is surveyed again before the proposal.
@@ -126,15 +126,12 @@ impl<'a> SelfRestore<'a> {
     }
 
     /// Stages the restored cluster. Returns false after a failure, which is then reported as a doubt.
-    async fn build(&mut self, point: RestorePoint, backup: &BackupConfig, servers: usize) -> bool {
+    async fn build(&mut self, point: RestorePoint, servers: usize) -> bool {
         let base = point.base.display().to_string();
         tracing::warn!(base, revision = point.revision, "no node has the cluster's data: this node restores it from the backup store");
 
-        let mut options = rebuild::restore_options();
-        point.apply_to(&mut options, backup);
         let mut record = rebuild::inherited_record(self.node, servers as u32);
         record.restored_from = Some(source_of(&point));
-        record.record.get_or_insert_default().origin = Some(Origin { adopts: point.former_clusters.clone(), ..Origin::default() });
 
         let config = self.config.clone();
         let dir = self.dir.clone();
@@ -143,7 +140,7 @@ impl<'a> SelfRestore<'a> {
             let _job = job;
             dir.locked.check_in_place()?;
             restore::begin_staging(dir.path())?;
-            restore::stage(&point.base, &config, &options, record).inspect_err(|_| restore::discard_staged(dir.path()))?;
+            rebuild::stage_point(&point, &config, record).inspect_err(|_| restore::discard_staged(dir.path()))?;
             restore::candidate(dir.path())
         });
 
