@@ -10,6 +10,7 @@
 //! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none of them knows of a cluster, or has left one | `bootstrap` |
 //! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
 //! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and no sign that its cluster runs | `recovery::self_restore` |
+//! | announce that cluster for the first time | the store has no later entry of the cluster that it replaces | `recovery::self_restore` |
 //! | delete a cluster that was staged for that | the node has never proposed it, or belongs to another; the store still has the data | `backups::restore` |
 //! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |

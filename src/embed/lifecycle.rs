@@ -22,11 +22,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::backups::restore;
+use super::bootstrap::driver::BootstrapProgress;
 use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::wire;
@@ -34,7 +35,7 @@ use super::config::{Backend, EmbedConfig};
 use super::exchange::start_check;
 use super::probe::nodes::NodeProber;
 use super::recovery::rebuild;
-use super::recovery::self_restore::SelfRestore;
+use super::recovery::self_restore::{SelfRestore, confirm_source};
 use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
@@ -328,6 +329,15 @@ impl Supervisor<'_> {
         // The ports open before the join: the health port reports on the wait, and the bootstrap needs the peer port.
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
+        }
+        let show = |why: String| outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(why)).1));
+        tokio::select! {
+            biased;
+            () = confirm_source(&node, &config, show) => outputs.report.set(|facts| facts.progress = Some(node.driver.progress())),
+            () = self.control.stop.cancelled() => return Err(Error::Stopped),
+        }
+        if *node.departure.borrow() == Some(Departure::Displaced) {
+            return self.depart(&node).await;
         }
         parts.open_port(&config).await?;
 

@@ -227,10 +227,15 @@ impl EmbedConfig {
         Ok(self)
     }
 
-    /// Logs the settings that are ignored, or not read as they were typed.
+    /// Logs the settings that are ignored, risky, or not read as they were typed.
     pub(crate) fn log_warnings(&self) {
         for warning in self.misread.iter().map(|(_, warning)| warning).chain(&self.unknown) {
             tracing::warn!("{warning}");
+        }
+        if self.auto_restore && self.backup.as_ref().is_some_and(|backup| backup.continuous.is_none()) {
+            tracing::warn!(
+                "KV_RESTORE is auto without KV_BACKUP_CONTINUOUS: empty nodes cannot tell a lost cluster from an unreachable one"
+            );
         }
     }
 

@@ -108,7 +108,10 @@ pub(in crate::embed) async fn yield_to_former_cluster(node: &NodeContext) {
         ready(lost.is_some() && raft_cluster_id(&theirs.decision) == lost && report.has_quorum == Some(true))
     };
     if let Ok(Some((former, _))) = timeout(SUCCESSOR_TIMEOUT, ask_around(node, &known).filter(is_serving).next()).await {
-        tracing::warn!("the recovery at this node is abandoned, because the former cluster has a quorum again");
+        tracing::warn!(
+            "the recovery at this node is abandoned, because the former cluster has a quorum again; move away the data \
+             directories of any nodes that have joined the recovered cluster"
+        );
         node.depart(Departure::Superseded(former.decision.cluster));
     }
 }

@@ -18,8 +18,10 @@
 //!
 //! # Caveats
 //! - If the founder's disk is lost between the decision and the first backup, the other nodes wait for an operator's restore.
+//! - A restore cannot be cancelled. If the node stops meanwhile, its directory stays locked until the restore has ended.
 
 use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::rebuild;
 use super::survey::blocking;
-use crate::backup::{Finding, RestorePoint, StoreSurvey};
+use crate::backup::{self, Finding, RestorePoint, StoreSurvey};
 use crate::embed::backups::restore::{self, Candidate};
 use crate::embed::bootstrap::node_dir::NodeDir;
 use crate::embed::bootstrap::restoration::{LocalRestore, RestoreTask};
@@ -106,11 +108,14 @@ impl<'a> SelfRestore<'a> {
                 ),
                 (_, Some(_)) => {
                     tracing::warn!("the backup store has changed during the restore: starting over");
+                    // Withdraw the offer, because the driver runs on until the role has ended.
+                    self.report_doubt("the backup store has changed during its restore");
                     return Ok(());
                 }
             }
 
-            let interval = if began.elapsed() < LONG_WAIT { POLL_INTERVAL } else { POLL_INTERVAL_LONG };
+            let is_offering = self.node.driver.restore.borrow().staged.is_some();
+            let interval = if is_offering || began.elapsed() < LONG_WAIT { POLL_INTERVAL } else { POLL_INTERVAL_LONG };
             let _ = timeout(interval, tasks.changed()).await;
         }
     }
@@ -121,6 +126,9 @@ impl<'a> SelfRestore<'a> {
     /// # Errors
     /// As [`restore::candidate`].
     pub async fn finish(self) -> Result<bool> {
+        if self.job.try_lock().is_err() {
+            tracing::warn!("this node's restore is no longer needed: waiting for it to end");
+        }
         drop(self.job.lock().await);
         Ok(restore::candidate(self.dir.path())?.is_some())
     }
@@ -169,6 +177,48 @@ impl<'a> SelfRestore<'a> {
     fn report_doubt(&self, why: &str) {
         let report = RestoreReport { doubt: why.chars().take(DOUBT_CHARS_MAX).collect(), ..RestoreReport::default() };
         self.node.driver.restore.send_replace(LocalRestore { report: Some(report), staged: None });
+    }
+}
+
+/// Holds back a restored cluster that has never run, until the store shows that its predecessor has not gone on. This node may have been
+/// down for long, and the predecessor's servers need not be in `JOIN`. Call this before the peer port opens, because any answer there ends
+/// the predecessor. Also returns once a departure is recorded. `show` gets the reason for the wait.
+pub(in crate::embed) async fn confirm_source(node: &NodeContext, config: &EmbedConfig, show: impl Fn(String)) {
+    let (Some(source), Some(store)) = (node.record.file().restored_from, &config.backup) else { return };
+    if !config.auto_restore || node.record.started_member() != 0 {
+        return;
+    }
+
+    while node.departure.borrow().is_none() {
+        let store = store.clone();
+        let mut read = pin!(blocking(move || backup::last_of_cluster(&store, source.cluster, &[])));
+        let explain = |problem: &str| {
+            let reason = format!(
+                "KV_RESTORE is auto, and this node has restored revision {}, but {problem}. To serve that revision anyway, restart this \
+                 node with KV_RESTORE=never",
+                source.revision
+            );
+            tracing::warn!("{reason}");
+            show(reason);
+        };
+        let latest = match timeout(POLL_INTERVAL, &mut read).await {
+            Ok(latest) => latest,
+            Err(_) => {
+                explain("the backup store has not confirmed yet that this is its latest");
+                read.await
+            }
+        };
+
+        match latest {
+            Ok(Some(latest)) if latest.index <= source.index => return,
+            Ok(Some(_)) => explain(
+                "the former cluster has saved later writes. To keep those, move away the data directories of this node and of the nodes \
+                 that wait for it, and start them",
+            ),
+            Ok(None) => explain("the backup store no longer has the former cluster"),
+            Err(err) => explain(&format!("the backup store is not usable: {err}")),
+        }
+        sleep(POLL_INTERVAL_LONG).await;
     }
 }
 

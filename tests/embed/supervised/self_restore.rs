@@ -156,6 +156,29 @@ async fn failed_restore_is_repeated_and_followed_by_a_backup() {
     until_backed_up_after(store.path(), revision).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn restored_cluster_that_never_ran_waits_if_the_old_one_went_on() {
+    let store = tempfile::tempdir().unwrap();
+    let mut old = plain_fleet(binary(), 1, 1, store.path());
+    old.start(&[0]);
+    save(&old, "restored").await;
+    old.kill(&[0]);
+
+    // The occupied port keeps the restored server from running.
+    let mut new = plain_fleet(binary(), 1, 1, store.path());
+    let obstacle = std::net::TcpListener::bind(new.client_url(0).trim_start_matches("http://")).unwrap();
+    new.start(&[0]);
+    until_logged(&new, &[0], "this node has restored the cluster").await;
+    new.kill(&[0]);
+    drop(obstacle);
+
+    old.start(&[0]);
+    save(&old, "later").await;
+    new.start(&[0]);
+    until_health(&new, &[0], "waiting", |all| all[0]["bootstrap"].to_string().contains("has saved later writes")).await;
+}
+
 /// The first node in `JOIN` runs `unaware` without the settings, and would be the one to propose an empty cluster. All nodes are killed
 /// twice during the restore.
 async fn restore_beside_an_unaware_node(unaware: &Path) {
