@@ -18,6 +18,9 @@ DISASTERS = ["total_loss", "lost_quorum", "lost_servers", "killed_restore", "sto
 # Seconds between two uploads of the log. A cluster that is silent for 45 of them counts as lost.
 INTERVAL = 0.1
 
+# A disaster may cost the writes of this many seconds, unless the store was down.
+LOSS_MAX = 10
+
 
 def start(nodes):
     for node in nodes:
@@ -108,6 +111,10 @@ class Drill:
         victims = self.servers if kills_all else reached
         for node in victims:
             node.kill()
+        # Until it has made its proposal, the builder may lose its disk too.
+        state = victims[0].directory / "kv-state.json"
+        if not kills_all and state.exists() and '"accepted": null' in state.read_text():
+            shutil.rmtree(victims[0].directory)
         start(victims)
 
     def store_outage(self):
@@ -167,6 +174,7 @@ class Drill:
 
     def check_encryption(self):
         objects = dict(self.store.objects())
+        assert any(path.endswith(".log.age") for path in objects), "the store has no log"
         for path, content in objects.items():
             for mark in (KEY_MARK, VALUE_MARK):
                 assert mark.encode() not in content, f"{path} has plain text"
@@ -191,7 +199,7 @@ class Drill:
             plan += self.random.sample(kinds, len(kinds))
 
         self.settle()
-        lost = 0
+        lost = set()
         for number, kind in enumerate(plan[:count], 1):
             print(f"{number:2} {kind:15}", end="")
             self.load.wait_for_writes(self.random.randrange(20, 100))
@@ -201,7 +209,10 @@ class Drill:
 
             saved = self.load.saved_writes()
             lost_before, lost = lost, self.load.check(self.random.choice(self.servers), saved)
-            print(f"{time.monotonic() - began:4.0f} s, {len(saved)} saved writes found, {lost - lost_before} unsaved lost")
+            times = [write.time for write in lost - lost_before]
+            span = max(times) - min(times) if times else 0
+            assert span <= LOSS_MAX or kind == "store_outage", f"the writes of {span:.0f} s are lost"
+            print(f"{time.monotonic() - began:4.0f} s, {len(saved)} saved writes found, {len(times)} lost ({span:.1f} s)")
 
         self.load.stopped.set()
         for node in self.servers:

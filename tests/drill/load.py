@@ -3,6 +3,7 @@
 import base64
 import itertools
 import threading
+import time
 from collections import namedtuple
 
 from rig import TIMEOUT, until
@@ -10,7 +11,7 @@ from rig import TIMEOUT, until
 KEY_MARK = "secret-key/"
 VALUE_MARK = "secret-value/"
 
-Write = namedtuple("Write", "cluster revision key")
+Write = namedtuple("Write", "cluster revision key time")
 
 
 def encode(text):
@@ -54,7 +55,7 @@ class Load:
             key = f"{KEY_MARK}{node.address}/{next(numbers)}"
             if response := node.call("put", {"key": encode(key), "value": encode(value_of(key))}):
                 header = response["header"]
-                self.acknowledged.append(Write(int(header["cluster_id"]), int(header["revision"]), key))
+                self.acknowledged.append(Write(int(header["cluster_id"]), int(header["revision"]), key, time.monotonic()))
 
     def follow_saved(self):
         while not self.stopped.wait(0.2):
@@ -84,7 +85,7 @@ class Load:
     def check(self, node, required):
         """Checks that the node's cluster has the required writes, and that no revision has two meanings.
 
-        Returns the number of acknowledged writes that the cluster lacks.
+        Returns the acknowledged writes that the cluster lacks.
         """
         writes = self.acknowledged.copy()
         found = read_all(node)
@@ -102,4 +103,4 @@ class Load:
             assert earlier.revision < later.revision, f"the revision has fallen from {earlier} to {later}"
             is_hole = earlier.cluster == later.cluster and earlier.key not in found and later.key in found
             assert not is_hole, f"{earlier} is lost, but {later} is not"
-        return sum(write.key not in found for write in writes)
+        return {write for write in writes if write.key not in found}
