@@ -145,6 +145,8 @@ pub(crate) struct StandaloneHooks {
     pub handler: StandaloneHandler,
     /// If set, no client is served until the member's controls lift the delay.
     pub startup_delay: Option<&'static str>,
+    /// The listeners that answer probes and peers until the member's data is open, which can take long.
+    pub waiting: Option<Waiting>,
 }
 
 /// The hooks of a server's owner.
@@ -368,7 +370,7 @@ fn join(thread: JoinHandle<()>) {
 /// Runs a member until it stops. Takes and signals `started` once it serves; an earlier error is returned instead.
 async fn run(
     config: Config,
-    Hooks { node, standalone }: Hooks,
+    Hooks { node, mut standalone }: Hooks,
     cancel: &CancellationToken,
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Arc<Running>>>>,
@@ -391,7 +393,12 @@ async fn run(
         tracing::warn!("{warning}");
     }
 
-    let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await?;
+    let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await;
+    if let Some(waiting) = standalone.as_mut().and_then(|hooks| hooks.waiting.take()) {
+        waiting.stop().await;
+    }
+    let opened = opened?;
+
     let stop = CancellationToken::new();
     let listeners = match opened.listen(&config, node.as_ref(), standalone.as_ref(), origin, &stop).await {
         Ok(listeners) => listeners,

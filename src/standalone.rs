@@ -52,6 +52,7 @@ use self::port::Port;
 use crate::api::peer::standalone_router;
 use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Result};
+use crate::etcd_data::EtcdDirectory;
 use crate::net::channel::ChannelConnector;
 use crate::net::tls::Tls;
 use crate::server::{Reason, Server, StandaloneHooks, Waiting};
@@ -68,7 +69,7 @@ pub struct Standalone {
 impl Standalone {
     /// Prepares a member with validated settings.
     pub fn new(config: Config, options: StandaloneOptions) -> Standalone {
-        let port = Port::new(&config, options.is_auto);
+        let port = Port::new(&config, &options);
         Standalone { config, options, port, stop: CancellationToken::new() }
     }
 
@@ -143,10 +144,13 @@ impl Machine for Host<'_> {
     }
 
     async fn start_server(&mut self, config: Config, startup_delay: Option<&'static str>) -> Result<Server> {
-        if let Some((waiting, _)) = self.waiting.take() {
+        self.show("opening the data directory");
+        let mut waiting = self.waiting.take().map(|(waiting, _)| waiting);
+        // A conversion opens the ports itself.
+        if let Some(waiting) = waiting.take_if(|_| EtcdDirectory::exists(&config.effective_data_dir())) {
             waiting.stop().await;
         }
-        let hooks = StandaloneHooks { handler: self.member.port.handler(), startup_delay };
+        let hooks = StandaloneHooks { handler: self.member.port.handler(), startup_delay, waiting };
         Server::start_standalone(config, hooks, self.member.stop.clone()).await
     }
 

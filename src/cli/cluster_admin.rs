@@ -20,6 +20,8 @@ use crate::error::{Error, Result};
 pub struct ClusterCommand {
     /// The settings of a member, of which the list of members and the peer certificates are used.
     pub config: Config,
+    /// An earlier `initial-cluster`, whose members are asked too; empty if unknown.
+    pub previous_cluster: String,
     /// The operation.
     pub operation: ClusterOperation,
 }
@@ -37,16 +39,19 @@ pub enum ClusterOperation {
     Recover {
         /// Whether to carry out the plan, instead of only showing it.
         is_confirmed: bool,
+        /// Whether to ignore the backup store, which may have newer data.
+        without_backups: bool,
     },
 }
 
 const SHRINK: &str = "Remove the members that are not in initial-cluster, one at a time, while they still run. A majority of the listed \
-members must be up. The removed members cannot join again for five minutes, unless this command is run with a list that has them.";
+members must be up. For five minutes, or until this command is run again, only the listed members can join.";
 
 const RECOVER: &str = "Build a new cluster from the surviving member with the newest data, after a majority is lost for good. Members \
 with initial-cluster-state=auto join it, and set their old data aside. The command refuses while a majority answers.";
 
-const NOTES: &str = "The command calls the members' peer ports. It reads the same ETCD_ variables and configuration file as a member.";
+const NOTES: &str = "The command calls the members' peer ports. It reads the same ETCD_ variables and configuration file as a member. \
+It also asks the members in QUORATE_PREVIOUS_CLUSTER, which may hold the initial-cluster from before a change.";
 
 /// The flags of a member that the commands take too.
 const MEMBER_FLAGS: [&str; 6] =
@@ -56,13 +61,16 @@ const MEMBER_FLAGS: [&str; 6] =
 struct Switches {
     allows_unreachable: bool,
     is_confirmed: bool,
+    without_backups: bool,
 }
 
 static SHRINK_FLAGS: &[Flag<Switches>] =
     &[set!("Flags", "allow-unreachable", ValueKind::Bool, "false", "Succeed if no member answers.", allows_unreachable = boolean)];
 
-static RECOVER_FLAGS: &[Flag<Switches>] =
-    &[set!("Flags", "yes", ValueKind::Bool, "false", "Recover, instead of only showing the plan.", is_confirmed = boolean)];
+static RECOVER_FLAGS: &[Flag<Switches>] = &[
+    set!("Flags", "yes", ValueKind::Bool, "false", "Recover, instead of only showing the plan.", is_confirmed = boolean),
+    set!("Flags", "without-backups", ValueKind::Bool, "false", "Do not look for newer data in the backups.", without_backups = boolean),
+];
 
 pub(super) fn command() -> Command {
     let subcommand = |name: &'static str, flags: &[Flag<Switches>]| {
@@ -88,11 +96,15 @@ pub(super) fn parse(
         ClusterOperation::Shrink { allows_unreachable: switches.allows_unreachable }
     } else {
         apply(matches, RECOVER_FLAGS, &mut switches)?;
-        ClusterOperation::Recover { is_confirmed: switches.is_confirmed }
+        ClusterOperation::Recover { is_confirmed: switches.is_confirmed, without_backups: switches.without_backups }
     };
+
+    let env: Vec<(OsString, OsString)> = env.into_iter().collect();
+    let previous = env.iter().find(|(name, _)| name.to_str() == Some("QUORATE_PREVIOUS_CLUSTER"));
+    let previous_cluster = previous.map(|(_, list)| list.to_string_lossy().into_owned()).unwrap_or_default();
 
     // The settings are not validated as a whole, because the command may run without a member's name and files.
     let mut settings = ServerSettings::default();
     read_settings(ServerArgs::parse(matches)?, env, read_file, &mut settings, &mut Vec::new(), &mut Err)?;
-    Ok(ClusterCommand { config: settings.config, operation })
+    Ok(ClusterCommand { config: settings.config, previous_cluster, operation })
 }

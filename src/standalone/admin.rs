@@ -31,6 +31,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct ClusterAdmin {
     caller: Caller,
     listed: Vec<Seat>,
+    /// The members of an earlier list, which are asked too.
+    previous: Vec<Seat>,
 }
 
 /// The survivor from which a cluster would be recovered.
@@ -55,19 +57,23 @@ impl RecoveryPlan {
 impl ClusterAdmin {
     /// # Errors
     /// `Config` if there is no list of members, or the peer certificates cannot be used.
-    pub fn new(config: Config) -> Result<ClusterAdmin> {
+    pub fn new(config: Config, previous_cluster: &str) -> Result<ClusterAdmin> {
         if config.initial_members()?.is_empty() {
             return Err(Error::Config("initial-cluster is not set; name the members in it, or in ETCD_INITIAL_CLUSTER".into()));
         }
+        let previous = Config::default().with_initial_cluster(previous_cluster);
+        let previous = if previous.initial_members()?.is_empty() { Vec::new() } else { listed(&previous) };
+
         let connector = ChannelConnector::for_peers(Tls::peer_connector(&config)?, None);
-        Ok(ClusterAdmin { caller: Caller::new(connector), listed: listed(&config) })
+        Ok(ClusterAdmin { caller: Caller::new(connector), listed: listed(&config), previous })
     }
 
     /// Asks the listed members, and the further members that those know.
     async fn survey(&self, order: Option<Order>) -> Vec<Answer> {
         let mut answers = self.caller.survey(&self.listed, order.clone()).await;
         let mut further = Vec::new();
-        for seat in answers.iter().filter_map(Answer::running).flat_map(|member| &member.seats) {
+        let known = answers.iter().flat_map(|answer| answer.running().map_or(&answer.listed, |member| &member.seats));
+        for seat in known.chain(&self.previous) {
             if !seat.is_among(&self.listed) && !seat.is_among(&further) {
                 further.push(seat.clone());
             }
@@ -87,6 +93,8 @@ impl ClusterAdmin {
         loop {
             let answers = self.survey(order(false)).await;
             let members = || answers.iter().filter_map(Answer::running).filter(|member| !member.seats.is_empty());
+            // A silent member that is about to be stopped may have the only data.
+            let allows_silence = allows_unreachable && !has_found_unlisted && answers.len() == self.listed.len();
 
             let obstacle = if let Some(newest) = members().max_by_key(|member| (member.last_term, member.last_index)) {
                 let has_unlisted = newest.seats.iter().any(|seat| !seat.is_among(&self.listed));
@@ -103,7 +111,7 @@ impl ClusterAdmin {
                     None => Some("the cluster has no leader".into()),
                 }
             } else if answers.iter().all(|answer| matches!(answer.state, Ok(State::Empty(_))))
-                || (allows_unreachable && !has_found_unlisted && began.elapsed() >= UNREACHABLE_TIMEOUT)
+                || (allows_silence && began.elapsed() >= UNREACHABLE_TIMEOUT)
             {
                 return Ok("no member of a cluster answers; nothing was changed".into());
             } else {
@@ -134,9 +142,9 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// A message if the source refuses, fails, or stops answering. The recovery can then be repeated.
-    pub async fn recover(&self, RecoveryPlan { seat, source, .. }: &RecoveryPlan) -> Result<String, String> {
+    pub async fn recover(&self, RecoveryPlan { seat, source, .. }: &RecoveryPlan, without_backups: bool) -> Result<String, String> {
         let failed = |why: &str| format!("cannot recover from {}: {why}", seat.name);
-        let order = Order::Recover(Recover { cluster_id: source.cluster_id });
+        let order = Order::Recover(Recover { cluster_id: source.cluster_id, without_backups });
         self.caller.ask(seat, Some(order)).await.state.map_err(|why| failed(&why))?;
 
         let mut progress_at = Instant::now();

@@ -69,7 +69,9 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 fn obstacle(own: &Empty, Answer { seat: Seat { name, .. }, state }: &Answer) -> Option<String> {
     Some(match state {
         Ok(State::Empty(other)) if other.settings == own.settings => return None,
-        Ok(State::Empty(_)) => format!("{name} was started with another initial-cluster or initial-cluster-token"),
+        Ok(State::Empty(_)) => {
+            format!("{name} was started with another initial-cluster, token or restore, or only one has a root password")
+        }
         Ok(State::Removed(_)) => has_former_data(name),
         Ok(State::Joining(_) | State::Starting(_) | State::Running(_)) => format!("{name} is starting"),
         Err(_) if has_fault(Fault::SilentMembersIgnored) => return None,
@@ -116,6 +118,16 @@ pub(super) fn obsolete(cluster_id: u64, answers: &[Answer]) -> Option<String> {
 
     let mut peers = answers.iter().filter_map(Answer::running).filter(|peer| peer.cluster_id == cluster_id);
     peers.any(|peer| peer.leader != 0 && peer.is_caller_removed).then(|| "it was removed from its cluster".into())
+}
+
+/// Another cluster that serves at the listed URLs, while no peer of this cluster answers. A member that was restored or recovered by itself
+/// must not serve beside it.
+pub(super) fn rival(cluster_id: u64, answers: &[Answer]) -> Option<u64> {
+    let running = || answers.iter().filter_map(Answer::running);
+    if running().any(|peer| peer.cluster_id == cluster_id) {
+        return None;
+    }
+    running().find(|other| other.leader != 0).map(|other| other.cluster_id)
 }
 
 /// Whether a member has nothing to lose, and waits for a cluster that will not form: its bootstrap or its join was interrupted.

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::etcd_data::EtcdDirectory;
 use crate::storage::dir::{self, DataDir, Identity};
-use crate::storage::replace::{MEMBER, check_not_interrupted, finish_interrupted, free_names, replace_member, separate_log};
+use crate::storage::replace::{MEMBER, OLD, check_not_interrupted, finish_interrupted, free_names, replace_member, separate_log};
 use crate::storage::{files, log_dir};
 
 /// The file in `member` that exists until a new member may serve its first client.
@@ -87,6 +87,10 @@ pub(super) fn retire(config: &Config) -> Result<()> {
 pub(super) fn discard(config: &Config, blank: &Identity) -> Result<()> {
     if dir::identity_in(&member_dir(config))?.as_ref() != Some(blank) {
         return Ok(());
+    }
+    // Data that was set aside shows that there was a cluster, so this directory must not count as empty.
+    if !files::list_with_prefix(&config.effective_data_dir(), OLD)?.is_empty() {
+        return retire(config);
     }
     replace(config, |_| Ok(()))?.as_deref().map_or(Ok(()), files::remove_tree)
 }

@@ -20,7 +20,7 @@ use crate::member::Member;
 use crate::net::channel::ChannelConnector;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Join, Reserve, Response, Seat};
+use crate::proto::standalone::{Join, Recover, Reserve, Response, Seat};
 use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
@@ -82,7 +82,9 @@ enum End {
     Failed(Error),
     Obsolete(String),
     Stranded,
-    Recovery,
+    /// Another cluster serves at the listed URLs.
+    Rival,
+    Recovery(Recover),
 }
 
 impl<M: Machine> Lifecycle<'_, M> {
@@ -202,7 +204,17 @@ impl<M: Machine> Lifecycle<'_, M> {
     async fn resume(&self, caller: &Caller, identity: &Identity) -> Result<Attempt> {
         let caller = Caller { connector: caller.connector.clone(), member_id: identity.member_id };
         let answers = caller.survey(&self.others(), None).await;
-        let Some(reason) = decision::obsolete(identity.cluster_id, &answers) else { return Ok(Attempt::Seated(BTreeMap::new())) };
+        let Some(reason) = decision::obsolete(identity.cluster_id, &answers) else {
+            return Ok(match decision::rival(identity.cluster_id, &answers) {
+                // A member that has never served must run, to find out that it is stranded.
+                Some(rival) if !directory::is_first_start(self.config) => Attempt::wait(format!(
+                    "the listed members serve cluster {rival:x}, but this member has the data of cluster {:x}: move its directory away to \
+                     join them, or stop them to serve this data",
+                    identity.cluster_id
+                )),
+                _ => Attempt::Seated(BTreeMap::new()),
+            });
+        };
 
         // Another disk may have been mounted during the survey.
         if directory::read(self.config)? == Content::Member(identity.clone()) {
@@ -216,9 +228,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         self.port.enter(Phase::Joining { attempt });
 
         let Seat { name, peer_urls, .. } = listed(self.config).into_iter().find(|seat| seat.name == self.config.name).unwrap_or_default();
+        let token = self.config.initial_cluster_token.clone();
         let limit = Duration::from_millis(self.config.election_timeout_ms) * JOIN_TIMEOUTS;
-        match caller.call(leader, Some(Order::Join(Join { name, peer_urls, attempt })), limit).await {
-            Ok(Response { state: Some(State::Running(leader)), added }) => self.take_seat(leader.cluster_id, added),
+        match caller.call(leader, Some(Order::Join(Join { name, peer_urls, attempt, token })), limit).await {
+            Ok(Response { state: Some(State::Running(leader)), added, .. }) => self.take_seat(leader.cluster_id, added),
             Ok(_) => Ok(Attempt::wait("the leader has stopped")),
             Err(why) => Ok(Attempt::wait(format!("cannot join through {} yet: {why}", leader.name))),
         }
@@ -303,7 +316,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 stopped => return stopped.and(Err(Error::Stopped)),
             },
             () = self.stop.cancelled() => End::Shutdown,
-            () = self.port.recovery_ordered() => End::Recovery,
+            order = self.port.recovery_ordered() => End::Recovery(order),
             end = self.watch(&member), if self.options.is_auto => end,
             Err(error) = self.open(&server, is_first_start, password, &mut backups) => End::Failed(error),
         };
@@ -331,8 +344,8 @@ impl<M: Machine> Lifecycle<'_, M> {
                 tracing::warn!(reason, "this member joins again");
                 directory::retire(self.config)
             }
-            End::Recovery => self.recover().await,
-            End::Shutdown | End::Stranded => Ok(()),
+            End::Recovery(order) => self.recover(order).await,
+            End::Shutdown | End::Stranded | End::Rival => Ok(()),
         }
     }
 
@@ -366,10 +379,14 @@ impl<M: Machine> Lifecycle<'_, M> {
             sleep(RUNNING_POLL).await;
             let mut peers = seats(member);
             peers.retain(|seat| seat.id != member_id);
-            if member.leadership.has_leader() {
+            let has_leader = member.leadership.has_leader();
+            // A recovery may have been repeated at another member, while this one was cut off.
+            let is_recovered_alone = peers.is_empty() && member.timeline().parent.is_some();
+            if has_leader {
                 logged_at = Instant::now();
                 peers.retain(|seat| !member.transport().get(seat.id).is_some_and(|link| link.is_connected()));
-            } else {
+            }
+            if !has_leader || is_recovered_alone {
                 let unknown: Vec<_> = self.others().into_iter().filter(|seat| !seat.is_among(&peers)).collect();
                 peers.extend(unknown);
             }
@@ -382,6 +399,9 @@ impl<M: Machine> Lifecycle<'_, M> {
                 return if is_removed && member.leadership.has_had_leader() { End::Failed(Error::Removed) } else { End::Obsolete(reason) };
             }
 
+            if is_recovered_alone && decision::rival(cluster_id, &answers).is_some_and(|rival| !own.predecessors.contains(&rival)) {
+                return End::Rival;
+            }
             let has_asked_all = self.others().iter().all(|seat| seat.is_among(&peers));
             if own.leader == 0 && has_asked_all && decision::is_stranded(&own, &answers) {
                 return End::Stranded;
@@ -394,12 +414,12 @@ impl<M: Machine> Lifecycle<'_, M> {
     }
 
     /// Replaces the member by the only member of a new cluster. After a failure it stays as it was, and tells the operator.
-    async fn recover(&mut self) -> Result<()> {
+    async fn recover(&mut self, order: Recover) -> Result<()> {
         tracing::warn!("an operator has ordered a recovery: this member builds a new cluster");
         self.machine.listen().await?;
         self.show("building a new cluster from this member's data");
 
-        if let Err(error) = restore::from_survivor(self.config, self.options.backups()).await {
+        if let Err(error) = restore::from_survivor(self.config, self.options.backups().filter(|_| !order.without_backups)).await {
             tracing::error!(%error, "the recovery has failed; this member stays in its cluster");
             self.port.set_recovery_failure(error.to_string());
         }

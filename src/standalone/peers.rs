@@ -22,6 +22,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Answer {
     pub seat: Seat,
     pub state: Result<State, String>,
+    /// The list of a process that is not running, and so knows no membership.
+    pub listed: Vec<Seat>,
 }
 
 impl Answer {
@@ -77,8 +79,9 @@ impl Caller {
 
     pub async fn ask(&self, seat: &Seat, order: Option<Order>) -> Answer {
         let response = self.call(seat, order, ANSWER_TIMEOUT).await;
+        let listed = response.as_ref().map(|response| response.listed.clone()).unwrap_or_default();
         let state = response.and_then(|response| response.state.ok_or_else(|| "its state is unknown to this release".into()));
-        Answer { seat: seat.clone(), state }
+        Answer { seat: seat.clone(), state, listed }
     }
 
     /// Calls the first URL of a member that accepts a connection.

@@ -2,7 +2,6 @@
 //!
 //! Any caller that the peer port admits may give orders: it could send Raft messages too.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -12,18 +11,18 @@ use tonic::Status;
 
 use super::peers::{Caller, listed};
 use crate::api::peer::StandaloneHandler;
-use crate::config::Config;
+use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
 use crate::member::membership::checked_urls;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Empty, Join, Removed, Request, Response, Running, Seat, Starting};
+use crate::proto::standalone::{Empty, Join, Recover, Removed, Request, Response, Running, Seat, Starting};
 use crate::server::is_blank;
 use crate::util::sync::lock;
 use crate::util::{environment, member_ids};
 
-/// How long a member that a shrink has removed cannot join again. Its supervisor may restart it before it is stopped for good. The bar
-/// expires so that the cluster heals if the shrink is abandoned.
+/// How long only the listed members may join after a shrink. A supervisor may start the others again before they are stopped for good. The
+/// bar expires so that the cluster heals if the shrink is abandoned.
 const BAR: Duration = Duration::from_secs(300);
 
 /// The phase of the process, as the others see it.
@@ -45,6 +44,8 @@ pub(super) enum Phase {
 pub(crate) struct Port {
     /// The URLs under which this process answers.
     peer_urls: Vec<String>,
+    listed: Vec<Seat>,
+    token: String,
     /// See [`Empty::settings`].
     settings: u64,
     /// Whether the lifecycle can carry out a recovery.
@@ -57,24 +58,26 @@ pub(crate) struct Port {
 struct Shared {
     phase: Phase,
     reason: Option<String>,
-    /// The peer URLs of the members that were removed within the last [`BAR`], each with the end of its bar.
-    barred: BTreeMap<String, Instant>,
-    /// Whether the running member is to be recovered.
-    is_recovery_ordered: bool,
+    /// The list of the last shrink, and the end of its [`BAR`].
+    admitted: Option<(Vec<Seat>, Instant)>,
+    /// The order to recover the running member.
+    recovery_order: Option<Recover>,
     recovery_failure: String,
 }
 
 impl Port {
-    pub fn new(config: &Config, is_auto: bool) -> Arc<Port> {
+    pub fn new(config: &Config, options: &StandaloneOptions) -> Arc<Port> {
         let seats = listed(config);
         let entries = seats.iter().flat_map(|seat| seat.peer_urls.iter().map(|url| format!("{}={url},", seat.name)));
-        let settings = member_ids::member_id(entries.collect(), &config.initial_cluster_token, None);
+        let token = config.initial_cluster_token.clone();
+        let has_password = options.root_password.is_some() || options.root_password_file.is_some();
+        let settings = member_ids::member_id(entries.collect(), &format!("{token} {} {has_password}", options.restores), None);
 
-        let own = seats.into_iter().filter(|seat| seat.name == config.name).flat_map(|seat| seat.peer_urls);
+        let own = seats.iter().filter(|seat| seat.name == config.name).flat_map(|seat| seat.peer_urls.clone());
         let peer_urls = own.chain(config.initial_advertise_peer_urls.iter().map(ToString::to_string)).collect();
         // A log in another directory cannot be exchanged atomically with the state.
-        let can_recover = is_auto && config.wal_dir.is_none();
-        Arc::new(Port { peer_urls, settings, can_recover, shared: Mutex::default(), recovery: Notify::new() })
+        let can_recover = options.is_auto && config.wal_dir.is_none();
+        Arc::new(Port { peer_urls, listed: seats, token, settings, can_recover, shared: Mutex::default(), recovery: Notify::new() })
     }
 
     pub fn handler(self: &Arc<Self>) -> StandaloneHandler {
@@ -91,7 +94,7 @@ impl Port {
     pub(super) fn enter(&self, phase: Phase) {
         let mut shared = lock(&self.shared);
         shared.phase = phase;
-        shared.is_recovery_ordered = false;
+        shared.recovery_order = None;
     }
 
     /// This process's answer, if it is empty.
@@ -123,8 +126,12 @@ impl Port {
         lock(&self.shared).reason.replace(reason.into()).as_deref() != Some(reason)
     }
 
-    pub(super) async fn recovery_ordered(&self) {
-        while !lock(&self.shared).is_recovery_ordered {
+    pub(super) async fn recovery_ordered(&self) -> Recover {
+        loop {
+            let order = lock(&self.shared).recovery_order.take();
+            if let Some(order) = order {
+                return order;
+            }
             self.recovery.notified().await;
         }
     }
@@ -152,16 +159,18 @@ impl Port {
             }
             (Some(Order::Join(join)), Some(member)) => added = self.admit(member, join).await?,
             (Some(Order::Shrink(shrink)), Some(member)) => {
-                self.bar_unlisted(member, &shrink.listed);
+                lock(&self.shared).admitted = Some((shrink.listed.clone(), Instant::now() + BAR));
                 if shrink.remove {
                     remove_one_unlisted(member, &shrink.listed).await?;
                 }
             }
-            (Some(Order::Recover(recover)), Some(member)) => self.order_recovery(member, recover.cluster_id)?,
+            (Some(Order::Recover(recover)), Some(member)) => self.order_recovery(member, recover)?,
             (Some(Order::Join(_) | Order::Recover(_)), None) => return Err("the member is not running".into()),
             (Some(Order::Shrink(_)), None) | (None, _) => {}
         }
-        Ok(Response { state: Some(self.state(member_id)), added })
+
+        let listed = if member.is_some() { Vec::new() } else { self.listed.clone() };
+        Ok(Response { state: Some(self.state(member_id)), added, listed })
     }
 
     fn state(&self, caller: u64) -> State {
@@ -182,7 +191,10 @@ impl Port {
     }
 
     /// Adds the caller as a new member, and removes its former one first. Returns the new id.
-    async fn admit(&self, member: &Member, Join { name, peer_urls, attempt }: Join) -> Result<u64, String> {
+    async fn admit(&self, member: &Member, Join { name, peer_urls, attempt, token }: Join) -> Result<u64, String> {
+        if token != self.token {
+            return Err("the leader was started with another initial-cluster-token".into());
+        }
         let joiner = Seat { name, peer_urls: checked_urls(&peer_urls).map_err(|err| err.to_string())?, ..Seat::default() };
         self.check_not_barred(&joiner)?;
 
@@ -211,26 +223,16 @@ impl Port {
     }
 
     fn check_not_barred(&self, joiner: &Seat) -> Result<(), String> {
-        let barred = &lock(&self.shared).barred;
-        if joiner.peer_urls.iter().filter_map(|url| barred.get(url)).any(|until| *until > Instant::now()) {
-            return Err(format!(
-                "`quorate cluster shrink` has removed this member: run it with a list that has the member, or wait {BAR:?}"
-            ));
+        let is_barred =
+            lock(&self.shared).admitted.as_ref().is_some_and(|(seats, until)| *until > Instant::now() && !joiner.is_among(seats));
+        if is_barred {
+            return Err(format!("`quorate cluster shrink` has excluded this member: run it with a list that has it, or wait {BAR:?}"));
         }
         Ok(())
     }
 
-    fn bar_unlisted(&self, member: &Member, listed: &[Seat]) {
-        let now = Instant::now();
-        let unlisted = seats(member).into_iter().filter(|seat| !seat.is_among(listed));
-
-        let barred = &mut lock(&self.shared).barred;
-        barred.retain(|url, until| *until > now && !listed.iter().any(|seat| seat.peer_urls.contains(url)));
-        barred.extend(unlisted.flat_map(|seat| seat.peer_urls).map(|url| (url, now + BAR)));
-    }
-
-    fn order_recovery(&self, member: &Member, cluster_id: u64) -> Result<(), String> {
-        if member.identity.cluster_id != cluster_id || member.leadership.has_leader() {
+    fn order_recovery(&self, member: &Member, order: Recover) -> Result<(), String> {
+        if member.identity.cluster_id != order.cluster_id || member.leadership.has_leader() {
             return Err("the member has a leader again".into());
         }
         if !self.can_recover {
@@ -238,7 +240,7 @@ impl Port {
         }
 
         let mut shared = lock(&self.shared);
-        shared.is_recovery_ordered = true;
+        shared.recovery_order = Some(order);
         shared.recovery_failure.clear();
         self.recovery.notify_one();
         Ok(())

@@ -86,8 +86,9 @@ fn restore_newest(mut options: RestoreOptions, store: Option<&BackupConfig>) -> 
     };
 
     // A store that cannot be read fails the recovery, because it may have writes that this member lacks.
+    let unreadable = |error: Error| Error::Failed(format!("cannot read the backup store ({error}); add --without-backups to ignore it"));
     if let Some(store) = store
-        && let Some(point) = backup::last_of_cluster(store, cluster_id, &[])?
+        && let Some(point) = backup::last_of_cluster(store, cluster_id, &[]).map_err(unreadable)?
         && (point.term, point.index) > (own.term, own.index)
     {
         tracing::warn!(revision = point.revision, own = own.revision, "recovering from the backups, which are newer than this member");

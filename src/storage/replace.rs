@@ -40,7 +40,7 @@ pub(crate) const RESTORING: &str = "restoring";
 
 /// The prefixes of the directory that is being exchanged, and of its final name.
 const CHANGING: &str = "changing-";
-const OLD: &str = "old-";
+pub(crate) const OLD: &str = "old-";
 
 /// Calls `write` to fill an empty directory durably, then installs that directory as the member of `data_dir`. Returns the result of
 /// `write` and the previous member's new location.

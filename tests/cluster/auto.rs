@@ -138,7 +138,7 @@ async fn cluster_grows_and_shrinks_over_old_data() {
         for leaving in next..size {
             assert!(cluster[leaving].wait().await.success());
             cluster[leaving].spawn();
-            until_waiting(&cluster[leaving], "`quorate cluster shrink` has removed this member").await;
+            until_waiting(&cluster[leaving], "`quorate cluster shrink` has excluded this member").await;
             cluster[leaving].kill();
         }
         for joining in size..next {

@@ -284,10 +284,11 @@ impl Run {
     /// Whether a host has data of a cluster of which no majority is left.
     fn is_orphan(&self, host: usize) -> bool {
         let is_left = |voters: &BTreeSet<u64>| self.ids.iter().flatten().filter(|id| voters.contains(id)).count() * 2 > voters.len();
+        let cluster_of = |host: usize| self.cluster.stored_ids(host).map(|(cluster, _)| cluster);
         match self.cluster.voter_sets(host) {
             Some((sets, _)) => self.cluster.has_entries(host) && !sets.iter().all(is_left),
-            // The member was removed, and finds no cluster to join.
-            None => self.ids[host].is_some() && self.cluster.leader().is_none(),
+            // The member waits: it was removed and finds no cluster, or the others have begun another.
+            None => self.ids[host].is_some() && self.cluster.leader().and_then(cluster_of) != cluster_of(host),
         }
     }
 

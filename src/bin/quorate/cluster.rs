@@ -10,7 +10,7 @@ use super::output::{as_columns, complain, printable};
 use super::{block_on, report, unsupported};
 
 pub fn run(command: ClusterCommand) -> ExitCode {
-    match block_on(async { Ok(execute(&ClusterAdmin::new(command.config)?, command.operation).await) }) {
+    match block_on(async { Ok(execute(&ClusterAdmin::new(command.config, &command.previous_cluster)?, command.operation).await) }) {
         Ok(Ok(outcome)) => {
             let _ = writeln!(std::io::stdout(), "{}", printable(&outcome));
             ExitCode::SUCCESS
@@ -27,7 +27,7 @@ pub fn run(command: ClusterCommand) -> ExitCode {
 async fn execute(admin: &ClusterAdmin, operation: ClusterOperation) -> Result<String, String> {
     match operation {
         ClusterOperation::Shrink { allows_unreachable } => admin.shrink(allows_unreachable).await,
-        ClusterOperation::Recover { is_confirmed } => {
+        ClusterOperation::Recover { is_confirmed, without_backups } => {
             let plan = admin.plan_recovery().await?;
             let lines = plan.describe().map(|(label, text)| (label, printable(&text)));
             let _ = write!(std::io::stdout(), "The cluster has no quorum.\n{}", as_columns(&lines));
@@ -36,7 +36,7 @@ async fn execute(admin: &ClusterAdmin, operation: ClusterOperation) -> Result<St
                 let advice = "nothing was changed. If the missing members can return with their data, start them; otherwise add --yes";
                 return Err(advice.into());
             }
-            admin.recover(&plan).await
+            admin.recover(&plan, without_backups).await
         }
         _ => Err(unsupported().to_string()),
     }

@@ -31,7 +31,7 @@ fn silent() -> Result<State, String> {
 
 /// The answers of the members `b` and `c`.
 fn answers(b: Result<State, String>, c: Result<State, String>) -> [Answer; 2] {
-    [("b", b), ("c", c)].map(|(name, state)| Answer { seat: Seat { name: name.into(), ..Seat::default() }, state })
+    [("b", b), ("c", c)].map(|(name, state)| Answer { seat: Seat { name: name.into(), ..Seat::default() }, state, listed: Vec::new() })
 }
 
 #[test]
@@ -73,6 +73,14 @@ fn only_a_successor_wins_over_another_cluster() {
     assert!(obsolete(CLUSTER, &replaced).is_some());
     assert_eq!(obsolete(0xc2, &replaced), None);
     assert_eq!(obsolete(CLUSTER, &answers(old(), runs(Running { is_blank: true, ..successor }))), None);
+}
+
+#[test]
+fn lone_member_yields_to_another_cluster_that_serves() {
+    let serving = || runs(Running { cluster_id: 0xc2, leader: 2, ..member(2) });
+    assert_eq!(rival(CLUSTER, &answers(serving(), silent())), Some(0xc2));
+    assert_eq!(rival(CLUSTER, &answers(serving(), runs(member(3)))), None);
+    assert_eq!(rival(0xc2, &answers(empty(), runs(member(3)))), None);
 }
 
 #[test]

@@ -34,7 +34,8 @@ impl Cluster {
         let listed: Vec<_> = (0..self.slot_count()).map(|other| format!("{}={}", Self::name(other), Self::peer_url(other))).collect();
         let config = Config::default().without_listeners().with_name(Self::name(host));
         let config = config.with_initial_cluster(listed.join(",")).with_data_dir(self.node_dir(host));
-        let port = Port::new(&config, true);
+        let options = StandaloneOptions { is_auto: true, ..StandaloneOptions::default() };
+        let port = Port::new(&config, &options);
 
         let mut state = self.state();
         let Some(slot) = state.slots.get_mut(host).filter(|slot| slot.node.running.is_none()) else { return };
@@ -45,7 +46,6 @@ impl Cluster {
 
         let cluster = self.clone();
         tokio::task::spawn_local(process.enter(async move {
-            let options = StandaloneOptions { is_auto: true, ..StandaloneOptions::default() };
             let stop = CancellationToken::new();
             loop {
                 let machine = Host { cluster: cluster.clone(), host };
