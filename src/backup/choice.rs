@@ -160,8 +160,8 @@ impl Refusal {
                     format!("\n  {}  cluster {cluster:x}{timeline}  revision {}", backup.path.display(), backup.revision)
                 };
                 format!(
-                    "{root} has backups of different timelines, as after an empty start or a rehearsal; move the backups and the log of the \
-                     unwanted ones away, or name one of these in `quorate restore BACKUP --latest`:{}",
+                    "{root} has backups of different timelines, as after an empty start, a rehearsal or a recovery from older data; move \
+                     the backups and the log of the unwanted ones away, or name one of these in `quorate restore BACKUP --latest`:{}",
                     candidates.iter().map(describe).collect::<String>()
                 )
             }

@@ -90,6 +90,7 @@ impl BackupDirectory {
             let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
             match fs::metadata(entry.path()) {
                 Ok(metadata) if metadata.is_dir() && depth > 0 => self.walk(&name, depth - 1, found)?,
+                Ok(metadata) if metadata.is_dir() => {}
                 Ok(metadata) => found.push((name, metadata.len())),
                 // The file was removed concurrently.
                 Err(err) if err.kind() == io::ErrorKind::NotFound => {}

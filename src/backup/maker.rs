@@ -302,9 +302,7 @@ impl BackupMaker {
     /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
     async fn remove_expired(&self, new: &BackupInfo) {
         let is_cluster_unique = matches!(self.source, Source::Node(_));
-        // With a single base, a mistake just before it could not be undone.
-        let keep = if new.kind() == BackupKind::Base && self.config.keep == 1 { 2 } else { self.config.keep };
-        let retention = Retention { keep, keep_for: self.config.keep_for, is_cluster_unique };
+        let retention = Retention { keep: self.config.keep, keep_for: self.config.keep_for, is_cluster_unique };
         let store = self.store.clone();
         let new = new.clone();
         let removed = self.blocking(move || {

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use super::lineage::readable;
-use super::store::BackupInfo;
+use super::store::{BackupInfo, BackupKind};
 
 /// The limits on the backups of one timeline.
 #[derive(Clone, Copy, Debug)]
@@ -35,6 +35,11 @@ impl Retention {
         ancestors.sort_by_key(|(_, lineage)| lineage.point.order());
 
         let surplus = if self.keep == 0 { 0 } else { ancestors.len().saturating_sub(self.keep - 1) };
+        if new.kind() == BackupKind::Base {
+            // Without the previous base, a mistake just before the new one could not be undone.
+            ancestors.pop();
+        }
+
         let is_old = |backup: &BackupInfo| {
             let age = now.duration_since(backup.created).unwrap_or_default();
             self.keep_for.is_some_and(|max| age > max)

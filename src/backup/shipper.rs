@@ -15,6 +15,7 @@
 //!   and within the same limit. Once they are purged, a new base takes their place.
 //! - A revision is reported as saved only if the store has a base and an unbroken log up to it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -46,6 +47,10 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A follower retains its log for the interval plus this, so that it can resume without a new base if it is elected.
 const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 
+/// The least time between two bases that replace purged entries. A nearly full disk retains no log, and would otherwise cause one base
+/// after another, each of which displaces an older one.
+const BASE_SPACING: Duration = Duration::from_secs(60);
+
 /// Shutdown waits this long for the last entries to be shipped.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -58,6 +63,8 @@ struct Cursor {
     revision: i64,
     /// `None` if the entry is the last of a base.
     fingerprint: Option<u32>,
+    /// The index and the revision that earlier leaders have shipped. The heartbeat keeps them, as the evidence of lost segments.
+    shipped_before: (u64, i64),
 }
 
 pub(super) struct Shipper {
@@ -66,6 +73,10 @@ pub(super) struct Shipper {
     interval: Duration,
     /// `None` while another member is responsible.
     cursor: Mutex<Option<Cursor>>,
+    /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
+    /// until the shipper has [resumed](resume).
+    is_resumed: AtomicBool,
+    heartbeat_failure: Mutex<Option<String>>,
     /// Held while entries are uploaded.
     uploading: tokio::sync::Mutex<()>,
     growth: Mutex<maintenance::Growth>,
@@ -82,6 +93,8 @@ impl Shipper {
             member,
             interval,
             cursor: Mutex::default(),
+            is_resumed: AtomicBool::new(false),
+            heartbeat_failure: Mutex::default(),
             uploading: Default::default(),
             growth: Mutex::default(),
             maintenance_due: Notify::new(),
@@ -97,7 +110,9 @@ impl Shipper {
 
     /// Ships the remaining entries before a shutdown, if the store responds in time.
     pub async fn flush(&self) {
-        if let Err(error) = timeout(FLUSH_TIMEOUT, self.upload()).await.unwrap_or(Err(Error::Timeout)) {
+        if self.is_resumed()
+            && let Err(error) = timeout(FLUSH_TIMEOUT, self.upload()).await.unwrap_or(Err(Error::Timeout))
+        {
             tracing::warn!(%error, "failed to ship the last entries of the log before the shutdown");
         }
     }
@@ -108,7 +123,12 @@ impl Shipper {
             if !self.maker.is_on_duty() {
                 *lock(&self.cursor) = None;
                 sleep(self.poll_interval()).await;
-            } else if let Err(error) = self.ship_while_on_duty(&mut backoff).await {
+                continue;
+            }
+
+            let outcome = self.ship_while_on_duty(&mut backoff).await;
+            self.start_over();
+            if let Err(error) = outcome {
                 let failure = error.to_string();
                 if self.report(|state| state.failure.replace(failure).is_none()) == Some(true) {
                     tracing::warn!(%error, "failed to ship the log to the backup store; retrying");
@@ -124,10 +144,12 @@ impl Shipper {
         let term = self.member.leadership.term();
         let Some(cursor) = self.resume().await? else { return Ok(()) };
         self.advance(cursor);
+        self.is_resumed.store(true, Ordering::Relaxed);
         self.heartbeat_due.notify_one();
 
         let mut is_first = true;
-        while cursor.timeline == self.timeline() {
+        let mut next_base = Instant::now();
+        while self.is_resumed() && cursor.timeline == self.timeline() {
             let next_round = Instant::now() + self.interval;
             // A deposed leader still ships the entries that it has committed: there may be no successor.
             let is_complete = self.upload().await?;
@@ -135,7 +157,12 @@ impl Shipper {
                 break;
             }
             if !is_complete {
-                self.start_chain().await?;
+                if Instant::now() < next_base {
+                    sleep(self.poll_interval()).await;
+                } else {
+                    next_base = Instant::now() + BASE_SPACING;
+                    self.start_chain().await?;
+                }
                 continue;
             }
 
@@ -154,7 +181,7 @@ impl Shipper {
     /// Makes a base, and continues after it.
     async fn start_chain(&self) -> Result<()> {
         let point = self.maker.back_up(BackupKind::Base).await?.point();
-        self.advance(Cursor { timeline: point.key(), index: point.index, revision: point.revision, fingerprint: None });
+        self.advance(Cursor { timeline: point.key(), index: point.index, revision: point.revision, ..Cursor::default() });
         self.maintenance_due.notify_one();
         Ok(())
     }
@@ -165,7 +192,7 @@ impl Shipper {
         let Some(mut cursor) = self.cursor().filter(|cursor| cursor.index > 0) else { return Ok(false) };
         let began = Instant::now();
         let (end, revision) = self.committed();
-        if cursor.timeline != self.timeline() {
+        if cursor.timeline != self.timeline() || (cursor.index < end && !self.is_log_current()) {
             return Ok(false);
         }
 
@@ -229,14 +256,20 @@ impl Shipper {
             if !self.maker.is_on_duty() || self.member.reads.barrier().await.is_err() {
                 continue;
             }
-            let Some(Cursor { timeline, index, revision, .. }) = self.cursor() else { continue };
+            let (Some(cursor), true) = (self.cursor(), self.is_resumed()) else { continue };
+            let (index, revision) = cursor.shipped_before.max((cursor.index, cursor.revision));
 
             at_ms = unix_ms(SystemTime::now()).max(at_ms + 1);
             let beat = Heartbeat { at_ms, period, index, revision };
             let store = self.maker.store.clone();
-            if let Err(error) = self.maker.blocking(move || store.put(&heartbeat_name(timeline), beat.encode().into())).await {
-                // An idle cluster has no other request that would show a store that has failed or vanished.
-                tracing::debug!(%error, "failed to write the heartbeat to the backup store");
+            let written = self.maker.blocking(move || store.put(&heartbeat_name(cursor.timeline), beat.encode().into())).await;
+
+            // An idle cluster has no other request that would show a store that has failed or vanished.
+            let failure = written.err().map(|error| format!("{error}; without its heartbeat, the cluster looks lost to a self-restore"));
+            let has_failed = failure.is_some();
+            let had_failed = std::mem::replace(&mut *lock(&self.heartbeat_failure), failure).is_some();
+            if has_failed && !had_failed {
+                self.start_over();
                 self.maintenance_due.notify_one();
             }
         }
@@ -279,6 +312,21 @@ impl Shipper {
         let revision = self.member.store().revision();
         let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
         (exposed, revision)
+    }
+
+    /// Whether the log leads to the state. A state from a snapshot may be ahead of a log that still ends with uncommitted entries.
+    fn is_log_current(&self) -> bool {
+        let exposed = self.member.machine.exposed();
+        exposed.is_some_and(|id| self.member.wal().log_id(id.index).is_some_and(|own| own.term == *id.leader_id))
+    }
+
+    fn is_resumed(&self) -> bool {
+        self.is_resumed.load(Ordering::Relaxed)
+    }
+
+    /// Makes the shipper read the store again before it writes.
+    fn start_over(&self) {
+        self.is_resumed.store(false, Ordering::Relaxed);
     }
 
     fn timeline(&self) -> TimelineKey {

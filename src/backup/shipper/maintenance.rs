@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{Cursor, Shipper};
-use crate::backup::catalog::{Catalog, Chain, folder};
+use super::{Cursor, Shipper, resume};
+use crate::backup::catalog::{Catalog, Chain};
 use crate::backup::choice;
 use crate::backup::store::BackupKind;
 use crate::error::{Error, Result};
 use crate::util::backoff::Backoff;
+use crate::util::sync::lock;
 
 /// A chain ends once its log is larger than both its base and this, or has this many segments. That bounds the time of a restore.
 const CHAIN_BYTES_MIN: u64 = 256 << 20;
@@ -72,8 +73,18 @@ impl Shipper {
 
     /// Returns a problem of the store that needs an operator, if there is one.
     async fn run_round(&self, Cursor { timeline, index, .. }: Cursor) -> Result<Option<String>> {
+        // A copy of this member may have written to the store. Its backups must not be pruned as if they were ours.
+        let stored = self.maker.read_store(move |store| resume::read(store, timeline)).await?;
+        self.member.reads.barrier().await?;
+        if self.contradicts(&stored, timeline).await? {
+            self.start_over();
+        }
+        if !self.is_resumed() {
+            return Ok(lock(&self.heartbeat_failure).clone());
+        }
+
         let has_key = self.maker.store.keys().encrypts();
-        let mut catalog = self.maker.read_store(Catalog::read).await?;
+        let mut catalog = stored.catalog;
         if catalog.current_chain(timeline, has_key).is_none_or(|chain| chain.end.index < index || is_full(&chain)) {
             self.maker.back_up(BackupKind::Base).await?;
             catalog = self.maker.read_store(Catalog::read).await?;
@@ -82,9 +93,6 @@ impl Shipper {
         let store = self.maker.store.clone();
         let stop = self.maker.stop.clone();
         let finish = move || {
-            if !catalog.logs.contains_key(&timeline) {
-                store.create_folder(&folder(timeline))?;
-            }
             for segment in catalog.expired_segments(timeline) {
                 if stop.is_cancelled() {
                     return Err(Error::Stopped);
@@ -94,7 +102,7 @@ impl Shipper {
             Ok(choice::warning(&catalog, &*store))
         };
         let warning = self.maker.blocking(finish).await?;
-        Ok(warning.or_else(|| self.maker.activity().pruning_failure.clone()))
+        Ok(warning.or_else(|| lock(&self.heartbeat_failure).clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
     }
 }
 

@@ -9,13 +9,14 @@
 //! # Caveats
 //! - A rolled-back member that has overtaken the store, and has purged that part of its log, goes unnoticed. It makes a new base, so the
 //!   two histories are not mixed, but the earlier one expires in time.
+//! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::{Cursor, Shipper};
-use crate::backup::catalog::{Catalog, Chain, folder};
+use crate::backup::catalog::{Catalog, Chain, StoredLog, folder, reservation_name};
 use crate::backup::keys::as_damage;
 use crate::backup::replay::link_of;
 use crate::backup::segment::{TimelineKey, fingerprint};
@@ -29,8 +30,8 @@ use crate::util::sync::lock;
 const REPLACED_DELAY: Duration = Duration::from_secs(30);
 
 /// The stored part of the member's own timeline.
-struct Stored {
-    catalog: Catalog,
+pub(super) struct Stored {
+    pub catalog: Catalog,
     /// The index and the fingerprint of the last shipped entry, if its segment is readable.
     last: Option<(u64, u32)>,
     /// The chain to continue, if any.
@@ -71,15 +72,26 @@ impl Shipper {
             return Ok(None);
         }
 
+        // A restored cluster already hands out revisions, and may be lost again before its first base is complete.
+        let (_, revision) = self.committed();
+        let is_unknown =
+            self.member.timeline().parent.is_some() && stored.catalog.revision() < revision && !stored.catalog.logs.contains_key(&timeline);
         let store = self.maker.store.clone();
-        self.maker.blocking(move || store.create_folder(&folder(timeline))).await?;
+        let prepare = move || {
+            store.create_folder(&folder(timeline))?;
+            if is_unknown { store.put(&reservation_name(revision), "\n".into()) } else { Ok(()) }
+        };
+        self.maker.blocking(prepare).await?;
+
+        let shipped_before = stored.catalog.logs.get(&timeline).map(StoredLog::end).unwrap_or_default();
         let end = stored.chain.map(|chain| chain.end).unwrap_or_default();
         let fingerprint = stored.last.filter(|(index, _)| *index == end.index).map(|(_, fingerprint)| fingerprint);
-        Ok(Some(Cursor { timeline, index: end.index, revision: end.revision, fingerprint }))
+        Ok(Some(Cursor { timeline, index: end.index, revision: end.revision, fingerprint, shipped_before }))
     }
 
-    /// Whether the store has entries of the timeline that are not in this member's history.
-    async fn contradicts(&self, stored: &Stored, timeline: TimelineKey) -> Result<bool> {
+    /// Whether the store has entries of the timeline that are not in this member's history. Call this after a barrier that
+    /// follows the listing.
+    pub(super) async fn contradicts(&self, stored: &Stored, timeline: TimelineKey) -> Result<bool> {
         let (index, revision) = self.committed();
         let end = stored.catalog.end(timeline);
         if end.index > index || end.revision > revision {
@@ -91,7 +103,7 @@ impl Shipper {
     }
 }
 
-fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
+pub(super) fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
     let catalog = Catalog::read(store)?;
     let last = match catalog.segments(timeline).iter().max_by_key(|segment| segment.span.last) {
         Some(segment) => if_usable(segment.read(store))?.as_ref().and_then(link_of),

@@ -321,6 +321,21 @@ async fn emptied_store_gets_a_new_base() {
 }
 
 #[tokio::test]
+async fn idle_member_reports_a_heartbeat_that_cannot_be_written() {
+    let site = Site::new();
+    let member = site.start("data").await;
+    member.save("key").await;
+
+    let heartbeat = site.listing().logs[0].path.join("heartbeat");
+    until("a directory blocks the heartbeat", async || fs::remove_file(&heartbeat).and_then(|()| fs::create_dir(&heartbeat)).is_ok()).await;
+    until("health reports it", async || member.problems() == ["backup-store"]).await;
+
+    fs::remove_dir(&heartbeat).unwrap();
+    until("health recovers", async || member.problems().is_empty()).await;
+    member.stop().await;
+}
+
+#[tokio::test]
 async fn rolled_back_member_neither_mixes_with_nor_prunes_the_lost_writes() {
     let site = Site::new();
     site.start("data").await.stop().await;
