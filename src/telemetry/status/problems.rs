@@ -221,7 +221,10 @@ impl Status {
         let unreachable: Vec<String> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::label).collect();
         let last_resort = match self.role {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
-            NodeRole::Member => "start the remaining member with `--force-new-cluster` (docs/recovery.md)",
+            NodeRole::Member => {
+                "start the remaining member with `--force-new-cluster`; if the members have `--initial-cluster-state=auto`, run \
+                 `quorate cluster recover` instead (docs/recovery.md)"
+            }
             _ if up == 0 => {
                 "run `quorate node recover`. For a backup outside `KV_BACKUP_STORE`, instead stop a node, run \
                  `quorate restore FILE --node --rejoin` with its variables, and start it (docs/recovery.md)"
