@@ -66,7 +66,7 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 }
 
 /// Why an answer rules out a new cluster, if it does.
-fn obstacle(own: &Empty, Answer { seat: Seat { name, .. }, state }: &Answer) -> Option<String> {
+fn obstacle(own: &Empty, Answer { seat: Seat { name, .. }, state, .. }: &Answer) -> Option<String> {
     Some(match state {
         Ok(State::Empty(other)) if other.settings == own.settings => return None,
         Ok(State::Empty(_)) => {
