@@ -37,6 +37,7 @@ jobs:
           - soak
           - sustained
           - chaos
+          - drill
           - conversion oldest-etcd
           - newest-openraft
           - kubernetes test-packages
