@@ -123,7 +123,7 @@ fn steps(page: &str) -> Vec<Step> {
     for line in read(page).lines() {
         match (&block, line.strip_prefix("```")) {
             (None, Some(language)) => {
-                let known = ["console", "rust", "toml", "text", "python", "go"].iter().any(|known| language.starts_with(known));
+                let known = ["console", "rust", "toml", "yaml", "text", "python", "go"].iter().any(|known| language.starts_with(known));
                 assert!(known, "{page}: a block has the language {language:?}; commands belong in `console` blocks");
                 block = Some(language.to_owned());
             }
