@@ -3,7 +3,16 @@
 import shutil
 
 from gateway import encode
-from release import ETCD_IMAGE, HERE, CommandError, ReleaseTest, Writer, run, until
+from release import (
+    ETCD_IMAGE,
+    HERE,
+    MEMBERS,
+    CommandError,
+    ReleaseTest,
+    Writer,
+    run,
+    until,
+)
 
 
 class Lifecycle(ReleaseTest):
@@ -59,6 +68,7 @@ class Installation(ReleaseTest):
         self.refuses("has its data in the claims", fullnameOverride="other")
         self.refuses("has its data in the claims", persistence={"enabled": False})
         self.refuses("cannot change", auth={"peer": {"secureTransport": True, "useAutoTLS": True}})
+        self.refuses("initialClusterToken cannot change", initialClusterToken="other")
         self.refuses("needs preUpgradeJob", replicaCount=1, preUpgradeJob={"enabled": False})
         self.refuses("must convert all members", replicaCount=1, exportToEtcd=True)
 
@@ -69,6 +79,29 @@ class Installation(ReleaseTest):
 
         self.kubectl("delete", "secret", self.name)
         self.refuses("a generated password would not apply")
+
+    def test_a_cluster_that_is_down_is_repaired_but_not_shrunk(self):
+        self.start_client()
+        self.deploy(replicaCount=1, auth={"rbac": {"create": False}})
+        self.deploy(replicaCount=3)
+        self.settle(3)
+        self.put("key", "kept")
+        before = self.contents()
+        self.refuses("does not close an existing cluster", auth={"rbac": {"rootPassword": "late"}})
+
+        self.deploy("--wait=false", autoCompactionRetention="invalid", updateStrategy={"type": "OnDelete", "rollingUpdate": None})
+        self.kubectl("delete", "pod", MEMBERS)
+        with self.assertRaisesRegex(CommandError, f"{self.name}-rollback"):
+            self.helm("rollback", "store", "1")
+        self.assertEqual(self.get("statefulset", self.name)["spec"]["replicas"], 3)
+        # Helm leaves the failed rollback pending, and refuses upgrades until another one has succeeded.
+        self.helm("rollback", "store", "3")
+
+        self.deploy("--wait=false", autoCompactionRetention="1h")
+        self.assertIn("restart all pods at once", run("helm", "--namespace", self.namespace, "get", "notes", "store"))
+        self.kubectl("delete", "pod", MEMBERS)
+        until("all pods are ready", lambda: self.readiness() == [True] * 3)
+        self.assertEqual(self.contents(), before)
 
 
 class Tls(ReleaseTest):
@@ -89,12 +122,14 @@ class Tls(ReleaseTest):
 
     def test_members_are_replaced_and_removed(self):
         domain = f"{self.name}-headless.{self.namespace}.svc.cluster.local"
-        self.kubectl("create", "secret", "generic", "tls", "--from-file", self.certificate("member", self.name, f"*.{domain}"))
+        for name in "server", "peer":
+            self.kubectl("create", "secret", "generic", name, "--from-file", self.certificate(name, self.name, f"*.{domain}"))
         self.kubectl("create", "secret", "generic", "login", "--from-literal=word=$(a) b: c")
         self.user = "root:$(a) b: c"
         self.start_client(self.certificate("client", "client"))
-        tls = {"secureTransport": True, "existingSecret": "tls", "enableAuthentication": True}
-        self.deploy(auth={"client": tls, "peer": tls, "rbac": {"existingSecret": "login", "existingSecretPasswordKey": "word"}})
+        tls = {"secureTransport": True, "enableAuthentication": True}
+        rbac = {"existingSecret": "login", "existingSecretPasswordKey": "word"}
+        self.deploy(auth={"client": tls | {"existingSecret": "server"}, "peer": tls | {"existingSecret": "peer"}, "rbac": rbac})
         self.settle(3)
         self.assertIn("Healthy", self.helm("test", "store", "--logs"))
 

@@ -141,6 +141,7 @@ class Refusals(unittest.TestCase):
             "auth.client.enableAuthentication=true": "secureTransport is false",
             "auth.peer.secureTransport=true": "needs a certificate",
             "auth.peer.secureTransport=true,auth.peer.useAutoTLS=true,auth.peer.enableAuthentication=true": "verifies no certificate",
+            f"{CERT_MANAGER},auth.client.existingSecret=a,auth.peer.existingSecret=a": "must differ",
             "certManager.issuerRef.name=ca": "has no effect",
             "extraEnvVars[0].name=ETCD_INITIAL_CLUSTER_STATE": "must not set",
             "backup.enabled=true": "needs either",

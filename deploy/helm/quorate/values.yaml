@@ -35,6 +35,8 @@ auth:
     existingSecret: ""
     # Empty: etcd-root-password.
     existingSecretPasswordKey: ""
+    # To turn `create` on in an existing release: confirms that you have added root and enabled authentication with etcdctl.
+    alreadyEnabled: false
   client:
     secureTransport: false
     # The certificate comes from this Secret, from `certManager`, or with useAutoTLS from the member itself, unverifiable.
@@ -92,6 +94,7 @@ quotaBackendBytes: ""
 # History to keep: `periodic` with a duration such as 1h, or `revision` with a number. Empty: all, until a client compacts it.
 autoCompactionMode: ""
 autoCompactionRetention: ""
+# Fixed once the cluster exists.
 initialClusterToken: etcd-cluster-k8s
 logLevel: info
 
@@ -198,7 +201,8 @@ startupProbe: {enabled: true, periodSeconds: 2, timeoutSeconds: 5, failureThresh
 livenessProbe: {enabled: true, periodSeconds: 10, timeoutSeconds: 10, failureThreshold: 6}
 readinessProbe: {enabled: true, periodSeconds: 2, timeoutSeconds: 5, failureThreshold: 3}
 
-# Any other setting of docs/configuration.md#a-member, as a variable.
+# Any other setting of docs/configuration.md#a-member, as a variable. extraEnvVars overrides the chart's variables, which override
+# those of the ConfigMap and the Secret.
 extraEnvVars: []
 extraEnvVarsCM: ""
 extraEnvVarsSecret: ""

@@ -31,7 +31,9 @@ ETCD_AUTO_TLS: true
 {{- else if $tls.secureTransport }}
 ETCD_CERT_FILE: /etc/quorate/client/{{ and $tls.existingSecret $tls.certFilename | default "tls.crt" }}
 ETCD_KEY_FILE: /etc/quorate/client/{{ and $tls.existingSecret $tls.certKeyFilename | default "tls.key" }}
-ETCD_CLIENT_CERT_AUTH: {{ $tls.enableAuthentication }}
+{{- if $tls.enableAuthentication }}
+ETCD_CLIENT_CERT_AUTH: true
+{{- end }}
 {{- if or $tls.enableAuthentication $tls.caFilename }}
 ETCD_TRUSTED_CA_FILE: /etc/quorate/client/{{ and $tls.existingSecret $tls.caFilename | default "ca.crt" }}
 {{- end }}

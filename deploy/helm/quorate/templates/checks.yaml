@@ -23,7 +23,7 @@
   {{- fail "auth.token supports only the type simple: for JWT, set ETCD_AUTH_TOKEN in extraEnvVars, and mount its key with extraVolumes" }}
 {{- end }}
 {{- range .Values.extraEnvVars }}
-  {{- if regexMatch "^ETCD_(NAME|DATA_DIR|CONFIG_FILE|FORCE_NEW_CLUSTER|INITIAL_CLUSTER(_STATE)?|ROOT_PASSWORD(_FILE)?|DISASTER_RECOVERY|START_FROM_SNAPSHOT)$" .name }}
+  {{- if regexMatch "^ETCD_(NAME|DATA_DIR|WAL_DIR|CONFIG_FILE|FORCE_NEW_CLUSTER|INITIAL_CLUSTER(_STATE|_TOKEN)?|ROOT_PASSWORD(_FILE)?|DISASTER_RECOVERY|START_FROM_SNAPSHOT)$" .name }}
     {{- fail (printf "extraEnvVars must not set %s: the chart's values decide on a member's identity, data and root password" .name) }}
   {{- end }}
 {{- end }}
@@ -44,6 +44,9 @@
   {{- else if and $tls.secureTransport (not (or $tls.existingSecret $tls.useAutoTLS $.Values.certManager.issuerRef)) }}
     {{- fail (printf "auth.%s.secureTransport needs a certificate: set auth.%s.existingSecret or certManager.issuerRef" $port $port) }}
   {{- end }}
+{{- end }}
+{{- if and $auth.peer.existingSecret (eq $auth.peer.existingSecret $auth.client.existingSecret) }}
+  {{- fail "auth.peer.existingSecret must differ from auth.client.existingSecret: an application that shares the Secret could act as a member" }}
 {{- end }}
 {{- if and .Values.certManager.issuerRef (not (or $auth.client.secureTransport $auth.peer.secureTransport)) }}
   {{- fail "certManager.issuerRef has no effect without auth.client.secureTransport or auth.peer.secureTransport" }}
@@ -77,6 +80,16 @@
     {{- fail (printf "exportToEtcd must convert all members: set replicaCount to %d" (int .spec.replicas)) }}
   {{- else if and (lt (int $.Values.replicaCount) (int .spec.replicas)) (not $.Values.preUpgradeJob.enabled) }}
     {{- fail "a lower replicaCount needs preUpgradeJob.enabled, which removes the surplus members" }}
+  {{- end }}
+
+  {{- $before := dict }}
+  {{- range (first .spec.template.spec.containers).env }}
+    {{- $_ := set $before .name .value }}
+  {{- end }}
+  {{- if ne (get $before "ETCD_INITIAL_CLUSTER_TOKEN") $.Values.initialClusterToken }}
+    {{- fail "initialClusterToken cannot change: a member joins only with the leader's token" }}
+  {{- else if and (include "quorate.passwordSecret" $) (not (or $before.ETCD_ROOT_PASSWORD_FILE $auth.rbac.alreadyEnabled)) }}
+    {{- fail "auth.rbac.create does not close an existing cluster: run `etcdctl user add root` and `etcdctl auth enable`, then set auth.rbac.alreadyEnabled=true" }}
   {{- end }}
 {{- end }}
 

@@ -1,8 +1,8 @@
 {{- /*
 Removes the members beyond replicaCount while their pods still run and vote, and lets those that were removed earlier join again.
 
-An upgrade that is known to shrink fails unless the members answer. Otherwise a cluster that is down is no obstacle, because the change may
-be its repair. A rollback runs the hooks that were rendered with its target, and `helm template` sees no release: neither knows the size.
+A change that shrinks the list fails unless the members answer. Otherwise a cluster that is down is no obstacle, because the change may be
+its repair. The Job reads the former list when it runs, because a rollback uses the hooks that were rendered with its target.
 */}}
 {{- $job := .Values.preUpgradeJob }}
 {{- $size := int .Values.replicaCount }}
@@ -10,7 +10,7 @@ be its repair. A rollback runs the hooks that were rendered with its target, and
 {{- $hooks := dict "rollback" (list "--allow-unreachable") }}
 {{- if lt $size $installed }}
   {{- $_ := set $hooks "upgrade" list }}
-{{- else if or .Release.IsInstall (and $installed (gt $size $installed)) }}
+{{- else if or .Release.IsInstall $installed }}
   {{- $_ := set $hooks "upgrade" (list "--allow-unreachable") }}
 {{- end }}
 
@@ -45,7 +45,11 @@ spec:
         - name: shrink
           {{- include "quorate.container" $ | nindent 10 }}
           args: {{ concat (list "cluster" "shrink") $flags | toJson }}
-          env: {{- include "quorate.env" $settings | trim | nindent 12 }}
+          env:
+            - name: QUORATE_PREVIOUS_CLUSTER
+              valueFrom:
+                configMapKeyRef: {name: {{ include "quorate.fullname" $ }}-members, key: ETCD_INITIAL_CLUSTER, optional: true}
+            {{- include "quorate.env" $settings | trim | nindent 12 }}
           resources: {{- include "quorate.clientResources" $ | nindent 12 }}
           volumeMounts:
             - {name: tmp, mountPath: /tmp}
