@@ -94,12 +94,17 @@ impl Site {
     /// Applies from the nodes' next start on.
     fn enable_backups(&mut self) -> Result<()> {
         let key_file = self.path("key");
-        self.fleet.command(&["backup", "key", &key_file])?;
+        self.command(&["backup", "key", &key_file])?;
         let settings = [("kv_backup_store", self.store.url()), ("kv_backup_continuous", "5s".into()), ("kv_backup_key_file", key_file)];
         for (name, value) in self.store.options().into_iter().chain(settings) {
             self.fleet.set_all(&name.to_uppercase(), &value);
         }
         Ok(())
+    }
+
+    /// Runs quorate with the variables of the first node, and returns its output.
+    fn command(&self, args: &[&str]) -> Result<String> {
+        Ok(harness::try_run(self.fleet.node_command(0).args(args))?)
     }
 
     fn path(&self, name: &str) -> String {
@@ -206,7 +211,7 @@ async fn load(args: &Args) -> Result<Figures> {
         figures.push((format!("{name}: leader's peak memory, MB"), peak_mb));
 
         if fault == Some(Fault::None) {
-            let output = site.fleet.command(&["restore", &site.store.url(), "--latest", "--data-dir", &site.path("restored")])?;
+            let output = site.command(&["restore", &site.store.url(), "--latest", "--data-dir", &site.path("restored")])?;
             let restored: i64 =
                 output.split("after revision ").nth(1).and_then(|rest| rest.split(',').next()).ok_or("no revision")?.parse()?;
             let first_lost = acknowledged.iter().filter(|(revision, _)| *revision > restored).map(|(_, at)| *at).min();
@@ -236,7 +241,7 @@ async fn restore(args: &Args) -> Result<Figures> {
     let mut site = Site::new(args, SERVERS.len());
     site.start().await?;
     fill(site.client(site.leader().await?).channel(), args.keys, VALUE.len()).await?;
-    let plain = site.fleet.command(&["backup", "save", &site.path("plain")])?;
+    let plain = site.command(&["backup", "save", &site.path("plain")])?;
 
     // The base gets the keys, and the log gets one more put for each.
     site.fleet.kill(&SERVERS);
