@@ -1,6 +1,8 @@
 //! A state machine that applies log entries without a running member: etcd's entries during an import, or a member's own entries during an
 //! inspection or an export.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +24,9 @@ use crate::storage::{Backend, files};
 
 /// Bytes of log entries that are read at a time.
 const READ_BYTES: usize = 1 << 20;
+
+/// The name prefix of temporary directories.
+pub(super) const SCRATCH_PREFIX: &str = "quorate-scratch-";
 
 /// How much of a log is applied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -135,9 +140,10 @@ pub(super) fn entries_from(log: &Wal, first: u64) -> impl Iterator<Item = Result
     batches.flatten()
 }
 
-/// Creates a temporary directory in `parent`.
+/// Creates a private temporary directory in `parent`.
 pub(super) fn scratch_dir(parent: &Path) -> Result<TempDir> {
-    TempDir::with_prefix_in("quorate-scratch-", parent).map_err(|err| Error::io("create a directory in", parent, err))
+    let created = tempfile::Builder::new().prefix(SCRATCH_PREFIX).permissions(Permissions::from_mode(0o700)).tempdir_in(parent);
+    created.map_err(|err| Error::io("create a directory in", parent, err))
 }
 
 pub(super) fn missing(path: PathBuf) -> Error {

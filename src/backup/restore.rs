@@ -34,7 +34,7 @@ use prost::Message;
 
 use super::catalog::Catalog;
 use super::keys::as_damage;
-use super::offline::OfflineState;
+use super::offline::{OfflineState, SCRATCH_PREFIX};
 use super::owner::Owner;
 use super::replay::RestorePlan;
 use super::restorable::Restorable;
@@ -136,6 +136,13 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<For
     // Even a failed restore may have created the lock file.
     owner.give(&member.join("LOCK"));
     if let Ok(restored) = &restored {
+        // An interrupted restore may have left a partial copy of the previous state.
+        for (_, scratch) in files::list_with_prefix(&options.data_dir, SCRATCH_PREFIX).unwrap_or_default() {
+            if !file.starts_with(&scratch) {
+                let _ = files::remove_tree(&scratch);
+            }
+        }
+
         parent.give_created();
         for path in restored.aside.iter().chain([&member]) {
             owner.give(path);
