@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use super::catalog::{Catalog, Chain, StoredSegment, folder};
 use super::format;
-use super::keys::as_damage;
+use super::keys::{FORGOTTEN_KEY, as_damage};
 use super::lineage::{self, Doubt, readable};
 use super::segment::TimelineKey;
 use super::store::{BackupInfo, BackupStore};
@@ -130,8 +130,11 @@ fn is_trusted(backup: &BackupInfo, has_key: bool) -> bool {
     backup.is_encrypted() || !has_key
 }
 
-/// A warning for a running cluster, if its store could not be restored without an operator.
+/// A warning for a running cluster, if it seems to lack its key, or if its store could not be restored without an operator.
 pub(super) fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
+    if !store.keys().encrypts() && catalog.backups.iter().any(BackupInfo::is_encrypted) {
+        return Some(FORGOTTEN_KEY.into());
+    }
     let refusal = latest(catalog, store.keys().encrypts()).err().filter(|refusal| *refusal != Refusal::Empty)?;
     Some(format!("a restore would need an operator: {}", refusal.explain_in_one_line(store)))
 }

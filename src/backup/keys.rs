@@ -31,6 +31,10 @@ use cipher::Key;
 /// The suffix of an encrypted object's name.
 pub(super) const ENCRYPTED: &str = ".age";
 
+/// The warning for plain backups beside encrypted ones.
+pub(super) const FORGOTTEN_KEY: &str =
+    "the store has encrypted backups, but no key file is set, so new ones are plain text; set the key file, or move those backups away";
+
 /// The first bytes of an age file, and of the last line of its header.
 const MAGIC: &[u8] = b"age-encryption.org/";
 const HEADER_END: &[u8] = b"\n--- ";
@@ -119,7 +123,9 @@ impl Keys {
             return Err(Error::Corrupt { path: path.to_owned(), offset: None, what: "it lacks the header of an encrypted file".into() });
         }
         if self.0.is_empty() {
-            let what = "it is encrypted, and no key file is set (--key-file, --backup-key-file or KV_BACKUP_KEY_FILE)".into();
+            let what = "it is encrypted, and no key file is set (--key-file for a command; --backup-key-file or KV_BACKUP_KEY_FILE \
+                        for a server)"
+                .into();
             return Err(Error::Format { path: path.to_owned(), what });
         }
         cipher::decrypt(&self.0, source, path)

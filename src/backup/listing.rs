@@ -74,6 +74,7 @@ impl Listing {
                 Ok((_, content)) => {
                     Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
                 }
+                Err(Error::Format { what, .. }) if backup.is_encrypted() => Soundness::Unreadable(what),
                 Err(err) => Soundness::Damaged(as_damage(err).to_string()),
             };
         }
@@ -86,7 +87,11 @@ impl Listing {
                 last = last.max(link_of(&segment));
                 Ok(true)
             });
-            log.soundness = verified.map_or_else(|error| Soundness::Damaged(error.to_string()), |()| Soundness::Verified);
+            log.soundness = match verified {
+                Ok(()) => Soundness::Verified,
+                Err(error @ Error::Format { .. }) => Soundness::Unreadable(error.to_string()),
+                Err(error) => Soundness::Damaged(error.to_string()),
+            };
         }
         Ok(listing)
     }
@@ -105,6 +110,9 @@ impl LogInfo {
         let backups = catalog.backups_of(timeline);
         let first_revision = backups.iter().find(|base| choice::continued(catalog, base).is_ok()).map(|base| base.revision);
         let soundness = match backups.last().map(|newest| choice::continued(catalog, newest)) {
+            None if catalog.backups.iter().any(|backup| backup.is_encrypted() && backup.lineage.is_none()) => {
+                Soundness::Unreadable("none of the backups that could be decrypted has its timeline".into())
+            }
             None => Soundness::Damaged("its timeline has no readable backup".into()),
             Some(Err(refusal)) if first_revision.is_none() => Soundness::Damaged(refusal.explain(store)),
             Some(_) => Soundness::WhenWritten,

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::keys::FORGOTTEN_KEY;
 use super::retention::Retention;
 use super::schedule::{Attempt, Schedule, sleep_until};
 use super::store::{BackupInfo, BackupKind, BackupStore, LastTry};
@@ -332,6 +333,10 @@ impl BackupMaker {
 
 /// Logs the backups that an operator would take for earlier ones of the `new` backup, but that retention spares.
 fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retention) {
+    if !new.is_encrypted() && stored.iter().any(BackupInfo::is_encrypted) {
+        tracing::warn!("{FORGOTTEN_KEY}");
+    }
+
     let Some(own) = &new.lineage else { return };
     let is_same_cluster = |backup: &BackupInfo| backup.cluster_id == new.cluster_id && backup.created < new.created;
     let others = lineage::readable(stored).filter(|(backup, other)| is_same_cluster(backup) && !own.supersedes(other));

@@ -273,6 +273,8 @@ pub enum Soundness {
     Verified,
     /// The backup has just been read and is damaged. The string describes the defect.
     Damaged(String),
+    /// The backup is encrypted, and could not be read with the given keys. The string says why.
+    Unreadable(String),
 }
 
 /// The result of the last attempt to make a backup.

@@ -93,9 +93,18 @@ impl Shipper {
         let store = self.maker.store.clone();
         let stop = self.maker.stop.clone();
         let finish = move || {
-            for segment in catalog.expired_segments(timeline) {
+            // A base whose key is missing is retained, and so is its log. Only the key tells which segments those are.
+            let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
+            for segment in catalog.expired_segments(timeline).iter().rev() {
                 if stop.is_cancelled() {
                     return Err(Error::Stopped);
+                }
+                if has_unreadable && segment.is_encrypted {
+                    match segment.read(&*store) {
+                        Ok(_) | Err(Error::Corrupt { .. }) => {}
+                        Err(Error::Format { .. }) => break,
+                        Err(error) => return Err(error),
+                    }
                 }
                 store.remove(&segment.name())?;
             }

@@ -76,7 +76,7 @@ fn list(dir: PathBuf, key_file: Option<PathBuf>, verify: bool, json: bool) -> Co
     let listing = if verify { Listing::verified(&config) } else { Listing::read(&config) }?;
 
     let mut verdicts = listing.backups.iter().map(|backup| &backup.soundness).chain(listing.logs.iter().map(|log| &log.soundness));
-    let is_sound = !verdicts.any(|verdict| matches!(verdict, Soundness::Damaged(_)));
+    let is_sound = !verdicts.any(|verdict| matches!(verdict, Soundness::Damaged(_) | Soundness::Unreadable(_)));
     Ok((if json { as_json(&listing) } else { as_table(&listing) }, is_sound))
 }
 
@@ -176,7 +176,7 @@ fn as_table(listing: &Listing) -> String {
         let cluster = cluster(backup).unwrap_or_else(|| "unknown".into());
         let created = time(*created);
         let soundness = soundness(&backup.soundness);
-        let timeline = timeline(backup).unwrap_or_else(|| "none".into());
+        let timeline = timeline(backup).unwrap_or_else(|| if backup.cluster_id.is_some() { "none" } else { "unknown" }.into());
         let _ =
             writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  timeline {timeline}  {soundness}");
     }
@@ -249,6 +249,7 @@ fn soundness(soundness: &Soundness) -> String {
         Soundness::WhenWritten => "verified when it was written".into(),
         Soundness::Verified => "verified".into(),
         Soundness::Damaged(what) => format!("DAMAGED: {what}"),
+        Soundness::Unreadable(why) => format!("NOT VERIFIED: {why}"),
         _ => "unknown".into(),
     }
 }

@@ -285,6 +285,25 @@ async fn each_new_key_gets_a_base_and_old_chains_expire() {
 }
 
 #[tokio::test]
+async fn start_without_the_key_warns_and_spares_the_encrypted_log() {
+    let mut site = Site::new().with_new_key("key");
+    let member = site.start("data").await;
+    let revision = member.save("a").await;
+    member.save("b").await;
+    member.stop().await;
+
+    let key_file = site.config.key_file.take();
+    assert!(matches!(site.listing().backups[0].soundness, Soundness::Unreadable(_)));
+    let member = site.start("data").await;
+    // The warning ends the round that removes old segments.
+    until("health reports the missing key", async || member.problems() == ["backup-store"]).await;
+    member.stop().await;
+
+    site.config.key_file = key_file;
+    assert_eq!(site.restored_keys(Some(revision)).await.unwrap().len(), 1);
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn hanging_store_delays_no_write_and_shows_in_health() {
     let bucket = Store::start();
