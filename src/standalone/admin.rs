@@ -82,6 +82,17 @@ impl ClusterAdmin {
         answers
     }
 
+    /// Refuses a list that has a member's name with another URL. That is a typing error, and no order to remove the member.
+    fn check_urls(&self, seats: &[Seat]) -> Result<(), String> {
+        for seat in seats.iter().filter(|seat| !seat.is_among(&self.listed)) {
+            if let Some(listed) = self.listed.iter().find(|listed| listed.name == seat.name && !listed.is_among(seats)) {
+                let [actual, given] = [seat, listed].map(|seat| seat.peer_urls.join(","));
+                return Err(format!("{} is a member at {actual}, not at {given}; correct initial-cluster", seat.name));
+            }
+        }
+        Ok(())
+    }
+
     /// Removes the members that are not listed, one at a time. Returns a line for the operator.
     ///
     /// # Errors
@@ -97,6 +108,7 @@ impl ClusterAdmin {
             let allows_silence = allows_unreachable && !has_found_unlisted && answers.len() == self.listed.len();
 
             let obstacle = if let Some(newest) = members().max_by_key(|member| (member.last_term, member.last_index)) {
+                self.check_urls(&newest.seats)?;
                 let has_unlisted = newest.seats.iter().any(|seat| !seat.is_among(&self.listed));
                 has_found_unlisted |= has_unlisted;
                 match (has_unlisted, has_found_unlisted) {

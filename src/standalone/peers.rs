@@ -99,7 +99,7 @@ impl Caller {
                     return response.await.map_err(|status| match status.code() {
                         // Earlier releases ask for the ids of a member.
                         Code::Unimplemented | Code::FailedPrecondition => {
-                            format!("{url} runs etcd, is converting etcd's data, or runs an earlier release")
+                            format!("{url} is no peer port, runs etcd, is converting etcd's data, or runs an earlier release")
                         }
                         _ => status.message().to_owned(),
                     });

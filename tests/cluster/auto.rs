@@ -153,6 +153,12 @@ async fn cluster_grows_and_shrinks_over_old_data() {
         assert_cluster(&cluster[..size]).await;
     }
     assert!(has_data_aside(&cluster[1]));
+
+    let mistyped = list(&cluster[..3]).replace(cluster[2].peer_url(), cluster[4].peer_url());
+    let (code, output) = command(&["shrink", &mistyped]);
+    assert_eq!(code, 1);
+    assert!(output.contains("m2 is a member at"), "{output}");
+    assert_cluster(&cluster[..3]).await;
 }
 
 #[tokio::test]
