@@ -263,6 +263,14 @@ fn read_settings(
     notes: &mut Vec<Note>,
     refuse: &mut dyn FnMut(Error) -> Result<()>,
 ) -> Result<()> {
+    // An empty variable counts as unset, as in etcd. For a password, it usually means that a secret was not filled in.
+    let env: Vec<_> = env.into_iter().collect();
+    for name in ["ETCD_ROOT_PASSWORD", "ETCD_ROOT_PASSWORD_FILE"] {
+        if env.iter().any(|(given, value)| given == name && value.is_empty()) {
+            notes.push(Note::warning(format!("{name} is empty, so it does not enable authentication")));
+        }
+    }
+
     let mut variables = etcd_variables(env)?;
     let file_variable = variables.remove("ETCD_CONFIG_FILE");
     match config_file.or(file_variable) {

@@ -43,7 +43,7 @@ pub(super) fn root_password(options: &StandaloneOptions) -> Result<Option<Passwo
             let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
             (password.to_owned(), format!("the password in root-password-file {}", path.display()))
         }
-        (None, Some(Password(password))) => (password.clone(), "root-password".into()),
+        (None, Some(Password(password))) => (password.trim_end_matches(['\r', '\n']).to_owned(), "root-password".into()),
         (None, None) => return Ok(None),
     };
 
