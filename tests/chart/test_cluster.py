@@ -89,7 +89,8 @@ class Installation(ReleaseTest):
         before = self.contents()
         self.refuses("does not close an existing cluster", auth={"rbac": {"rootPassword": "late"}})
 
-        self.deploy("--wait=false", autoCompactionRetention="invalid", updateStrategy={"type": "OnDelete", "rollingUpdate": None})
+        invalid = [{"name": "ETCD_AUTO_COMPACTION_RETENTION", "value": "invalid"}]
+        self.deploy("--wait=false", extraEnvVars=invalid, updateStrategy={"type": "OnDelete", "rollingUpdate": None})
         self.kubectl("delete", "pod", MEMBERS)
         with self.assertRaisesRegex(CommandError, f"{self.name}-rollback"):
             self.helm("rollback", "store", "1")
@@ -97,7 +98,7 @@ class Installation(ReleaseTest):
         # Helm leaves the failed rollback pending, and refuses upgrades until another one has succeeded.
         self.helm("rollback", "store", "3")
 
-        self.deploy("--wait=false", autoCompactionRetention="1h")
+        self.deploy("--wait=false", extraEnvVars=[])
         self.assertIn("restart all pods at once", run("helm", "--namespace", self.namespace, "get", "notes", "store"))
         self.kubectl("delete", "pod", MEMBERS)
         until("all pods are ready", lambda: self.readiness() == [True] * 3)

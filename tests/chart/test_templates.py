@@ -123,6 +123,11 @@ class Refusals(unittest.TestCase):
     def test_no_value_for_security_or_data_is_dropped(self):
         reasons = {
             "replicaCount=0": "replicaCount",
+            "autoCompactionRetention=1d": "autoCompactionRetention",
+            "backup.continuous=5sec": "continuous",
+            "backup.schedule=daily": "schedule",
+            "resources.limit.memory=1Gi": "limit",
+            "persistence.size=8GB": "size",
             "persistance.enabled=true": "persistance",
             "persistence.existingClaim=a": "existingClaim",
             "networkPolicy.allowExternalEgress=false": "allowExternalEgress",
