@@ -154,6 +154,10 @@ async fn cluster_grows_and_shrinks_over_old_data() {
     }
     assert!(has_data_aside(&cluster[1]));
 
+    for member in &cluster[..3] {
+        let is_named = async || member.client().reconnect().members().await.is_ok_and(|all| all.iter().any(|listed| listed.name == "m2"));
+        until("the new member has published its name", is_named).await;
+    }
     let mistyped = list(&cluster[..3]).replace(cluster[2].peer_url(), cluster[4].peer_url());
     let (code, output) = command(&["shrink", &mistyped]);
     assert_eq!(code, 1);
