@@ -386,7 +386,7 @@ async fn each_leader_continues_the_chain_of_the_last() {
     let shipper_of =
         async |revision| until_some("the revision is saved", async || servers.iter().position(|server| has_saved(server, revision))).await;
     shipper_of(put(&client, "first", "value").await).await;
-    let first_base = site.listing().backups.remove(0);
+    let first_base = site.listing().backups.pop().unwrap();
 
     let load = Load::start(&client, "load", 2, Duration::from_millis(10));
     for _ in 0..3 {
