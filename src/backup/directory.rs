@@ -5,6 +5,7 @@
 //!   LOCK                                          held by the process that writes backups
 //!   quorate-20261123T044012.345Z-r900.backup      synced, and verified after it was read back
 //!   unfinished-6a1f00c2d3b4e597                   being written; a leftover is removed by the next backup
+//!   continuous/                                   the shipped log, which is written without the lock: see `catalog`
 //!   last-try                                      when a backup was last attempted, and the result
 //! ```
 //!

@@ -13,7 +13,8 @@
 //! # Invariants
 //! - Writes never wait for the store, and nothing is queued in memory. Unsaved entries stay in the Raft log, as for a follower that lags
 //!   and within the same limit. Once they are purged, a new base takes their place.
-//! - A revision is reported as saved only if the store has a base and an unbroken log up to it.
+//! - A revision is reported as saved only if the store has a base and an unbroken log up to it. Objects that vanish from the store
+//!   later are noticed only by the next round of maintenance.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
