@@ -51,7 +51,7 @@ use super::format::{self, BackupSource};
 use super::keys::{Keys, as_damage};
 use super::store::{
     BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry, PREFIX,
-    check_revision, encrypting, free_name, read_last_try,
+    check_revision, encrypting, free_name, is_missing, read_last_try,
 };
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
@@ -198,7 +198,7 @@ impl BucketClient {
     fn exists(&self, name: &str) -> Result<bool> {
         let key = self.key(name);
         match self.request("check for", name, move |store| async move { store.head(&key).await }) {
-            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) if is_missing(&error) => Ok(false),
             // The response to a HEAD request has no body, so only a GET learns why the store refuses.
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => self.get(name, 0, 1).map(|_| true),
             found => found.map(|_| true),
@@ -404,7 +404,7 @@ impl BackupStore for Bucket {
     fn remove(&self, name: &str) -> Result<()> {
         let key = self.client.key(name);
         match self.client.request("remove", name, move |store| async move { store.delete(&key).await }) {
-            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) if is_missing(&error) => Ok(()),
             outcome => outcome,
         }
     }

@@ -107,7 +107,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     let ends = log.log_state();
     found.log_entries = (!ends.is_empty()).then(|| (ends.first, ends.next() - 1));
 
-    let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| parent_of(file).to_owned());
+    let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| files::parent_of(file).to_owned());
     let scratch = scratch_dir(&parent)?;
     let stored = found.unless_damaged(OfflineState::open_copy(&member.join("state"), &scratch.path().join("copy")))?;
     if stored.is_some() {
@@ -185,20 +185,16 @@ impl Contents {
     }
 }
 
-fn parent_of(file: &Path) -> &Path {
-    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 /// Writes a backup, and renames it into place once it is synced.
 fn save(machine: &Arc<StateMachine>, of: &Inspection, path: &Path) -> Result<()> {
     let failed = |err| Error::io("write", path, err);
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     let mut writer = SnapshotWriter::new(of.cluster_id.unwrap_or(0), of.member_id.unwrap_or(0), now, machine.begin_snapshot()?)?;
-    let mut file = tempfile::NamedTempFile::new_in(parent_of(path)).map_err(failed)?;
+    let mut file = tempfile::NamedTempFile::new_in(files::parent_of(path)).map_err(failed)?;
     while !writer.is_finished() {
         file.write_all(&writer.piece(1 << 20)?).map_err(failed)?;
     }
     fs::File::sync_all(file.as_file()).map_err(failed)?;
     file.persist_noclobber(path).map_err(|err| failed(err.error))?;
-    files::sync_dir(parent_of(path))
+    files::sync_dir(files::parent_of(path))
 }

@@ -149,7 +149,7 @@ pub(super) fn as_damage(error: Error) -> Error {
 pub fn create_key_file(path: impl AsRef<Path>) -> Result<()> {
     BackupConfig::check_encryption()?;
     let path = path.as_ref();
-    let dir = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = files::parent_of(path);
 
     let write = || {
         let mut file = tempfile::NamedTempFile::new_in(dir)?;

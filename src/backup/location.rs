@@ -14,6 +14,7 @@ use super::keys::Keys;
 use super::store::{BackupStore, PREFIX, SUFFIX, open_file, parse_name};
 use crate::config::{BackupConfig, BackupLocation, RestoreOptions, StoreOptions};
 use crate::error::{Error, Result};
+use crate::storage::files;
 
 /// Opens a store for writing. A directory is locked immediately, unless `is_shared`. `stop` cancels requests to a bucket.
 ///
@@ -57,8 +58,7 @@ fn parse_store(location: &Path) -> Result<BackupLocation> {
 /// The store that holds a backup, and the time in the backup's name; `None` if the file is not named as in a store.
 pub(super) fn store_of(file: &Path) -> Option<(PathBuf, SystemTime)> {
     let (created, _) = parse_name(file.file_name()?.to_str()?)?;
-    let store = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    Some((store.to_owned(), created))
+    Some((files::parent_of(file).to_owned(), created))
 }
 
 /// Opens one backup, given its path or URL.

@@ -103,12 +103,17 @@ fn lock(file: File, operation: FlockOperation, path: &Path, shown: &Path) -> Res
     }
 }
 
+/// The directory that holds a file; the working directory for a bare name.
+pub(crate) fn parent_of(file: &Path) -> &Path {
+    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 /// Creates a directory and its missing parents (mode 0700), durably.
 pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
     for made in missing {
-        sync_dir(made.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))?;
+        sync_dir(parent_of(made))?;
     }
     Ok(())
 }
