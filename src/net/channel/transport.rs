@@ -31,7 +31,9 @@ pub(super) fn connect(connector: &ChannelConnector, url: String) -> BoxFuture<'s
             Ok(connecting) => connecting.await,
             Err(err) => Err(err.to_string()),
         };
-        connected.map(PeerTransport::from).map_err(|err| Status::unavailable(format!("{url}: {err}")))
+        #[cfg(feature = "simulation")]
+        let connected = connected.map(PeerTransport::from);
+        connected.map_err(|err| Status::unavailable(format!("{url}: {err}")))
     }
     .boxed()
 }
