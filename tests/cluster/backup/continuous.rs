@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use harness::bucket::{Fault, Store};
 use harness::in_process::{self, insist, put, single_member_config, start_all, stop_all};
 use harness::load::Load;
-use harness::{http1, until, until_some};
+use harness::{TIMEOUT, eventually, http1, until, until_some};
 use quorate::backup::{self, BUMP_REVISION, BackupConfig, Backups, Listing, RestoreOptions, Soundness, StoreOptions, restore};
 use quorate::proto::KeyValue;
 use quorate::proto::etcdserverpb::RangeRequest;
@@ -351,6 +351,28 @@ async fn idle_member_reports_a_heartbeat_that_cannot_be_written() {
 
     fs::remove_dir(&heartbeat).unwrap();
     until("health recovers", async || member.problems().is_empty()).await;
+    member.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn heartbeat_returns_long_before_the_next_upload() {
+    let mut site = Site::new();
+    let member = site.start("data").await;
+    member.save("key").await;
+    let heartbeat = site.listing().logs[0].path.join("heartbeat");
+    until("a heartbeat is stored", async || heartbeat.exists()).await;
+    member.stop().await;
+
+    fs::remove_file(&heartbeat).unwrap();
+    fs::create_dir(&heartbeat).unwrap();
+    site.config.continuous = Some(Duration::from_secs(600));
+    let member = site.start("data").await;
+    until("the first heartbeat has failed", async || member.problems() == ["backup-store"]).await;
+
+    fs::remove_dir(&heartbeat).unwrap();
+    let longest_period = Duration::from_secs(20);
+    eventually("the heartbeat returns", longest_period + TIMEOUT, async || fs::metadata(&heartbeat)).await;
     member.stop().await;
 }
 
