@@ -112,11 +112,9 @@ pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Resto
 }
 
 /// The knowledge of an embedded node that is being restored.
-pub(crate) struct FormerNode<'a> {
+pub(crate) struct FormerNode {
     /// The highest revision [in its directory](known_in).
     pub revision: i64,
-    /// Its backup store.
-    pub store: Option<&'a Path>,
 }
 
 /// Like [`restore`]. For an embedded `node`, the token in the options is unique, so the IDs are derived from it alone, as in a bootstrap.
@@ -124,7 +122,7 @@ pub(crate) struct FormerNode<'a> {
 ///
 /// # Errors
 /// The same errors as [`restore`].
-pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<FormerNode<'_>>) -> Result<Restored> {
+pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<FormerNode>) -> Result<Restored> {
     let member = options.data_dir.join(MEMBER);
     let parent = Owner::of(&options.data_dir);
     // The owner of the data directory must not get root's files by linking to them.
@@ -155,7 +153,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, node: Option<For
     restored
 }
 
-fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode<'_>>, owner: &Owner) -> Result<Restored> {
+fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode>, owner: &Owner) -> Result<Restored> {
     let config = options.bootstrap_config()?;
     let plan = RestorePlan::new(file, options)?;
     let file = plan.as_ref().map_or(file, |plan| &plan.chain.base.path);
@@ -177,7 +175,7 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
     };
     let source = Restorable::open(file, options)?;
 
-    let catalogs = known_stores(file, plan.as_ref(), node.as_ref().and_then(|node| node.store), options);
+    let catalogs = known_stores(file, plan.as_ref(), options);
     let stored = catalogs.iter().flat_map(Catalog::states).collect();
     let in_directory = match &node {
         Some(node) => node.revision,
@@ -210,10 +208,10 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
     Ok(restored)
 }
 
-/// The content of the store that holds `file`, and of a node's own store. A store that cannot be listed does not prevent a restore.
-fn known_stores(file: &Path, plan: Option<&RestorePlan>, own: Option<&Path>, options: &RestoreOptions) -> Vec<Catalog> {
+/// The content of the store that holds `file`, and of the member's own store. A store that cannot be listed does not prevent a restore.
+fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOptions) -> Vec<Catalog> {
     let beside = location::store_of(file).map(|(store, _)| store);
-    let own = own.filter(|own| beside.as_deref() != Some(*own));
+    let own = options.own_store.as_deref().filter(|own| beside.as_deref() != Some(*own));
     // A second listing could show writes that the plan lacks. The new timeline must not claim to replace them.
     let mut catalogs: Vec<Catalog> = plan.iter().map(|plan| plan.catalog.clone()).collect();
     let unlisted = if plan.is_some() { None } else { beside.as_deref() };

@@ -330,6 +330,8 @@ pub struct RestoreOptions {
     pub to_revision: Option<i64>,
     /// Set for a restore that a node has planned: the log is replayed as far as it is unbroken, and must reach this index.
     pub(crate) planned_index: Option<u64>,
+    /// The backup store of the member that is restored. It may know of later revisions than the source does.
+    pub(crate) own_store: Option<PathBuf>,
     /// Whether to accept an etcd database with a missing or wrong checksum, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
     /// The member's WAL directory, as in [`Config::wal_dir`]; it must not contain a log yet. `None`: inside the data directory.
@@ -363,6 +365,7 @@ impl RestoreOptions {
             latest: false,
             to_revision: None,
             planned_index: None,
+            own_store: None,
             skip_hash_check: false,
             wal_dir: None,
             etcd_wal_dir: None,
@@ -370,6 +373,13 @@ impl RestoreOptions {
             rejoin: false,
             progress: None,
         }
+    }
+
+    /// Gives the restore the member's own store, with its credentials and keys. A key file that is already set takes precedence.
+    pub(crate) fn set_own_store(&mut self, store: &BackupConfig) {
+        self.own_store = Some(store.dir.clone());
+        self.store_options = store.store_options.clone();
+        self.key_file = self.key_file.take().or_else(|| store.key_file.clone());
     }
 
     /// Returns the validated configuration for bootstrapping the restored member.

@@ -94,6 +94,9 @@ fn restore_newest(mut options: RestoreOptions, store: Option<&BackupConfig>) -> 
         tracing::warn!(revision = point.revision, own = own.revision, "recovering from the backups, which are newer than this member");
         point.apply_to(&mut options, store);
         source = point.base;
+    } else if let Some(store) = store {
+        // Only the store may know of the revisions that an earlier recovery has handed out.
+        options.set_own_store(store);
     }
     backup::restore(source, &options).map(drop)
 }

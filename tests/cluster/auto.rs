@@ -193,6 +193,35 @@ async fn lost_quorum_waits_for_one_command_and_old_members_rejoin() {
 }
 
 #[tokio::test]
+async fn second_recovery_starts_above_the_revisions_that_only_the_store_knows() {
+    let mut cluster = cluster(3);
+    let listed = list(&cluster);
+    let store = cluster.path("backups");
+    start_with_key(&mut cluster).await;
+    assert_cluster(&cluster).await;
+    cluster.iter_mut().for_each(Member::kill);
+
+    // The store has nothing of the original cluster, so each recovery uses its survivor's own data.
+    let mut highest = 0;
+    for survivor in &mut cluster[..2] {
+        survivor.spawn_with(&[&format!("--backup-store={}", store.display()), "--backup-continuous=100ms"]);
+        eventually("the recovery", TIMEOUT, async || match command(&["recover", "--yes", &listed]) {
+            (0, _) => Ok(()),
+            (_, output) => Err(output),
+        })
+        .await;
+
+        let revision = put(survivor, "changed").await;
+        assert!(revision > highest + 1_000_000, "{revision} follows {highest}");
+        highest = revision;
+
+        let saved = format!("\nquorate_backup_saved_revision {revision}\n");
+        until("the put is saved", async || get(survivor, "/metrics").is_some_and(|metrics| metrics.body.contains(&saved))).await;
+        wipe(survivor);
+    }
+}
+
+#[tokio::test]
 async fn late_disks_end_the_wait() {
     let mut cluster = cluster(3);
     start_with_key(&mut cluster).await;

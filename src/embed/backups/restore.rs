@@ -36,7 +36,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use crate::backup::{FormerNode, Owner, RestoreOptions, Restored, known_in, restore_as};
+use crate::backup::{FormerNode, Owner, RestoreOptions, Restored, StoreOptions, known_in, restore_as};
 use crate::embed::bootstrap::node_dir::ETCD_MARKER;
 use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
 use crate::embed::bootstrap::{node_dir, record_file, state_file};
@@ -170,11 +170,13 @@ pub(in crate::embed) fn stage(
     options.initial_advertise_peer_urls = vec![peer_url];
     options.initial_cluster_token = token(&decision);
     options.mark_compacted = options.bump_revision > 0;
-    options.store_options = config.backup.as_ref().map(|backup| backup.store_options.clone()).unwrap_or_default();
-    options.key_file = options.key_file.or_else(|| config.backup.as_ref()?.key_file.clone());
+    match &config.backup {
+        Some(store) => options.set_own_store(store),
+        None => options.store_options = StoreOptions::default(),
+    }
+
     let revision = if options.bump_revision > 0 { known_in(data_dir) } else { 0 };
-    let former = FormerNode { revision, store: config.backup.as_ref().map(|backup| backup.dir.as_path()) };
-    let server = restore_as(file, &options, Some(former))?;
+    let server = restore_as(file, &options, Some(FormerNode { revision }))?;
 
     // Nodes of the clusters that the inherited one has replaced may still return.
     let record = inherited.record.get_or_insert_default();
