@@ -242,6 +242,13 @@ pub(crate) fn is_mount_point(path: &Path) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileId(u64, u64);
 
+impl FileId {
+    /// The id of the file at a path. Unlike `fs::metadata`, this does not slow down the file's next write.
+    pub fn of(path: &Path) -> rustix::io::Result<FileId> {
+        system::device_and_inode(path).map(|(device, inode)| FileId(device, inode))
+    }
+}
+
 impl From<fs::Metadata> for FileId {
     fn from(meta: fs::Metadata) -> FileId {
         FileId(meta.dev(), meta.ino())

@@ -72,6 +72,12 @@ pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
 }
 
+/// Asks for no timestamps: once they have been read, the kernel keeps finer ones, and the next write has to update the inode.
+pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
+    let found = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::INO)?;
+    Ok((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))
+}
+
 /// The path of a [`transient_file`].
 pub(crate) type TransientPath = PathBuf;
 

@@ -68,6 +68,11 @@ pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     path.metadata().ok().map(|meta| meta.dev())
 }
 
+pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
+    let found = path.metadata().map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
+    Ok((found.dev(), found.ino()))
+}
+
 /// Removes the file when it is dropped.
 pub(crate) type TransientPath = tempfile::TempPath;
 

@@ -95,11 +95,19 @@ pub(super) struct Directory {
     buffer: SharedBuffer,
     /// The directory's identity when its first frame was written.
     identity: OnceLock<FileId>,
+    /// The last file that was found in that directory.
+    checked: Mutex<Option<CheckedFile>>,
+}
+
+struct CheckedFile {
+    name: String,
+    path: PathBuf,
+    id: FileId,
 }
 
 impl Directory {
     pub(super) fn new(path: &Path, fsync: bool) -> Self {
-        Self { path: path.to_owned(), fsync, buffer: Arc::default(), identity: OnceLock::new() }
+        Self { path: path.to_owned(), fsync, buffer: Arc::default(), identity: OnceLock::new(), checked: Mutex::default() }
     }
 
     fn file(&self, name: &str, file: File, writable: bool) -> Arc<dyn DiskFile> {
@@ -155,13 +163,26 @@ impl Disk for Directory {
     }
 
     fn check_exists(&self, name: &str) -> crate::error::Result<()> {
+        // Every write waits for this check, so the usual case takes a single system call.
+        let mut checked = lock(&self.checked);
+        if checked.as_ref().is_some_and(|file| file.name == name && FileId::of(&file.path) == Ok(file.id)) {
+            return Ok(());
+        }
+
         let path = self.path.join(name);
-        // Unlike `stat`, this does not make the kernel keep finer timestamps for the file.
+        let id = FileId::of(&path);
         if rustix::fs::access(&path, rustix::fs::Access::EXISTS) == Err(Errno::NOENT) {
             return Err(files::vanished(&path));
         }
-        let Ok(found) = fs::metadata(&self.path).map(FileId::from) else { return Ok(()) };
-        if found == *self.identity.get_or_init(|| found) { Ok(()) } else { Err(files::vanished(&path)) }
+
+        let Ok(directory) = fs::metadata(&self.path).map(FileId::from) else { return Ok(()) };
+        if directory != *self.identity.get_or_init(|| directory) {
+            return Err(files::vanished(&path));
+        }
+
+        // Without an id, as in a sandbox that forbids the call, each write gets the whole check.
+        *checked = id.ok().map(|id| CheckedFile { name: name.to_owned(), path, id });
+        Ok(())
     }
 }
 
@@ -325,6 +346,29 @@ mod tests {
             let mut found = vec![2; expected.len()];
             file.read_at(&mut found, 0).unwrap();
             assert!(found == expected, "{from}..{to}");
+        }
+    }
+
+    #[test]
+    fn checked_file_is_missed_once_it_is_deleted_or_its_directory_is_replaced() {
+        for is_replaced in [false, true] {
+            let home = tempfile::tempdir().unwrap();
+            let dir = home.path().join("wal");
+            fs::create_dir(&dir).unwrap();
+            let disk = Directory::new(&dir, true);
+            let _open = disk.create("file").unwrap();
+            disk.check_exists("file").unwrap();
+            disk.check_exists("file").unwrap();
+            assert!(disk.check_exists("other").is_err());
+
+            if is_replaced {
+                fs::rename(&dir, home.path().join("moved")).unwrap();
+                fs::create_dir(&dir).unwrap();
+                fs::write(dir.join("file"), "").unwrap();
+            } else {
+                disk.remove("file").unwrap();
+            }
+            assert!(disk.check_exists("file").is_err());
         }
     }
 

@@ -30,7 +30,7 @@ impl EntryRun {
 
     /// Reads the entries. Payloads are slices of the buffer that was read.
     fn read(&self, disk: &dyn Disk, out: &mut Vec<LogEntry>) -> Result<()> {
-        let path = || disk.path(&self.segment.name());
+        let path = || disk.path(&self.segment.name);
         let (Some(head), Some(tail)) = (self.locations.first(), self.locations.last()) else { return Ok(()) };
         let start = u64::from(head.offset);
         let end = u64::from(tail.offset) + u64::from(tail.len);

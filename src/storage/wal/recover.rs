@@ -177,7 +177,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             }
             SegmentError::Gap { expected, found } => match &repair.end {
                 Some(LogEnd { segment, scan, .. }) if found > expected => Error::Corrupt {
-                    path: disk.path(&segment.name()),
+                    path: disk.path(&segment.name),
                     offset: Some(scan.end),
                     what: format!("frame {expected} is not readable, but frame {found} begins the next segment"),
                 },
@@ -189,7 +189,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             return Err(corrupt(0, format!("the header belongs to segment {:016x}", header.sequence)));
         }
         let expected = repair.end.as_ref().map(|end| end.scan.last_frame.saturating_add(1));
-        let segment = Segment { sequence, salt: header.salt, capacity: header.capacity, file };
+        let segment = Segment::new(sequence, header.salt, header.capacity, file);
         let scan = decode_segment(&bytes, expected, &mut |scanned| replay.apply(sequence, scanned)).map_err(|error| {
             segments.insert(sequence, segment.clone());
             to_error(error)
@@ -204,7 +204,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             continue;
         }
         if let Some(unused) = repair.unused.first() {
-            let path = disk.path(&unused.name());
+            let path = disk.path(&unused.name);
             let what = "the segment has no frames, but a later segment does".into();
             return Err(Error::Corrupt { path, offset: Some(SEGMENT_HEADER_LEN as u64), what });
         }
@@ -251,7 +251,7 @@ impl Repair {
     /// Where the readable part of the log ends: the file, and the offset of the first byte after that part. Returns `None` for a directory
     /// without a log.
     pub(super) fn end(&self, disk: &dyn Disk) -> Option<(PathBuf, u64)> {
-        let end = self.end.as_ref().map(|end| (disk.path(&end.segment.name()), end.scan.end));
+        let end = self.end.as_ref().map(|end| (disk.path(&end.segment.name), end.scan.end));
         self.torn.clone().or(end)
     }
 
@@ -265,7 +265,7 @@ impl Repair {
         unfinished.iter().try_for_each(|name| remove(name))?;
         // A prepared segment may hold the rest of a torn frame. As a spare it gets a new salt before it is used.
         for segment in unused.into_iter().rev() {
-            let from = segment.name();
+            let from = segment.name;
             let to = spare_name(segment.salt);
             disk.rename(&from, &to).map_err(|e| Error::io("rename", disk.path(&from), e))?;
             spare_names.push(to);
@@ -307,7 +307,7 @@ impl LogEnd {
     /// Zeroes everything after the last frame. The salt already prevents those bytes from being read as a frame; zeroing also keeps the
     /// next open from finding them again.
     fn clear_tail(&self, disk: &dyn Disk) -> Result<()> {
-        let path = disk.path(&self.segment.name());
+        let path = disk.path(&self.segment.name);
         let mut at = self.scan.end;
         let used = self.scan.last_offset + self.rest.len() as u64;
         while at < used {
@@ -325,7 +325,7 @@ impl LogEnd {
     fn rewrite_last_frame(&self, disk: &dyn Disk, log: &LogState) -> Result<()> {
         let segment = &self.segment;
         let scan = &self.scan;
-        let path = disk.path(&segment.name());
+        let path = disk.path(&segment.name);
         let fail = |operation| {
             let path = &path;
             move |e| Error::io(operation, path, e)
@@ -366,6 +366,6 @@ fn create(disk: &dyn Disk, options: &WalOptions) -> Result<WritePosition> {
     let file = create_first(disk, header, &bytes, options.fsync)?;
     let name = segment_name(header.sequence);
     disk.rename(NEW_NAME, &name).map_err(|e| Error::io("rename", disk.path(NEW_NAME), e))?;
-    let segment = Segment { sequence: header.sequence, salt: header.salt, capacity: header.capacity, file };
+    let segment = Segment::new(header.sequence, header.salt, header.capacity, file);
     Ok(WritePosition { segment, offset, frame: 1, written: LogState::default() })
 }

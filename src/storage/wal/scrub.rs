@@ -61,7 +61,7 @@ impl Wal {
             *cursor = LogCursor { segment: segment.sequence, offset: 0, frame: None, ..*cursor };
         }
 
-        let Err(error) = cursor.verify(&self.shared.disk.path(&segment.name()), &segment, end) else { return Ok(true) };
+        let Err(error) = cursor.verify(&self.shared.disk.path(&segment.name), &segment, end) else { return Ok(true) };
         let state = self.shared.lock();
         // The file may have been recycled during the read.
         if !state.stored_segments().any(|stored| stored.salt == segment.salt) {

@@ -221,9 +221,9 @@ fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(
 
 /// Renames or removes a purged segment durably, so that a crash can never leave it in place while a newer segment is gone.
 fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
-    let name = segment.name();
-    let renamed = if keep { disk.rename(&name, &spare_name(segment.salt)) } else { disk.remove(&name) };
-    renamed.map_err(|e| SpaceFailure::Temporary(Error::io("recycle", disk.path(&name), e)))?;
+    let name = &segment.name;
+    let renamed = if keep { disk.rename(name, &spare_name(segment.salt)) } else { disk.remove(name) };
+    renamed.map_err(|e| SpaceFailure::Temporary(Error::io("recycle", disk.path(name), e)))?;
     disk.sync().map_err(failure(disk, SYNC, ""))
 }
 
@@ -292,7 +292,7 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
     let name = segment_name(sequence);
     disk.rename(from, &name).map_err(failure(disk, "rename", from))?;
     disk.sync().map_err(failure(disk, SYNC, ""))?;
-    Ok(Segment { sequence, salt: header.salt, capacity, file })
+    Ok(Segment::new(sequence, header.salt, capacity, file))
 }
 
 /// Creates the first file of a new log, under a temporary name: a header followed by `frame`.

@@ -58,14 +58,15 @@ pub(super) struct QueuedWrite {
 #[derive(Clone)]
 pub(super) struct Segment {
     pub(super) sequence: u64,
+    pub(super) name: Arc<str>,
     pub(super) salt: u64,
     pub(super) capacity: u64,
     pub(super) file: Arc<dyn DiskFile>,
 }
 
 impl Segment {
-    pub(super) fn name(&self) -> String {
-        segment_name(self.sequence)
+    pub(super) fn new(sequence: u64, salt: u64, capacity: u64, file: Arc<dyn DiskFile>) -> Segment {
+        Segment { sequence, name: segment_name(sequence).into(), salt, capacity, file }
     }
 }
 

@@ -269,7 +269,7 @@ impl LogWriter {
             wait_for_space(&self.shared, error)?;
         }
         // A frame in a deleted file must not be acknowledged.
-        self.shared.disk.check_exists(&segment.name())?;
+        self.shared.disk.check_exists(&segment.name)?;
         self.metrics.written_bytes += bytes.len() as u64;
         self.metrics.entries += self.locations.len() as u64;
         self.position.offset += bytes.len() as u64;
@@ -393,7 +393,7 @@ impl LogWriter {
             self.buf.push(&LogRecord::Committed(&committed));
         }
         let written = segment.file.write_at(self.buf.finish_mark(self.position.frame), self.position.offset);
-        match written.map_err(|e| Error::io("write to", self.shared.disk.path(&segment.name()), e)) {
+        match written.map_err(|e| Error::io("write to", self.shared.disk.path(&segment.name), e)) {
             // The log is valid without a mark.
             Err(error) if error.is_disk_full() => {}
             written => written?,
@@ -466,7 +466,7 @@ fn measured(
     write: impl FnOnce() -> std::io::Result<()>,
 ) -> crate::error::Result<()> {
     let start = shared.options.clock.as_ref().map(|clock| clock());
-    write().map_err(|e| Error::io(operation, shared.disk.path(&segment.name()), e))?;
+    write().map_err(|e| Error::io(operation, shared.disk.path(&segment.name), e))?;
     metrics.fsyncs += 1;
     if let (Some(clock), Some(start)) = (&shared.options.clock, start) {
         let took = clock().saturating_sub(start).as_secs_f64();
