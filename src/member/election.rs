@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::context::MemberContext;
 use super::fitness::{Fitness, IDLE_POLLS};
-use super::leadership::is_quorum;
+use super::leadership::{is_only_voter, is_quorum};
 use super::membership::outdated;
 use crate::error::{Error, Result};
 use crate::proto::peer::{VoteRequest, VoteResponse};
@@ -150,7 +150,7 @@ impl Election {
             let now = metrics.borrow_watched();
             // A member whose removal is not yet committed may be needed to commit it.
             let is_voter = now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids()).any(|id| id == own);
-            (is_voter, now.membership_config.voter_ids().eq([own]))
+            (is_voter, is_only_voter(now.membership_config.membership(), own))
         };
         let problem = self.fitness.problem();
         if !is_voter || self.ctx.leadership.is_leader() || !problem.may_lead() {

@@ -104,7 +104,17 @@ impl Drop for AddingVoters<'_> {
 
 /// Whether a member is a learner that remains a learner until it is explicitly promoted.
 pub(crate) fn is_learner(membership: &Membership, id: u64) -> bool {
-    membership.get_node(&id).is_some_and(|member| !member.voter_to_be) && !membership.voter_ids().any(|voter| voter == id)
+    !is_voter(membership, id) && membership.get_node(&id).is_some_and(|member| !member.voter_to_be)
+}
+
+/// Whether a member votes. This runs several times for each entry, so it avoids `voter_ids`, which builds a new set.
+fn is_voter(membership: &Membership, id: u64) -> bool {
+    membership.get_joint_config().iter().any(|voters| voters.contains(&id))
+}
+
+/// Whether a member votes, and no other does.
+pub(super) fn is_only_voter(membership: &Membership, id: u64) -> bool {
+    membership.get_joint_config().iter().flatten().all(|voter| *voter == id) && is_voter(membership, id)
 }
 
 /// The number of members other than `id`.
@@ -317,7 +327,7 @@ impl LeaderTracker {
         let has_peers = peer_count(membership, self.id) > 0;
         self.has_peers.send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
 
-        let votes_alone = membership.voter_ids().eq([self.id]);
+        let votes_alone = is_only_voter(membership, self.id);
         let role = match now.state {
             ServerState::Leader if !has_peers => Role::Alone,
             ServerState::Leader if votes_alone => Role::SoleVoter,

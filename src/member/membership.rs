@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use super::context::{LEADER_BACKOFF, LEADER_RETRY, MemberContext};
 use super::fitness::Fitness;
 use super::leader_client::{LeaderClient, Sent, refusal};
-use super::leadership::{Contact, matched};
+use super::leadership::{Contact, is_only_voter, matched};
 use super::{Proposer, ReadIndex};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::peer::change_request::Change;
@@ -360,7 +360,7 @@ impl ClusterMembership {
         // Boxed, because openraft's futures are so deeply nested that a host's own would exceed the compiler's recursion limit.
         let result = match plan {
             Plan::Replace(membership) => {
-                let has_other_voters = !membership.voter_ids().eq([self.ctx.id()]);
+                let has_other_voters = !is_only_voter(&membership, self.ctx.id());
                 let _adding = has_other_voters.then(|| self.ctx.leadership.adding_voters());
                 Box::pin(raft.append_membership(membership, EntryPayload::Blank, is_current)).await
             }

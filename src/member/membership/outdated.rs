@@ -12,6 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::ClusterMembership;
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
+use crate::member::leadership::is_only_voter;
 use crate::raft::{Membership, Vote};
 use crate::util::environment::{Fault, has_fault};
 
@@ -28,7 +29,7 @@ impl OtherVotersAt {
     /// # Errors
     /// `Failed` if the log is outdated.
     pub fn check(self, id: u64, index: u64, membership: &Membership) -> Result<()> {
-        if self.0 <= index || !membership.voter_ids().eq([id]) || has_fault(Fault::OutdatedDataServed) {
+        if self.0 <= index || !is_only_voter(membership, id) || has_fault(Fault::OutdatedDataServed) {
             return Ok(());
         }
 
@@ -45,7 +46,7 @@ fn outdated(id: u64) -> Error {
 
 /// Whether this member is the only voter of the latest membership in its log.
 pub(in crate::member) fn votes_alone(ctx: &MemberContext) -> bool {
-    ctx.raft.metrics().borrow_watched().membership_config.voter_ids().eq([ctx.id()])
+    is_only_voter(ctx.raft.metrics().borrow_watched().membership_config.membership(), ctx.id())
 }
 
 /// Checks the sender of an append, given its vote, and stops this member if that proves its data outdated.
@@ -57,7 +58,7 @@ pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Res
         return Ok(());
     }
 
-    let is_committed = ctx.raft.metrics().borrow_watched().committed_membership_config.voter_ids().eq([ctx.id()]);
+    let is_committed = is_only_voter(ctx.raft.metrics().borrow_watched().committed_membership_config.membership(), ctx.id());
     let last_term = ctx.wal.log_state().last.map_or(0, |last| last.term);
     if ctx.vote().is_some_and(|own| is_of_lost_history(leader, &own, last_term, is_committed)) {
         ctx.fail(outdated(ctx.id()));

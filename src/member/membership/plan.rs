@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::leadership::quorum;
+use super::super::leadership::{is_only_voter, quorum};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Member;
@@ -132,7 +132,7 @@ impl MembershipView {
                     self.check_remove(*id)?;
                 }
                 self.member(*id)?;
-                if self.membership.voter_ids().eq([*id]) {
+                if is_only_voter(&self.membership, *id) {
                     // There would be no voter left.
                     return Err(ApplyError::NotEnoughStarted.into());
                 }
