@@ -14,7 +14,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 180
     container: rust:1-trixie
     steps:
       - uses: actions/checkout@v4
@@ -26,6 +26,7 @@ jobs:
           apt-get update -qq
           apt-get install -y -qq musl-tools umoci python3-venv python3-wheel
           rustup target add "$(uname -m)-unknown-linux-musl"
+          rustup component add llvm-tools
       - run: deploy/package/all
       - name: Compare the tag with the version
         run: |
