@@ -69,7 +69,7 @@ pub const WORKLOADS: &[Workload] = &[
         title: "100k keys of 256 B",
         keys: &[SMALL],
         quota_bytes: 2 << 30,
-        bounds: &[bound(Metric::Throughput, 1.8, 3.0), bound(Metric::P99, 0.5, 0.25), DISK],
+        bounds: &[bound(Metric::Throughput, 2.5, 4.0), bound(Metric::Cpu, 0.3, 0.2), bound(Metric::P99, 0.5, 0.25), DISK],
     },
     Workload {
         name: "sustained-4k",
