@@ -4,7 +4,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.." || exit
 
 # Holds the tools, and the builds that are made with them.
 platforms=$(realpath -m "${QUORATE_PLATFORMS_DIR:-target/platforms}")
-export CARGO_PROFILE_DEV_DEBUG=none
 
 fail() { echo "${0##*/}: $*" >&2; exit 1; }
 
@@ -14,6 +13,7 @@ has_target() { [[ -d $(rustc --print target-libdir --target "$1") ]]; }
 # standard library for macOS, and its source for other targets.
 select_toolchain() {
   local version=1.96.0
+  export CARGO_PROFILE_DEV_DEBUG=none
   if has_target "$1"; then return; fi
 
   if [[ ! -x $platforms/rust/bin/cargo ]]; then
