@@ -6,7 +6,7 @@ find_profdata() {
   local llvm
   llvm=$(rustc --version --verbose | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')
   command -v "$(rustc --print target-libdir)/../bin/llvm-profdata" || command -v "llvm-profdata-$llvm" ||
-    fail "llvm-profdata $llvm is missing; run \`rustup component add llvm-tools\`, or set QUORATE_PGO=0 for a slower binary"
+    fail "llvm-profdata-$llvm is missing; run \`rustup component add llvm-tools\`, or set QUORATE_PGO=0 for a slower binary"
 }
 
 # with_rustflag FLAG COMMAND...: adds a flag to those in the environment. Only the encoded form allows spaces in a path.
@@ -15,7 +15,7 @@ with_rustflag() {
   if [[ -v CARGO_ENCODED_RUSTFLAGS ]]; then
     IFS=$separator read -ra flags <<<"$CARGO_ENCODED_RUSTFLAGS"
   else
-    read -ra flags <<<"${RUSTFLAGS:-}"
+    read -ra flags <<<"$(tr '\n' ' ' <<<"${RUSTFLAGS-${CARGO_BUILD_RUSTFLAGS:-}}")"
   fi
   flags+=("$1")
   CARGO_ENCODED_RUSTFLAGS=$(IFS=$separator && echo "${flags[*]}") "${@:2}"
@@ -28,11 +28,6 @@ build_with_profile() {
   need python3
   train=$(dirname "${BASH_SOURCE[0]}")/train
   directory=$(realpath -m "${binary%/*}/pgo")
-
-  # Both builds write to BINARY, so a second run could take the wrong one. The lock lasts until this script exits.
-  mkdir -p "$directory"
-  exec 9>"$directory/lock"
-  flock --nonblock 9 || fail "another build is using $directory"
 
   with_rustflag "-Cprofile-generate=$directory/raw" "${@:2}"
 
