@@ -16,11 +16,12 @@
 //! - A revision is reported as saved only if the store has a base and an unbroken log up to it. Objects that vanish from the store
 //!   later are noticed only by the next round of maintenance.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::catalog::{StoredSegment, heartbeat_name};
 use super::heartbeat::{self, Heartbeat};
@@ -75,7 +76,7 @@ pub(super) struct Shipper {
     cursor: Mutex<Option<Cursor>>,
     /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
     /// until the shipper has [resumed](resume).
-    is_resumed: watch::Sender<bool>,
+    is_resumed: AtomicBool,
     heartbeat_failure: Mutex<Option<String>>,
     /// Held while entries are uploaded.
     uploading: tokio::sync::Mutex<()>,
@@ -93,7 +94,7 @@ impl Shipper {
             member,
             interval,
             cursor: Mutex::default(),
-            is_resumed: watch::Sender::new(false),
+            is_resumed: AtomicBool::new(false),
             heartbeat_failure: Mutex::default(),
             uploading: Default::default(),
             growth: Mutex::default(),
@@ -144,7 +145,7 @@ impl Shipper {
         let term = self.member.leadership.term();
         let Some(cursor) = self.resume().await? else { return Ok(()) };
         self.advance(cursor);
-        self.is_resumed.send_replace(true);
+        self.is_resumed.store(true, Ordering::Relaxed);
         self.heartbeat_due.notify_one();
 
         let mut is_first = true;
@@ -174,9 +175,11 @@ impl Shipper {
                 self.maintenance_due.notify_one();
             }
 
-            // Heartbeats pause until the shipper has resumed. After a long interval, a self-restore would take the cluster for lost.
-            let mut is_resumed = self.is_resumed.subscribe();
-            let _ = timeout_at(next_round, is_resumed.wait_for(|is_resumed| !is_resumed)).await;
+            // The interval may be much longer than a heartbeat's period. Until the shipper has resumed, heartbeats pause, so that the
+            // cluster looks lost to a self-restore. After an election they would report an outdated cursor.
+            while Instant::now() < next_round && self.is_resumed() && self.member.leadership.term() == term {
+                sleep_until(next_round.min(Instant::now() + POLL_INTERVAL_MAX)).await;
+            }
         }
         Ok(())
     }
@@ -324,12 +327,12 @@ impl Shipper {
     }
 
     fn is_resumed(&self) -> bool {
-        *self.is_resumed.borrow()
+        self.is_resumed.load(Ordering::Relaxed)
     }
 
     /// Makes the shipper read the store again before it writes.
     fn start_over(&self) {
-        self.is_resumed.send_replace(false);
+        self.is_resumed.store(false, Ordering::Relaxed);
     }
 
     fn timeline(&self) -> TimelineKey {
