@@ -175,7 +175,7 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
     };
     let source = Restorable::open(file, options)?;
 
-    let catalogs = known_stores(file, plan.as_ref(), options);
+    let catalogs = known_stores(file, plan.as_ref(), options)?;
     let stored = catalogs.iter().flat_map(Catalog::states).collect();
     let in_directory = match &node {
         Some(node) => node.revision,
@@ -208,8 +208,9 @@ fn restore_member(file: &Path, options: &RestoreOptions, node: Option<FormerNode
     Ok(restored)
 }
 
-/// The content of the store that holds `file`, and of the member's own store. A store that cannot be listed does not prevent a restore.
-fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOptions) -> Vec<Catalog> {
+/// The content of the store that holds `file`, and of the member's own store. A store that cannot be listed prevents only a restore
+/// that requires it.
+fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOptions) -> Result<Vec<Catalog>> {
     let beside = location::store_of(file).map(|(store, _)| store);
     let own = options.own_store.as_deref().filter(|own| beside.as_deref() != Some(*own));
     // A second listing could show writes that the plan lacks. The new timeline must not claim to replace them.
@@ -220,6 +221,7 @@ fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOption
         match location::store_to_restore(store, options).and_then(|store| Catalog::read(&*store)) {
             Ok(found) => catalogs.push(found),
             Err(error) if is_missing(&error) => {}
+            Err(error) if options.requires_store => return Err(error),
             Err(error) => tracing::warn!(%error, "cannot check the backup store for the revisions of earlier restores"),
         }
     }
@@ -231,7 +233,7 @@ fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOption
     {
         tracing::warn!("the store has the log after this backup, up to revision {}; add --latest to restore it too", chain.end.revision);
     }
-    catalogs
+    Ok(catalogs)
 }
 
 /// Whether an import keeps etcd's cluster. A member of a multi-member cluster leaves that cluster only if `initial_cluster` is set.

@@ -97,6 +97,7 @@ fn restore_newest(mut options: RestoreOptions, store: Option<&BackupConfig>) -> 
     } else if let Some(store) = store {
         // Only the store may know of the revisions that an earlier recovery has handed out.
         options.set_own_store(store);
+        options.requires_store = true;
     }
     backup::restore(source, &options).map(drop)
 }
