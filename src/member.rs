@@ -81,7 +81,7 @@ use users::Users;
 use write_pacer::WritePacer;
 
 pub(crate) use context::{Health, MemberOptions, UserOptions};
-pub(crate) use leadership::{Contact, is_learner};
+pub(crate) use leadership::Contact;
 pub(crate) use membership::directory::MemberInfo;
 pub(crate) use peer_monitor::{drift_ms, wall_clock_ms};
 pub(crate) use refusals::{OTHER_DATA, REMOVED};

@@ -8,6 +8,7 @@
 //! | [`log`] | stores openraft's log in the segments of the write-ahead log |
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
 //! | [`apply`] | applies entries to the state |
+//! | [`voters`] | the roles and quorums of a membership |
 //! | [`config`] | openraft's settings, and the departures from its contracts |
 //! | [`network`], [`rpc`] | clients of the other members; Raft's messages, and pipelined appends |
 //! | [`commit_notice`] | delays the appends that only announce a commit |
@@ -57,6 +58,7 @@ pub(crate) mod seed;
 mod storage_tests;
 pub(crate) mod timeline;
 pub(crate) mod transfer;
+pub(crate) mod voters;
 
 /// The type parameters with which this crate instantiates openraft.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]

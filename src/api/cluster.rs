@@ -3,12 +3,12 @@
 use tonic::Status;
 
 use crate::error::{ApplyError, Result};
-use crate::member::is_learner;
 use crate::member::membership::checked_urls;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse,
     MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
 };
+use crate::raft::voters::is_learner;
 use crate::state::auth::Caller;
 use crate::util::sync::lock;
 

@@ -34,12 +34,12 @@ use tokio::time::{Instant, sleep_until};
 
 use super::context::MemberContext;
 use super::fitness::{Fitness, IDLE_POLLS};
-use super::leadership::{is_only_voter, is_quorum};
 use super::membership::outdated;
 use crate::error::{Error, Result};
 use crate::proto::peer::{VoteRequest, VoteResponse};
 use crate::proto::stream::Problem;
 use crate::raft::network::PreVotes;
+use crate::raft::voters::{is_only_voter, is_quorum};
 use crate::raft::{LogId, TypeConfig, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::util::environment;
 use crate::util::sync::lock;

@@ -26,7 +26,8 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::context::MemberContext;
-use super::leadership::{has_applied_own_term, is_quorum};
+use super::leadership::has_applied_own_term;
+use crate::raft::voters::is_quorum;
 use crate::raft::{LogId, Membership, StoredMembership, Vote};
 use crate::util::environment::{self, Fault};
 use crate::util::sync::lock;

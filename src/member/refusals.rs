@@ -19,9 +19,9 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::context::MemberContext;
-use super::leadership::is_quorum;
 use crate::error::Error;
 use crate::net::peer::DUPLICATE;
+use crate::raft::voters::is_quorum;
 use crate::util::sync::lock;
 
 /// How long a member keeps running after applying its own removal, so that the other members learn of the removal and the client gets a

@@ -6,9 +6,10 @@ use std::time::Duration;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::super::leadership::{is_quorum, matched};
+use super::super::leadership::matched;
 use super::{Disks, Fitness, Follower, LeaderView, POLLS};
 use crate::proto::stream::Problem;
+use crate::raft::voters::is_quorum;
 use crate::raft::{StoredMembership, TypeConfig};
 use crate::util::sync::lock;
 

@@ -10,13 +10,13 @@
 
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::super::leadership::is_quorum;
 use super::{Fitness, completes_quorum};
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::proto::stream::{Condition, Problem};
+use crate::raft::voters::is_quorum;
 
 /// Whether a command is refused for lack of space.
 pub(in crate::member) fn needs_space(command: &Command) -> bool {

@@ -12,7 +12,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use super::ClusterMembership;
 use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
-use crate::member::leadership::is_only_voter;
+use crate::raft::voters::is_only_voter;
 use crate::raft::{Membership, Vote};
 use crate::util::environment::{Fault, has_fault};
 

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::leadership::{is_only_voter, quorum};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Member;
 use crate::proto::peer::change_request::Change;
 use crate::raft::members::can_be_stored;
+use crate::raft::voters::{is_only_voter, quorum};
 use crate::raft::{LogId, Membership};
 use crate::util::environment::{Fault, has_fault};
 
@@ -254,8 +254,8 @@ pub(crate) fn checked_urls(urls: &[String]) -> Result<Vec<String>, ApplyError> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::member::leadership::is_learner;
     use crate::proto::peer::{AddMember, UpdateMember};
+    use crate::raft::voters::is_learner;
 
     pub fn url(id: u64) -> Vec<String> {
         vec![format!("http://127.0.0.1:{id}")]

@@ -57,7 +57,6 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::Instant;
 
-use super::super::leadership::quorum;
 use super::ClusterMembership;
 use super::plan::{MembershipView, Plan, checked_urls};
 use crate::error::{ApplyError, Error, Result};
@@ -66,6 +65,7 @@ use crate::proto::internal::Member;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
+use crate::raft::voters::quorum;
 use crate::util::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 

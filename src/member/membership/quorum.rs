@@ -16,10 +16,10 @@ use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::context::TokioContext;
 
-use super::super::leadership::is_quorum;
 use super::ClusterMembership;
 use crate::error::{ApplyError, Result};
 use crate::proto::peer::MembersRequest;
+use crate::raft::voters::is_quorum;
 
 /// How long a member may take to respond. A member that is down refuses the connection immediately, unless its host is down too.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
