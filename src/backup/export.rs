@@ -39,6 +39,7 @@ use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::raft::machine::StateMachine;
 use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
+use crate::raft::voters::is_voter;
 use crate::raft::{RaftEntry, Reply, log, vote_to_proto};
 use crate::storage::dir::{self, Identity};
 use crate::storage::replace::{MEMBER, finish_interrupted, free_names, replace_member};
@@ -191,18 +192,20 @@ impl Source<'_> {
         if term == 0 || membership.get_node(&self.identity.member_id).is_none() || membership.get_joint_config().len() > 1 {
             return Err(refused(self.data_dir, &format!("the member is joining, or the members are changing: {COMMIT_FIRST}")));
         }
+
         let known = lock(&machine.members);
         // Only quorate publishes incarnations, so one that is committed shows that a majority has followed a leader of quorate.
         if membership.nodes().count() > 1 && membership.nodes().all(|(id, _)| known.incarnation(*id).is_none()) {
             return Err(refused(self.data_dir, &format!("{NEVER_SERVED} {COMMIT_FIRST}")));
         }
-        let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
-        if let Some((id, _)) = membership.nodes().find(|(id, member)| member.voter_to_be && !is_voter(**id)) {
+
+        if let Some((id, _)) = membership.nodes().find(|(id, member)| member.voter_to_be && !is_voter(membership, **id)) {
             return Err(refused(
                 self.data_dir,
                 &format!("the added member {id:x} has not caught up: start the cluster with it, or remove it"),
             ));
         }
+
         let mut members = EtcdMembers { removed: known.removed().clone(), ..EtcdMembers::default() };
         for (&id, member) in membership.nodes() {
             let mut member = member.clone();
@@ -212,7 +215,7 @@ impl Source<'_> {
             }
             members.members.insert(id, member);
         }
-        members.learners = members.members.keys().copied().filter(|id| !is_voter(*id)).collect();
+        members.learners = members.members.keys().copied().filter(|id| !is_voter(membership, *id)).collect();
         Ok(EtcdPosition { term, index: self.mapped_index(machine)?, members })
     }
 

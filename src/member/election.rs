@@ -39,7 +39,7 @@ use crate::error::{Error, Result};
 use crate::proto::peer::{VoteRequest, VoteResponse};
 use crate::proto::stream::Problem;
 use crate::raft::network::PreVotes;
-use crate::raft::voters::{is_only_voter, is_quorum};
+use crate::raft::voters::{is_only_voter, is_quorum, is_voter};
 use crate::raft::{LogId, TypeConfig, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
 use crate::util::environment;
 use crate::util::sync::lock;
@@ -145,15 +145,16 @@ impl Election {
     fn due(&self, started: Instant, spread: Duration) -> Option<Instant> {
         let own = self.ctx.id();
         let timeout = self.ctx.options.election_timeout;
-        let (is_voter, is_alone) = {
+        let (votes, is_alone) = {
             let metrics = self.ctx.raft.metrics();
             let now = metrics.borrow_watched();
+            let latest = now.membership_config.membership();
             // A member whose removal is not yet committed may be needed to commit it.
-            let is_voter = now.membership_config.voter_ids().chain(now.committed_membership_config.voter_ids()).any(|id| id == own);
-            (is_voter, is_only_voter(now.membership_config.membership(), own))
+            let votes = is_voter(latest, own) || is_voter(now.committed_membership_config.membership(), own);
+            (votes, is_only_voter(latest, own))
         };
         let problem = self.fitness.problem();
-        if !is_voter || self.ctx.leadership.is_leader() || !problem.may_lead() {
+        if !votes || self.ctx.leadership.is_leader() || !problem.may_lead() {
             return None;
         }
 

@@ -22,6 +22,7 @@ use super::fitness::{Fitness, POLLS, Reason, Verdict};
 use super::proposal_queue::ProposalQueue;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::stream::Problem;
+use crate::raft::voters::is_voter;
 
 /// The number of consecutive polls for which a verdict must hold before the leader acts. The delay gives replies time to arrive after this
 /// process was paused.
@@ -175,12 +176,12 @@ impl LeadershipTransfer {
         if !self.ctx.leadership.is_leader() || !self.ctx.leadership.has_leader() {
             return Err(ApplyError::NotLeader.into());
         }
-        let (is_voter, is_ready) = {
+        let (votes, is_ready) = {
             let metrics = self.ctx.raft.metrics();
             let now = metrics.borrow_watched();
-            (now.membership_config.voter_ids().any(|id| id == to), self.fitness.is_ready(&now, to))
+            (is_voter(now.membership_config.membership(), to), self.fitness.is_ready(&now, to))
         };
-        if !is_voter {
+        if !votes {
             return Err(ApplyError::BadLeaderTransferee.into());
         }
         if to == self.ctx.id() {

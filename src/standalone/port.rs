@@ -17,6 +17,7 @@ use crate::member::membership::checked_urls;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Join, Recover, Removed, Request, Response, Running, Seat, Starting};
+use crate::raft::voters::is_voter;
 use crate::server::is_blank;
 use crate::util::sync::lock;
 use crate::util::{environment, member_ids};
@@ -277,7 +278,7 @@ pub(super) fn seats(member: &Member) -> Vec<Seat> {
         id,
         name: known.attributes(id).map_or(&node.name, |attributes| &attributes.name).clone(),
         peer_urls: node.peer_urls.clone(),
-        votes: membership.voter_ids().any(|voter| voter == id),
+        votes: is_voter(&membership, id),
     });
     seats.collect()
 }

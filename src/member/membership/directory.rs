@@ -17,6 +17,7 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, Member, MemberAttributes};
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
 use crate::proto::stream::Lane;
+use crate::raft::voters::is_voter;
 use crate::storage::dir;
 use crate::telemetry::status::ServerAnswer;
 use crate::util::sync::lock;
@@ -127,7 +128,7 @@ impl ClusterMembership {
         let mut is_proposed = false;
         loop {
             let membership = machine.applied().membership;
-            let votes = membership.voter_ids().any(|voter| voter == id);
+            let votes = is_voter(membership.membership(), id);
             let belongs = membership.membership().get_node(&id).is_some_and(|member| votes || !member.voter_to_be);
             if !belongs || membership.nodes().count() == 1 {
                 if metrics.changed().await.is_err() {

@@ -19,7 +19,7 @@ use tokio_util::context::TokioContext;
 use super::ClusterMembership;
 use crate::error::{ApplyError, Result};
 use crate::proto::peer::MembersRequest;
-use crate::raft::voters::is_quorum;
+use crate::raft::voters::{is_quorum, is_voter};
 
 /// How long a member may take to respond. A member that is down refuses the connection immediately, unless its host is down too.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,9 +30,8 @@ impl ClusterMembership {
     pub(super) async fn check_quorum_is_up(&self) -> Result<()> {
         let own = self.ctx.id();
         let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
-        let is_voter = |id: u64| membership.voter_ids().any(|voter| voter == id);
 
-        let others = membership.nodes().filter(|(id, _)| **id != own && is_voter(**id));
+        let others = membership.nodes().filter(|(id, _)| **id != own && is_voter(&membership, **id));
         let answers = others.map(|(&id, member)| {
             let client = self.ctx.network.client(id, member);
             let request = MembersRequest { newest: false, ..MembersRequest::default() };
@@ -46,7 +45,7 @@ impl ClusterMembership {
             return Ok(());
         }
 
-        let absent = membership.nodes().filter(|(id, _)| !up.contains(*id) && is_voter(**id));
+        let absent = membership.nodes().filter(|(id, _)| !up.contains(*id) && is_voter(&membership, **id));
         let absent = absent.map(|(id, member)| format!("{id:x} at {}", member.peer_urls.join(","))).collect::<Vec<_>>().join("; ");
         let refusal = ApplyError::UnhealthyCluster;
         // The details go to the log, because etcd's clients match the exact error text.
