@@ -88,8 +88,7 @@ impl RestorePoint {
     /// Makes a restore of [`base`](Self::base) with these options replay the log up to this point. Only one member may do that, because the
     /// restore reserves its revision in the store.
     pub fn apply_to(&self, options: &mut RestoreOptions, config: &BackupConfig) {
-        options.store_options = config.store_options.clone();
-        options.key_file.clone_from(&config.key_file);
+        options.set_credentials(config);
         options.planned_index = Some(self.index);
     }
 }

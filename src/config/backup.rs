@@ -378,9 +378,14 @@ impl RestoreOptions {
         }
     }
 
-    /// Gives the restore the member's own store, with its credentials and keys. A key file that is already set takes precedence.
+    /// Gives the restore the member's own store, with its credentials and keys.
     pub(crate) fn set_own_store(&mut self, store: &BackupConfig) {
         self.own_store = Some(store.dir.clone());
+        self.set_credentials(store);
+    }
+
+    /// Gives the restore the credentials and keys of a store. A key file that is already set takes precedence.
+    pub(crate) fn set_credentials(&mut self, store: &BackupConfig) {
         self.store_options = store.store_options.clone();
         self.key_file = self.key_file.take().or_else(|| store.key_file.clone());
     }
