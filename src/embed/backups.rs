@@ -468,11 +468,12 @@ mod tests {
         // A node of another cluster sees all the backups, but counts none of them.
         let foreign = NodeBackups::start(server.client(), &wanted, Arc::default(), Some(server.cluster_id() ^ 1), None).unwrap();
         assert_eq!(foreign.status().await.unwrap().backups, client.status().await.unwrap().backups);
-        assert!(client.to_json()["newestAt"].is_u64() && foreign.to_json()["newestAt"].is_null());
+        assert!(client.to_json()["newestAt"].is_u64());
+        assert!(foreign.to_json()["newestAt"].is_null());
         foreign.close().await;
         for backups in [client, backups] {
             backups.close().await;
-            assert!(backups.back_up().await.is_err());
+            assert!(matches!(backups.back_up().await, Err(crate::Error::Stopped)));
         }
         server.shutdown().await.unwrap();
     }

@@ -134,9 +134,12 @@ class Tls(ReleaseTest):
         self.settle(3)
         self.assertIn("Healthy", self.helm("test", "store", "--logs"))
 
+        client_ip = self.get("pod", "client")["status"]["podIP"]
+
         def refuses_a_client_as_peer():
-            self.attempt("maintenance/status", {}, url=f"https://{self.name}-0.{domain}:2380")
-            return "rejected connection on peer endpoint" in self.kubectl("logs", f"{self.name}-0")
+            self.assertIn("error", self.attempt("maintenance/status", {}, url=f"https://{self.name}-0.{domain}:2380"))
+            lines = self.kubectl("logs", f"{self.name}-0").splitlines()
+            return any("rejected connection on peer endpoint" in line and f"{client_ip}:" in line for line in lines)
 
         until("the peer port refuses a client's certificate", refuses_a_client_as_peer)
 

@@ -124,7 +124,7 @@ class Drill:
             until("unsaved writes are reported", lambda: any(node.metric(age) >= 2 for node in self.servers))
             self.load.wait_for_writes(20)
             self.total_loss()
-            self.check_waiting(self.servers, "KV_RESTORE")
+            self.check_waiting(self.servers, "has not answered yet")
 
     def rehearsal(self):
         """A node with production's settings waits. One that is restored by hand has the data, and does no harm."""

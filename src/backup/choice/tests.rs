@@ -207,7 +207,13 @@ proptest! {
                 }
                 Some(_) => prop_assert!(matches!(chosen, Err(Refusal::Gap(..))), "{chosen:?}"),
             }
-            prop_assert!(latest(&world.catalog, true).is_err(), "plain text is chosen although there is a key");
+
+            // With a key, none of these unencrypted backups is trusted.
+            let with_key = latest(&world.catalog, true);
+            match world.heir() {
+                Some(_) => prop_assert!(matches!(with_key, Err(Refusal::Plain(_))), "{with_key:?}"),
+                None => prop_assert!(matches!(with_key, Err(Refusal::Diverged(_))), "{with_key:?}"),
+            }
         }
     }
 

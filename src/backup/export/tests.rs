@@ -119,7 +119,12 @@ fn log_outside_the_member_stays_there_and_survives_a_refusal() {
             let flag = (!is_linked).then(|| wal_dir.clone());
             let last = if is_refused { EntryPayload::Membership(membership()) } else { EntryPayload::Blank };
             write_member(&data_dir, flag.as_deref(), vec![batch([put("a", 0)]), last]);
-            assert_eq!(export(&data_dir).is_err(), is_refused);
+
+            match export(&data_dir) {
+                Ok(_) => assert!(!is_refused),
+                Err(error) => assert!(is_refused && error.to_string().contains("changes the members"), "{error}"),
+            }
+
             let contents =
                 if is_refused { inspect(&InspectOptions::new(&data_dir)).unwrap().recoverable } else { check(&data_dir, flag).contents };
             assert_eq!(contents.unwrap().keys, 1);

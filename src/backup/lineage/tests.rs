@@ -206,7 +206,7 @@ fn backups_of_earlier_releases_have_a_latest_unless_the_cluster_started_again() 
             }
         }
     }
-    assert!(latest(&after("bsbwws", true).store).is_err(), "the members differ");
+    assert!(matches!(latest(&after("bsbwws", true).store), Err(Doubt::Diverged(_))), "the members differ");
 }
 
 #[test]

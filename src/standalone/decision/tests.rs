@@ -98,8 +98,8 @@ fn member_starts_over_only_if_blank_and_without_hope_of_a_quorum() {
 #[test]
 fn recovery_takes_the_latest_term_of_a_minority() {
     assert!(recovery_source(&answers(runs(member(2)), runs(blank(3)))).unwrap_err().contains("majority"));
-    assert!(recovery_source(&answers(runs(Running { leader: 1, ..member(2) }), silent())).is_err());
-    assert!(recovery_source(&answers(empty(), runs(blank(3)))).is_err());
+    assert!(recovery_source(&answers(runs(Running { leader: 1, ..member(2) }), silent())).unwrap_err().contains("has a leader"));
+    assert!(recovery_source(&answers(empty(), runs(blank(3)))).unwrap_err().contains("no member with data"));
 
     let of_five = |id, last_term, last_index| {
         let seats = (1..=5).map(|id| Seat { id, votes: true, ..Seat::default() }).collect();
