@@ -147,7 +147,9 @@ impl Machine for Host<'_> {
         self.show("opening the data directory");
         let mut waiting = self.waiting.take().map(|(waiting, _)| waiting);
         // A conversion opens the ports itself.
-        if let Some(waiting) = waiting.take_if(|_| EtcdDirectory::exists(&config.effective_data_dir())) {
+        if EtcdDirectory::exists(&config.effective_data_dir())
+            && let Some(waiting) = waiting.take()
+        {
             waiting.stop().await;
         }
         let hooks = StandaloneHooks { handler: self.member.port.handler(), startup_delay, waiting };

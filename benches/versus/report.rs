@@ -228,8 +228,7 @@ impl Report {
     /// the smallest size.
     fn falls_slowly(&self, row: usize) -> bool {
         let points = self.sizes.iter().map(|size| {
-            let row = size.rows.get(row)?;
-            (row.errors() == 0).then_some(())?;
+            let row = size.rows.get(row).filter(|row| row.errors() == 0)?;
             Some((((size.keys * size.versions) as f64).ln(), row.median(1, Metric::Throughput)?))
         });
         let Some(mut points) = points.collect::<Option<Vec<_>>>() else { return false };

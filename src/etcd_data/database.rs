@@ -310,7 +310,9 @@ fn revision(key: &[u8]) -> Option<(i64, u32, bool)> {
     let mut sub = rest.strip_prefix(b"_")?;
     let main = i64::try_from(main.get_u64()).ok().filter(|main| *main > 0)?;
     let is_deletion = key.len() == REVISION_BYTES + 1 && key.ends_with(b"t");
-    (sub.len() >= 8 && (key.len() == REVISION_BYTES || is_deletion)).then_some(())?;
+    if sub.len() < 8 || (key.len() != REVISION_BYTES && !is_deletion) {
+        return None;
+    }
     Some((main, u32::try_from(sub.get_u64()).ok().filter(|sub| *sub < u32::MAX)?, is_deletion))
 }
 

@@ -61,7 +61,11 @@ pub(super) async fn complete(member: &Member, password: Option<&Password>) {
 
     loop {
         catch_up(member).await;
-        let Some(password) = password.filter(|_| member.store().revision() == 1) else { return };
+        let Some(password) = password else { return };
+        // A cluster that has had a key is not new.
+        if member.store().revision() != 1 {
+            return;
+        }
         let Some(change) = next_change(&read(&member.machine.auth), password) else { return };
 
         member.controls().set_startup_delay(Some("enabling authentication"));

@@ -419,7 +419,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         self.machine.listen().await?;
         self.show("building a new cluster from this member's data");
 
-        if let Err(error) = restore::from_survivor(self.config, self.options.backups().filter(|_| !order.without_backups)).await {
+        let backups = if order.without_backups { None } else { self.options.backups() };
+        if let Err(error) = restore::from_survivor(self.config, backups).await {
             tracing::error!(%error, "the recovery has failed; this member stays in its cluster");
             self.port.set_recovery_failure(error.to_string());
         }

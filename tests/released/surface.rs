@@ -105,7 +105,9 @@ fn metrics(at: &str, text: &str, found: &mut BTreeSet<String>) {
     for line in text.lines() {
         if let Some(kind) = line.strip_prefix("# TYPE ") {
             found.insert(format!("{at} {kind}"));
-        } else if let Some((name, labels)) = line.split_once('{').filter(|_| !line.starts_with('#')) {
+        } else if !line.starts_with('#')
+            && let Some((name, labels)) = line.split_once('{')
+        {
             let labels: Vec<&str> = labels.split("=\"").map(|part| part.rsplit([',', '"', ' ']).next().unwrap()).collect();
             found.insert(format!("{at} {name}{{{}}}", labels[..labels.len() - 1].join(",")));
         }

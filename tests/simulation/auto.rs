@@ -77,7 +77,11 @@ impl Ledger {
 async fn write(cluster: Arc<Cluster>, host: usize, ledger: Rc<RefCell<Ledger>>) {
     for count in 0.. {
         sleep(WRITE_INTERVAL).await;
-        let Some(ids) = cluster.stored_ids(host).filter(|_| cluster.accepts_clients(host)) else { continue };
+        let Some(ids) = cluster.stored_ids(host) else { continue };
+        if !cluster.accepts_clients(host) {
+            continue;
+        }
+
         let key = format!("{host}/{count}");
         let written = key.clone();
         if let Ok(Some(Ok(_))) = timeout(WRITE_INTERVAL, cluster.at(host, async move |client| client.put(written, "").await)).await {

@@ -265,7 +265,11 @@ async fn remove(record: &Arc<Record>, rng: &mut StdRng) {
     let cluster = &record.cluster;
     let at = rng.random_range(0..cluster.slot_count());
     let listed = members(record, at).await;
-    let Some(&(id, slot, _)) = listed.choose(rng).filter(|_| listed.len() > 2) else { return };
+    let Some(&(id, slot, _)) = listed.choose(rng) else { return };
+    if listed.len() <= 2 {
+        return;
+    }
+
     let removed = tokio::time::timeout(TIMEOUT, cluster.member_remove(at, id)).await;
     cluster.note(&format!("member {slot} is removed at {at}: {removed:?}"));
     if matches!(removed, Ok(Some(Ok(())))) {

@@ -69,7 +69,11 @@ pub async fn replace_member(record: &Record, config: &Config, rng: &mut StdRng) 
 /// Only the leader can reveal such a loss, so no other fault is injected until it has.
 pub async fn roll_back_followers(record: &Record, rng: &mut StdRng) -> Option<usize> {
     let cluster = &record.cluster;
-    let (leader, mut followers) = settle(record).await.filter(|_| faults::has_streams(cluster))?;
+    let (leader, mut followers) = settle(record).await?;
+    if !faults::has_streams(cluster) {
+        return None;
+    }
+
     followers.shuffle(rng);
     followers.truncate(rng.random_range(1..=4));
     let images: Vec<_> = followers.iter().map(|follower| cluster.image(*follower)).collect();

@@ -535,7 +535,9 @@ impl Core {
             Ok(reply) => reply,
             Err(status) => {
                 // The request may have named a node that is no longer at this address. The next `Hello` finds the current one.
-                entry.who.take_if(|_| status.code() == Code::FailedPrecondition);
+                if status.code() == Code::FailedPrecondition {
+                    entry.who = None;
+                }
                 entry.error = Some(status.message().to_owned());
                 self.join.note(&address, None);
                 return Ok(());
@@ -630,7 +632,7 @@ impl Core {
         let errors: Vec<Option<&str>> = self.entries.iter().map(|entry| entry.error.as_deref()).collect();
         let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
         let mut text = waiting_for(&self.paxos, &errors, &greeted);
-        let restore = self.verdict.description().filter(|_| *self.restore_task.borrow() != RestoreTask::Idle);
+        let restore = if *self.restore_task.borrow() == RestoreTask::Idle { None } else { self.verdict.description() };
         if let Some(restore) = &restore {
             text = if self.paxos.has_enough_nodes() { restore.clone() } else { format!("{text}; {restore}") };
         }

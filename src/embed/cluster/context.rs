@@ -279,7 +279,7 @@ impl NodeContext {
             older_clusters,
             has_quorum: Some(self.server.has_quorum()),
             claims,
-            restore: self.driver.restore.borrow().report.clone().filter(|_| self.known().is_none()),
+            restore: if self.known().is_none() { self.driver.restore.borrow().report.clone() } else { None },
             slowdown_steps: self.slowdown().steps,
             ..self.profile.clone()
         }

@@ -75,7 +75,11 @@ impl<'a> SelfRestore<'a> {
     /// `Config` for the store's settings; the errors of [`restore::candidate`].
     pub async fn run(&mut self) -> Result<()> {
         let config = self.config;
-        let Some(backup) = config.backup.as_ref().filter(|_| config.auto_restore) else { return pending().await };
+        let backup = match &config.backup {
+            Some(backup) if config.auto_restore => backup,
+            _ => return pending().await,
+        };
+
         let mut survey = StoreSurvey::new(backup)?;
         let mut tasks = self.node.driver.restore_task.clone();
         let mut backoff = RETRY_BACKOFF;
