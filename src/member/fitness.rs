@@ -130,6 +130,8 @@ impl Fitness {
     pub fn serious_problem(&self) -> Option<Problem> {
         let Disks { log, state } = *lock(&self.disks);
         let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
+
+        // `problem` also reports stalls that have ended, and they hide the problems after them. Only a stall in progress counts here.
         match self.problem() {
             Problem::Rebuilding => Some(Problem::Rebuilding),
             _ if self.is_damaged() && log.current().max(state.current()) < limit => Some(Problem::Damaged),
@@ -205,6 +207,7 @@ impl Fitness {
         let history = store.history();
         let lease_bytes = lock(&self.ctx.machine.lessor).len() as u64 * LEASE_BYTES;
         Condition {
+            // 0 stands for an unknown size, so an empty state on disk reports 1.
             state_bytes: if history.backend().is_in_memory() { 0 } else { (history.live_bytes() + lease_bytes).max(1) },
             is_disk_full: self.is_disk_full(),
             not_replicating,

@@ -91,8 +91,8 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     }
     let durable = durable.min(known());
 
-    let over_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
-    let forced = over_limit.saturating_sub(1).min(durable);
+    let first_within_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
+    let forced = first_within_limit.saturating_sub(1).min(durable);
     let upto = unneeded(ctx, durable).min(ctx.machine.transfers.unneeded_by_backup()).max(forced);
 
     if upto > ctx.wal.log_state().purged.map_or(0, |id| id.index)

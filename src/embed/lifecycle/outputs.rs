@@ -133,8 +133,10 @@ impl Outputs {
                 |urls: &watch::Sender<_>| Client::remote_with_shutdown(urls.subscribe(), options.clone(), self.runtime_end.clone());
             let remote = client(&self.other_urls)?;
             let own_first = node.map(|_| client(&self.own_first_urls)).transpose()?;
-            if self.router.get().is_none() {
-                Router::new(&remote, self.is_supervised).map(|router| self.router.set(router));
+            if self.router.get().is_none()
+                && let Some(router) = Router::new(&remote, self.is_supervised)
+            {
+                self.router.get_or_init(|| router);
             }
             if let Some(router) = self.router.get() {
                 router.set_remote(&remote, own_first.as_ref());
@@ -229,7 +231,11 @@ impl Outputs {
         self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
 
         let Some(started) = started.take() else { return };
-        let mirror = self.publisher.gate.mirror.get().inspect(|mirror| mirror.start()).cloned();
+        let mirror = self.publisher.gate.mirror.get().cloned();
+        if let Some(mirror) = &mirror {
+            mirror.start();
+        }
+
         let running = self.store().map(|store| {
             let client = store.gated(self.publisher.gate.clone());
             RunningNode {
@@ -353,6 +359,7 @@ impl Outputs {
     pub fn fail(&self, err: &Error) {
         tracing::error!(error = %err, "this node has stopped");
         self.targets.send_replace(None);
+        // Nothing is readable or writable, and the client's writes and linearizable reads fail at once.
         self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, true, true);
         self.peers.send_replace(Vec::new());
         self.report.set(|facts| facts.node = Weak::new());

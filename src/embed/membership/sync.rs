@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Synchronizes until the node's view shows that the server's data is outdated, and returns that error.
 pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     let client = server.client();
-    let own = &driver.me.peer_url;
+    let own_url = &driver.me.peer_url;
     let mut ticks = tokio::time::interval(INTERVAL);
     let mut votes = driver.promotion.is_none();
     let mut progress = driver.progress();
@@ -49,15 +49,16 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             driver.learn(ClusterView { decision: known.decision.clone(), servers, as_of }).await;
         }
 
-        let moved = members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own));
+        let moved =
+            members.iter().find(|member| member.id == server.member_id() && !member.is_learner && !member.peer_urls.contains(own_url));
         if let Some(member) = moved
             && server.member().leadership.has_leader()
         {
             let before = &member.peer_urls;
-            match server.member().membership.update(member.id, std::slice::from_ref(own)).await {
-                Ok(()) => tracing::info!(?before, now = %own, "this server has moved, and updated its address in the membership"),
+            match server.member().membership.update(member.id, std::slice::from_ref(own_url)).await {
+                Ok(()) => tracing::info!(?before, now = %own_url, "this server has moved, and updated its address in the membership"),
                 Err(err) => {
-                    tracing::warn!(error = %err, ?before, now = %own, "this server has moved, but failed to update the membership")
+                    tracing::warn!(error = %err, ?before, now = %own_url, "this server has moved, but failed to update the membership")
                 }
             }
         }

@@ -124,12 +124,15 @@ impl Service {
             state.requests = Default::default();
         }
 
-        let known = peers.iter().map(|peer| peer.committed).fold(committed.max(self.announced_commit.load(Ordering::Relaxed)), u64::max);
-        state.lag.poll(applied, known, period);
+        let announced = self.announced_commit.load(Ordering::Relaxed);
+        let cluster_commit = peers.iter().map(|peer| peer.committed).fold(committed.max(announced), u64::max);
+        state.lag.poll(applied, cluster_commit, period);
 
-        let own_log =
-            CallActivity { is_waiting: last > committed, has_answer: std::mem::replace(&mut state.committed, committed) != committed };
+        let own_log = CallActivity { is_waiting: last > committed, has_answer: state.committed != committed };
+        state.committed = committed;
         let activities = if is_leader { [own_log, CallActivity::default()] } else { self.leader.take_activity() };
+
+        // The total stays below the request timeout, so that a poll still sees the request waiting.
         let limits =
             WaitLimits { stalled: STALL_MIN.max(STALL_TIMEOUTS * findings.election_timeout), total: ctx.request_timeout() - timeout };
         for (detector, activity) in state.requests.iter_mut().zip(activities) {
@@ -145,6 +148,6 @@ impl Service {
         drop(state);
         let sheds = is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding);
         ctx.set_shedding(sheds || ctx.machine.is_paused());
-        applied < known || activities.iter().any(|activity| activity.is_waiting)
+        applied < cluster_commit || activities.iter().any(|activity| activity.is_waiting)
     }
 }

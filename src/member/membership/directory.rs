@@ -59,6 +59,7 @@ impl ClusterMembership {
 
     /// Lists the members for another member, or for a node that is about to join.
     pub async fn serve_members(&self, request: MembersRequest) -> Result<MembersResponse> {
+        // Before the first user is created, the directory is closed to releases that would serve it without authentication.
         if request.users_follow {
             self.ctx.with_dir(dir::upgrade).await?;
         }

@@ -171,6 +171,7 @@ impl Disk for Directory {
 
         let path = self.path.join(name);
         let id = FileId::of(&path);
+        // Unlike `stat`, `access` does not make the kernel keep finer timestamps for the file, which would slow the next write.
         if rustix::fs::access(&path, rustix::fs::Access::EXISTS) == Err(Errno::NOENT) {
             return Err(files::vanished(&path));
         }
