@@ -21,13 +21,14 @@
 //! - Only requests that succeed here are written, and only if etcd cannot reject them. Otherwise the export is refused.
 
 use std::io::Write;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
 
 use super::offline::{OfflineState, Replay, entries_from, scratch_dir};
+use super::owner::Owner;
 use crate::error::{Error, Result};
 use crate::etcd_data::{
     Alarms, DATABASE, EtcdDirectory, EtcdLogWriter, EtcdMembers, EtcdPosition, encode_command, linked_log, segments, write_snap_file,
@@ -89,11 +90,15 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     if EtcdDirectory::exists(data_dir) {
         return Ok(None);
     }
+
     let member = data_dir.join(MEMBER);
-    let identity = dir::identity_in(&member)?.ok_or_else(|| refused(data_dir, "it is not the data directory of a standalone member"))?;
+    let Some(identity) = dir::identity_in(&member)? else {
+        let why = if data_dir.exists() { "it is not the data directory of a standalone member" } else { "it does not exist" };
+        return Err(refused(data_dir, why));
+    };
     // A volume's top directory may belong to root, but the files in it belong to the server's user.
-    let state = member.join("state");
-    let owner = state.metadata().map_err(|err| Error::io("read the owner of", &state, err))?;
+    let owner = Owner::of(&member.join("state"));
+
     let wal_dir = log_dir::last_used(&member)?;
     let is_default = wal_dir == member.join("wal");
     if !is_default && files::resolved(&wal_dir).starts_with(files::resolved(&member)) {
@@ -104,18 +109,27 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     let shared = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
     // This directory may be a copy, whose original is running on the same log.
     let _log_lock = shared.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
+
     let source = Source { data_dir, identity: &identity, wal_dir: &wal_dir };
     let (revision, aside) = replace_member(data_dir, None, |dir| {
         if let Some(target) = &linked {
             symlink(target, dir.wal()).map_err(|err| Error::io("create the link", dir.wal(), err))?;
         }
         let (revision, segment) = source.write(dir.member(), shared.as_deref().unwrap_or(dir.wal()))?;
-        [dir.member(), &segment].into_iter().try_for_each(|path| files::set_owner(path, owner.uid(), owner.gid()))?;
+        owner.give(dir.member());
+        owner.give(&segment);
         files::sync_dir(dir.member()).map(|()| revision)
     })?;
-    if let Some(wal) = &shared {
-        log_dir::set_log_aside(wal, &free_names(wal).1)?;
+
+    if let Some(aside) = &aside {
+        owner.give(aside);
     }
+    if let Some(wal) = &shared {
+        let log_aside = free_names(wal).1;
+        log_dir::set_log_aside(wal, &log_aside)?;
+        owner.give(&log_aside);
+    }
+
     let database_bytes = data_dir.join(DATABASE).metadata().map_or(0, |meta| meta.len());
     Ok(Some(Exported { cluster_id: identity.cluster_id, member_id: identity.member_id, revision, database_bytes, aside }))
 }

@@ -201,4 +201,11 @@ async fn files_that_root_creates_get_the_owner_of_their_directory() {
         embed::restore(&file, &node, BUMP_REVISION).unwrap();
         check_owner(&service);
     }
+
+    // Only a member that has run can be exported.
+    let data_dir = service.join("exported");
+    run_and_save(&data_dir, &service.join("backups/exported"), 0).await;
+    harness::run(std::process::Command::new("chown").args(["-R", &format!("{USER}:{USER}")]).arg(&data_dir));
+    assert!(quorate::backup::export(&data_dir).unwrap().unwrap().aside.is_some());
+    check_owner(&service);
 }
