@@ -82,6 +82,7 @@ pub(super) fn parse_import(
     let command = backup::parse_import(matches, etcd_dir.clone(), flags.check.then(|| etcd_dir.clone()))?;
     kind::refuse_node(&etcd_dir, "it needs no import; start it with `quorate embed`")?;
     if !etcd_dir.join("member").is_dir() {
+        kind::check_access(&etcd_dir)?;
         return Err(Error::Config(format!("{} is not the data directory of an etcd: it has no directory `member`", etcd_dir.display())));
     }
     if !flags.check {

@@ -11,6 +11,7 @@
 //! - No member is created in a node's directory, where the node would ignore it. Releases up to 0.1.3 did that, so a directory may hold
 //!   both. Its member still opens, with a warning.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, Result};
@@ -113,10 +114,25 @@ pub(crate) fn check_new_node(dir: &Path) -> Result<()> {
     Err(refused(dir, what))
 }
 
+/// Checks that a directory does not seem to lack a member only because this user may not enter it.
+///
+/// # Errors
+/// `Io`.
+pub(crate) fn check_access(dir: &Path) -> Result<()> {
+    for parent in [dir, &dir.join(NODE_SERVER)] {
+        if let Err(error) = parent.join("member").metadata()
+            && error.kind() == ErrorKind::PermissionDenied
+        {
+            return Err(Error::io("open", parent, error));
+        }
+    }
+    Ok(())
+}
+
 /// The `member` directory of a member, or of a node's server, for reading.
 ///
 /// # Errors
-/// `Format` if there is none.
+/// `Format` if there is none; `Io`.
 pub(crate) fn member_dir(dir: &Path) -> Result<PathBuf> {
     let of_server = dir.join(NODE_SERVER).join("member");
     let what = match DirKind::of(dir) {
@@ -129,5 +145,6 @@ pub(crate) fn member_dir(dir: &Path) -> Result<PathBuf> {
         DirKind::Etcd => "it is the data directory of an etcd, which `quorate import` reads",
         DirKind::Empty => "it has neither `member` nor `server/member`: it is not the data directory of a server",
     };
+    check_access(dir)?;
     Err(refused(dir, what))
 }

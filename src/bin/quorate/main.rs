@@ -15,6 +15,7 @@ mod embedding;
 mod logging;
 mod nodes;
 mod output;
+mod ownership;
 mod progress;
 mod proxy;
 mod status;
@@ -100,7 +101,7 @@ fn print_log(print: &PrintLog) -> ExitCode {
 
 /// Reports an error.
 fn failure(error: &Error) -> ExitCode {
-    output::complain(error);
+    output::complain(ownership::describe(error));
     ExitCode::FAILURE
 }
 
@@ -153,7 +154,7 @@ fn exit_code(served: Result<(), Error>, message: &str) -> ExitCode {
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(%error, "{message}");
+            tracing::error!(error = %ownership::describe(&error), "{message}");
             ExitCode::FAILURE
         }
     }

@@ -1,6 +1,8 @@
 //! Each command acts on the right data of a directory, or names the command that does.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 
 use super::*;
 
@@ -58,8 +60,36 @@ fn directories_without_a_log_are_explained() {
         assert_fails(run(dir, &[], &format!("log --data-dir {name}")), 1, message);
         assert_fails(run(dir, &[], &format!("inspect {name}")), 1, message);
     }
+    assert_fails(run(dir, &[], "export missing"), 1, "does not exist");
+
     let mut node = node_variables(1, 1).remove(0);
     node.push(("KV_DATA_DIR", "etcd".into()));
     assert_fails(run(dir, &node, "embed"), 1, "`quorate import DIR --node`");
     assert_fails(run(dir, &[("KV_DATA_DIR", "empty".into())], "node list"), 2, "set JOIN");
+}
+
+#[test]
+#[ignore = "needs root for running as another user"]
+fn directory_of_another_user_is_not_reported_as_empty() {
+    const USER: u32 = 61234;
+
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path();
+    for name in ["store/member", "node/server/member"] {
+        fs::create_dir_all(dir.join(name)).unwrap();
+    }
+    fs::write(dir.join("node/kv-state.json"), "").unwrap();
+    // The user may have no access to the build directory.
+    harness::run(Command::new("cp").arg(env!("CARGO_BIN_EXE_quorate")).arg(dir));
+    for (name, mode) in [("", 0o755), ("quorate", 0o755), ("node", 0o755), ("node/server", 0o700), ("store", 0o700)] {
+        fs::set_permissions(dir.join(name), Permissions::from_mode(mode)).unwrap();
+    }
+    let run = |line: &str| outcome(Command::new(dir.join("quorate")).env_clear().current_dir(dir).uid(USER).args(line.split_whitespace()));
+
+    let start = "--data-dir store --listen-client-urls=http://127.0.0.1:0 --listen-peer-urls=http://127.0.0.1:0";
+    for line in ["inspect store", "log --data-dir store", "export store", start] {
+        assert_fails(run(line), 1, &format!("store belongs to user 0, and this process runs as user {USER}"));
+    }
+    assert_fails(run("inspect node"), 1, "node/server belongs to user 0");
+    assert_fails(run("import --check store"), 2, "Permission denied");
 }
