@@ -257,7 +257,8 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
     };
 
     if configured.len() != reply.members.len() {
-        return wrong(format!("member count is unequal: {} here, {} there", configured.len(), reply.members.len()));
+        let remedy = "a new member needs `etcdctl member add` first, and the list that it prints";
+        return wrong(format!("member count is unequal: {} here, {} there ({remedy})", configured.len(), reply.members.len()));
     }
 
     // A host name may resolve to any address. So match members with identical URLs first, and then those with the same name.
@@ -298,7 +299,16 @@ fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Re
 /// The error for a member that has run before and lost its data. It must not run again, because it has forgotten its votes and
 /// acknowledgements.
 fn bootstrapped(id: u64) -> Error {
-    Error::Config(format!("member {id:x} {BOOTSTRAPPED}, but its data directory is empty: mount its disk, or remove it, and add it again"))
+    Error::Config(format!(
+        "member {id:x} {BOOTSTRAPPED}, but its data directory is empty: mount its disk, or remove the member and add it again"
+    ))
+}
+
+/// The error for a removed member that starts empty, with the settings of its first start.
+fn removed(id: u64) -> Error {
+    Error::Config(format!(
+        "member {id:x} {BOOTSTRAPPED}, and was removed since: once it is added again, start it with --initial-cluster-state=existing"
+    ))
 }
 
 /// The identity of an initial member with an empty directory. Asks the other initial members, to check that this member has not run before
@@ -321,7 +331,7 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
         match found {
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
-            None if !reply.members.is_empty() => return Err(bootstrapped(ours.member_id)),
+            None if !reply.members.is_empty() => return Err(removed(ours.member_id)),
             // Prefer the response of a member that has a leader. A member without one may have been started by the first release and never
             // have had a quorum.
             _ if !has_leader => {

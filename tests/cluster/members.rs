@@ -287,8 +287,10 @@ async fn wiped_member_does_not_bootstrap_again() {
     assert!(refusal.contains(&format!("member {id:x} has already been bootstrapped")), "{refusal}");
     // The wiped member is also refused after it was removed from the cluster.
     settled_remove(&members[0], id).await;
+    until("both members have applied the removal", async || members.iter().all(|member| member.client().last_members().len() == 2)).await;
     let refusal = Server::start(again()).await.unwrap_err().to_string();
     assert!(refusal.contains("has already been bootstrapped"), "{refusal}");
+    assert!(refusal.contains("--initial-cluster-state=existing"), "{refusal}");
     stop(members).await;
 }
 
@@ -387,6 +389,7 @@ async fn learner_joins_and_is_promoted() {
     // The join fails because the member has not been added to the cluster yet.
     let err = join(&dir.path().join("d"), "d", port, &members).await.err().unwrap();
     assert!(err.to_string().contains("member count is unequal"), "{err}");
+    assert!(err.to_string().contains("etcdctl member add"), "{err}");
     let id = settled_add(&members[1], port, true).await;
     let mut wrong: Vec<(&str, u16)> = members.iter().map(|member| (member.name.as_str(), member.port)).collect();
     wrong[2].1 = free_port();
