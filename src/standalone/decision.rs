@@ -168,8 +168,11 @@ pub(super) fn recovery_source(answers: &[Answer]) -> Result<(&Seat, &Running), S
 
     let peers: Vec<_> = answers.iter().filter_map(Answer::running).filter(|peer| peer.cluster_id == source.cluster_id).collect();
     let present: Vec<u64> = peers.iter().map(|peer| peer.member_id).collect();
-    if peers.iter().any(|peer| peer.leader != 0) || has_majority(&source.seats, &present) {
-        return Err("the cluster has a leader, or a majority of its members answers".into());
+    if has_majority(&source.seats, &present) {
+        return Err("the cluster has not lost its quorum: a majority of its members answers".into());
+    }
+    if peers.iter().any(|peer| peer.leader != 0) {
+        return Err("the cluster still has a leader (if its quorum was lost just now, try again in a few seconds)".into());
     }
     Ok((seat, source))
 }
