@@ -62,7 +62,8 @@ fn export(data_dir: &Path) -> Result<String, Error> {
     };
     let kept = aside.map(|aside| format!("the previous data is kept in {}\n", aside.display())).unwrap_or_default();
     let size = format!("etcd's database has {database_bytes} bytes; its quota must be larger");
-    Ok(format!("exported member {member_id:x} of cluster {cluster_id:x}, at revision {revision}\n{size}\n{kept}"))
+    let next = "export every other member too, and start etcd: this member can no longer rejoin members that run quorate";
+    Ok(format!("exported member {member_id:x} of cluster {cluster_id:x}, at revision {revision}\n{size}\n{kept}{next}\n"))
 }
 
 /// The key file from the flag, or else the one that a node or a member would use in this environment.
