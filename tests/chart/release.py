@@ -109,10 +109,21 @@ class ReleaseTest(unittest.TestCase):
         self.assertCountEqual([member.get("name") for member in members], [f"{self.name}-{ordinal}" for ordinal in range(size)])
         self.assertEqual([member for member in members if member.get("isLearner")], [])
 
+    def delete_pods(self, *selection):
+        """Waits for the pods' UIDs to disappear. kubectl's own wait can hang if a new pod takes the name at once."""
+
+        def uids(*words):
+            return set(self.kubectl("get", "pods", *words, "--no-headers", "--output=custom-columns=:metadata.uid").split())
+
+        deleted = uids(*selection)
+        self.assertTrue(deleted, f"no pod matches {selection}")
+        self.kubectl("delete", "pods", *selection, "--wait=false")
+        until("the deleted pods are gone", lambda: deleted.isdisjoint(uids()))
+
     def wipe(self, *ordinals):
         """Deletes pods with their volumes."""
         self.kubectl("delete", "--wait=false", *(f"pvc/data-{self.name}-{ordinal}" for ordinal in ordinals))
-        self.kubectl("delete", *(f"pod/{self.name}-{ordinal}" for ordinal in ordinals))
+        self.delete_pods(*(f"{self.name}-{ordinal}" for ordinal in ordinals))
 
     def root(self):
         return "root:" + base64.b64decode(self.get("secret", self.name)["data"]["etcd-root-password"]).decode()

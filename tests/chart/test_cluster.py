@@ -91,7 +91,7 @@ class Installation(ReleaseTest):
 
         invalid = [{"name": "ETCD_AUTO_COMPACTION_RETENTION", "value": "invalid"}]
         self.deploy("--wait=false", extraEnvVars=invalid, updateStrategy={"type": "OnDelete", "rollingUpdate": None})
-        self.kubectl("delete", "pod", MEMBERS)
+        self.delete_pods(MEMBERS)
         with self.assertRaisesRegex(CommandError, f"{self.name}-rollback"):
             self.helm("rollback", "store", "1")
         self.assertEqual(self.get("statefulset", self.name)["spec"]["replicas"], 3)
@@ -100,7 +100,7 @@ class Installation(ReleaseTest):
 
         self.deploy("--wait=false", extraEnvVars=[])
         self.assertIn("restart all pods at once", run("helm", "--namespace", self.namespace, "get", "notes", "store"))
-        self.kubectl("delete", "pod", MEMBERS)
+        self.delete_pods(MEMBERS)
         until("all pods are ready", lambda: self.readiness() == [True] * 3)
         self.assertEqual(self.contents(), before)
 
