@@ -616,9 +616,6 @@ impl Core {
 
         let is_promoted = matches!(state, NodeState::Enlisted { .. }) && !self.paxos.serves();
         if is_promoted != *self.promoted.borrow() {
-            if is_promoted {
-                tracing::warn!("this node was promoted: it remains a client until it is restarted as a server");
-            }
             self.promoted.send_replace(is_promoted);
         }
     }

@@ -306,7 +306,10 @@ impl Outputs {
             self.update_endpoints(node);
             // A supervised node restarts as a server by itself, so its host is not told.
             let is_promoted = *promoted.borrow_and_update() && !self.is_supervised;
-            self.promoted.send_if_modified(|current| std::mem::replace(current, is_promoted) != is_promoted);
+            let has_changed = self.promoted.send_if_modified(|current| std::mem::replace(current, is_promoted) != is_promoted);
+            if has_changed && is_promoted {
+                tracing::warn!("this node was promoted: it remains a client until it is restarted as a server");
+            }
 
             let changed = tokio::select! {
                 changed = progress.changed() => changed,

@@ -38,6 +38,7 @@ async fn younger_cluster_yields_to_the_older() {
     let older = until_writable(&fleet, &[0, 1, 2]).await;
     command(&fleet, &["grow", &fleet.address(1).to_string(), &fleet.address(2).to_string()]).await;
     until_health(&fleet, &[1, 2], "voters", |all| all.iter().all(|health| health["route"] == "local")).await;
+    assert!(!fleet.log(1).contains("until it is restarted"), "a supervised node has asked for a restart");
     fleet.wipe(&[0]);
     fleet.start(&[0]);
     assert_eq!(until_writable(&fleet, &[0, 1, 2]).await, older);
