@@ -44,15 +44,7 @@ impl Lineage {
                 return other.order() <= own.order() && other.created_ms <= own.created_ms;
             }
         }
-        self.points().any(|point| point.reaches(other)) || self.is_decided_over(other)
-    }
-
-    /// Whether a recovery has preferred this timeline to a point. The other side may write to the store until it hears of that.
-    fn is_decided_over(&self, other: &TimelinePoint) -> bool {
-        self.forks.iter().any(|fork| {
-            let is_same_timeline = fork.cluster_id == other.cluster_id && [0, fork.timeline].contains(&other.timeline);
-            is_same_timeline && fork.decision > 0 && (fork.consent() == Consent::All || other.revision <= fork.surveyed_revision)
-        })
+        self.points().any(|point| point.reaches(other)) || is_decided_over(&self.forks, other)
     }
 
     /// Whether both backups stem from one bootstrap, as far as they show.
@@ -68,4 +60,12 @@ impl Lineage {
     fn shares_member(&self, other: &Lineage) -> bool {
         self.incarnations.iter().any(|incarnation| other.incarnations.contains(incarnation))
     }
+}
+
+/// Whether a recovery has preferred the timeline with these forks to a point. The other side may write to the store until it hears of that.
+pub(super) fn is_decided_over(forks: &[Fork], other: &TimelinePoint) -> bool {
+    forks.iter().any(|fork| {
+        let is_same_timeline = fork.cluster_id == other.cluster_id && [0, fork.timeline].contains(&other.timeline);
+        is_same_timeline && fork.decision > 0 && (fork.consent() == Consent::All || other.revision <= fork.surveyed_revision)
+    })
 }

@@ -10,9 +10,9 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::ancestry::Lineage;
+use super::ancestry::{Lineage, is_decided_over};
 use super::store::BackupInfo;
-use crate::proto::internal::TimelinePoint;
+use crate::proto::internal::{Fork, TimelinePoint};
 
 #[cfg(test)]
 mod tests;
@@ -41,27 +41,50 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
     ends(replaced).into_iter().map(|(_, end)| end.point).collect()
 }
 
-/// The last backup of a cluster that may have writes which this cluster lacks: of a successor, of a predecessor that went on, or of a
-/// cluster that [stood in](has_stood_in) before this server was `started`. Clusters that only share the store do not count.
-pub(super) fn rival_of(cluster_id: u64, backups: &[BackupInfo], started: SystemTime) -> Option<&BackupInfo> {
-    let (own, others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == cluster_id);
-    let is_rival = |other: &Lineage| {
-        // The successor may have pruned all backups of this cluster.
-        let is_successor = other.forks.iter().any(|fork| fork.cluster_id == cluster_id);
-        let is_related = is_successor || own.iter().any(|(_, end)| end.is_related(other));
-        let is_superseded = own.iter().any(|(_, end)| end.supersedes(other));
-        !is_superseded && (is_related || has_stood_in(other.point.cluster_id, cluster_id, backups, started))
-    };
-    others.into_iter().filter(|(_, other)| is_rival(other)).map(|(backup, _)| backup).max_by_key(|backup| backup.revision)
+/// A running cluster, as one of its servers knows it.
+pub(super) struct LiveCluster<'a> {
+    pub id: u64,
+    /// The forks of its timeline. They show an operator's choice of a side before any backup does.
+    pub forks: &'a [Fork],
+    /// The time of its bootstrap or restore, if that is recorded.
+    pub created: Option<SystemTime>,
+    pub server_started: SystemTime,
 }
 
-/// Whether the `other` cluster seems to have run only during an outage of `own`, as after an empty start below late disks. It has no
-/// common ancestor, so only the times tell it from a neighbour. That is good enough for a warning.
-fn has_stood_in(other: u64, own: u64, backups: &[BackupInfo], started: SystemTime) -> bool {
+/// The last backup of another cluster, which may have writes that the live one lacks.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RivalBackup<'a> {
+    /// Of a successor, or of a predecessor that went on.
+    Related(&'a BackupInfo),
+    /// Of an unrelated cluster that may have [stood in](has_stood_in) for the live one.
+    Interim(&'a BackupInfo),
+}
+
+/// Finds the rival of a cluster among the backups. A related one comes first, because it is certain.
+pub(super) fn rival_of<'a>(live: &LiveCluster<'_>, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
+    let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == live.id);
+    others.retain(|(_, other)| !is_decided_over(live.forks, &other.point) && !own.iter().any(|(_, end)| end.supersedes(other)));
+    let last_of = |is_meant: &dyn Fn(&Lineage) -> bool| {
+        others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
+    };
+
+    // A successor may have pruned all backups of this cluster.
+    let is_successor = |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == live.id);
+    let related = last_of(&|other| is_successor(other) || own.iter().any(|(_, end)| end.is_related(other)));
+    related
+        .map(RivalBackup::Related)
+        .or_else(|| last_of(&|other| has_stood_in(other.point.cluster_id, live, backups)).map(RivalBackup::Interim))
+}
+
+/// Whether the `other` cluster seems to have run only during an outage of the live one, as after an empty start below late disks. It has
+/// no common ancestor, so only the times tell it from a neighbour. That is good enough for a warning.
+fn has_stood_in(other: u64, live: &LiveCluster<'_>, backups: &[BackupInfo]) -> bool {
     let times = |cluster_id: u64| backups.iter().filter(move |backup| backup.cluster_id == Some(cluster_id)).map(|backup| backup.created);
     let (Some(first), Some(last)) = (times(other).min(), times(other).max()) else { return false };
-    let own_before = times(own).filter(|created| *created <= last).max();
-    last < started && own_before.is_some_and(|created| created < first)
+
+    // The backups from before the outage may have been pruned since, or there may have been none.
+    let seen_before = times(live.id).filter(|created| *created <= last).max().or(live.created);
+    last < live.server_started && seen_before.is_some_and(|seen| seen < first)
 }
 
 /// Why a store has no latest backup.

@@ -16,11 +16,13 @@ use tokio::time::{Instant, sleep};
 use super::agreement::Agreement;
 use super::catalog::Catalog;
 use super::expectation::Expectation;
+use super::lineage::{LiveCluster, RivalBackup};
 use super::maker::{BackupMaker, RunsSchedule};
 use super::shipper::Shipper;
 use super::store::{BackupInfo, BackupStore, LastTry};
 use super::{choice, lineage, newest};
 use crate::member::Member;
+use crate::proto::node::Origin;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::telemetry::status::unix_ms;
@@ -40,8 +42,8 @@ pub(crate) struct NodeSite {
     /// `None` on a client, which leaves scheduled backups to the servers.
     pub leads: Option<RunsSchedule>,
     pub member: Option<Arc<Member>>,
-    /// Returns when the cluster was created, if it is known to have started empty.
-    pub empty_since_ms: Box<dyn Fn() -> Option<u64> + Send + Sync>,
+    /// Returns when and how the cluster was created, once the node knows that.
+    pub origin: Box<dyn Fn() -> Option<Origin> + Send + Sync>,
 }
 
 /// The process whose backups are supervised.
@@ -71,6 +73,13 @@ impl Subject {
         match self {
             Subject::Member(_) => None,
             Subject::Node(_, expectation) => expectation.as_deref(),
+        }
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        match self {
+            Subject::Member(_) => None,
+            Subject::Node(node, _) => (node.origin)(),
         }
     }
 
@@ -191,13 +200,28 @@ impl Supervisor {
 
     /// A server looks for a successor before it starts, but the backup store may not have answered then.
     fn rival_warning(&self, catalog: &Catalog) -> Option<String> {
-        let rival = lineage::rival_of(self.subject.member()?.identity.cluster_id, &catalog.backups, self.started)?;
-        Some(format!(
-            "the backup store has different timelines, and {} may have writes that this cluster lacks. On nodes and `auto` \
-             members, `quorate node recover` or `quorate cluster recover` compares related timelines, and lets you keep one. If you do \
-             not need that timeline, move its backups away",
-            rival.path.display()
-        ))
+        let member = self.subject.member()?;
+        let live = LiveCluster {
+            id: member.identity.cluster_id,
+            forks: &member.timeline().forks,
+            created: self.subject.origin().and_then(|origin| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(origin.created_ms))),
+            server_started: self.started,
+        };
+
+        Some(match lineage::rival_of(&live, &catalog.backups)? {
+            RivalBackup::Related(backup) => format!(
+                "the backup store has different timelines, and {} may have writes that this cluster lacks. On nodes and `auto` members, \
+                 `quorate node recover` or `quorate cluster recover` compares them, and lets you keep one. If you do not need that \
+                 timeline, move its backups away",
+                backup.path.display()
+            ),
+            RivalBackup::Interim(backup) => format!(
+                "the backup store has different timelines: {} is of a cluster that may have started empty while this one was down. If that \
+                 cluster only shares the backup store, do nothing: its next backup ends this warning. Otherwise copy the keys that you \
+                 need from that backup (docs/recovery.md), and then move that cluster's backups away",
+                backup.path.display()
+            ),
+        })
     }
 
     fn report_stranded(&self, catalog: &Catalog) {
@@ -224,7 +248,10 @@ impl Supervisor {
         let end_of = |backup: &BackupInfo| catalog.logs.get(&backup.point().key()).map_or(0, |log| log.end().1).max(backup.revision);
         let readable = stored.iter().filter(|backup| backup.cluster_id.is_some());
         let (others, since_ms): (Vec<&BackupInfo>, u64) = match &self.subject {
-            Subject::Node(node, _) => (readable.filter(|backup| backup.cluster_id != node.cluster).collect(), (node.empty_since_ms)()?),
+            Subject::Node(node, _) => {
+                let origin = (node.origin)().filter(|origin| !origin.is_restored)?;
+                (readable.filter(|backup| backup.cluster_id != node.cluster).collect(), origin.created_ms)
+            }
             Subject::Member(member) if member.timeline().parent.is_some() => return None,
             // Members record no time of creation, and get the same cluster id again, so their first backup stands for their start.
             Subject::Member(member) => {

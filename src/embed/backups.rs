@@ -142,7 +142,7 @@ mod tests {
     }
 
     fn facts(cluster: Option<u64>, leads: Option<RunsSchedule>) -> NodeSite {
-        NodeSite { cluster, leads, member: None, empty_since_ms: Box::new(|| None) }
+        NodeSite { cluster, leads, member: None, origin: Box::new(|| None) }
     }
 
     fn missed(counters: &Counters, now: SystemTime) -> Option<SystemTime> {

@@ -246,47 +246,88 @@ fn age_limit_spares_the_new_backup_and_other_timelines() {
     assert_eq!(retention.expired(&store, &store[3], SystemTime::now()), [&store[1], &store[2]]);
 }
 
+fn at_second(second: u64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(second)
+}
+
+fn live(id: u64, server_started: u64) -> LiveCluster<'static> {
+    LiveCluster { id, forks: &[], created: None, server_started: at_second(server_started) }
+}
+
+/// Two clusters that have started empty, and share a store.
+fn two_clusters(ids: [u64; 2]) -> World {
+    let mut world = World::default();
+    for (number, id) in ids.into_iter().enumerate() {
+        world.run(&Event::Bootstrap { is_upgraded: true, has_peers: true });
+        world.clusters[number].id = id;
+    }
+    world
+}
+
 #[test]
 fn only_a_related_cluster_with_later_backups_is_a_rival() {
     const RESTORED: u64 = 100;
     const STRANGER: u64 = 200;
-    let rival = |world: &World, cluster| rival_of(cluster, &world.store, SystemTime::UNIX_EPOCH).and_then(|backup| backup.cluster_id);
-
-    let mut world = World::default();
-    for number in 0..2 {
-        world.run(&Event::Bootstrap { is_upgraded: true, has_peers: true });
-        world.clusters[number].id = [CLUSTER_OF_FLAGS, STRANGER][number];
-        world.back_up(number, 0, 10 + number as u64);
+    fn rivals(world: &World) -> [Option<RivalBackup<'_>>; 3] {
+        [CLUSTER_OF_FLAGS, RESTORED, STRANGER].map(|id| rival_of(&live(id, 0), &world.store))
     }
-    assert_eq!(rival(&world, CLUSTER_OF_FLAGS), None);
+
+    let mut world = two_clusters([CLUSTER_OF_FLAGS, STRANGER]);
+    world.back_up(0, 0, 10);
+    world.back_up(1, 0, 11);
+    assert_eq!(rivals(&world), [None, None, None]);
 
     world.restore(0, RESTORED);
     world.back_up(2, 1, 12);
-    assert_eq!([CLUSTER_OF_FLAGS, RESTORED, STRANGER].map(|id| rival(&world, id)), [Some(RESTORED), None, None]);
+    assert_eq!(rivals(&world), [Some(RivalBackup::Related(&world.store[2])), None, None]);
 
     // The replaced cluster goes on.
     world.clusters[0].revision += 1;
     world.back_up(0, 2, 13);
-    assert_eq!([CLUSTER_OF_FLAGS, RESTORED, STRANGER].map(|id| rival(&world, id)), [Some(RESTORED), Some(CLUSTER_OF_FLAGS), None]);
+    assert_eq!(rivals(&world), [Some(RivalBackup::Related(&world.store[2])), Some(RivalBackup::Related(&world.store[3])), None]);
+}
+
+#[test]
+fn side_that_was_given_up_is_no_rival_even_before_the_next_backup() {
+    const RESTORED: u64 = 100;
+    let mut world = two_clusters([CLUSTER_OF_FLAGS, 200]);
+    world.back_up(0, 0, 10);
+    world.restore(0, RESTORED);
+    world.back_up(2, 1, 11);
+
+    let successor = world.store[1].point();
+    let choice = Fork { cluster_id: RESTORED, timeline: successor.timeline, decision: 1, ..Fork::default() };
+    let rival_after_survey_of = |surveyed_revision| {
+        let forks = [Fork { surveyed_revision, ..choice }];
+        rival_of(&LiveCluster { forks: &forks, ..live(CLUSTER_OF_FLAGS, 0) }, &world.store)
+    };
+    assert_eq!(rival_after_survey_of(successor.revision), None);
+    assert_eq!(rival_after_survey_of(successor.revision - 1), Some(RivalBackup::Related(&world.store[1])));
 }
 
 #[test]
 fn cluster_that_ran_only_during_an_outage_is_a_rival() {
     const OTHER: u64 = 200;
-    let restarted = SystemTime::UNIX_EPOCH + Duration::from_secs(100);
-    let rival = |world: &World, cluster| rival_of(cluster, &world.store, restarted).and_then(|backup| backup.cluster_id);
-
-    let mut world = World::default();
-    for (number, id) in [CLUSTER_OF_FLAGS, OTHER].into_iter().enumerate() {
-        world.run(&Event::Bootstrap { is_upgraded: true, has_peers: true });
-        world.clusters[number].id = id;
-    }
+    let mut world = two_clusters([CLUSTER_OF_FLAGS, OTHER]);
     for (number, clock) in [(0, 10), (1, 20), (1, 30), (0, 40)] {
         world.back_up(number, clock, clock.into());
     }
-    assert_eq!([CLUSTER_OF_FLAGS, OTHER].map(|id| rival(&world, id)), [Some(OTHER), None]);
+    assert_eq!(rival_of(&live(CLUSTER_OF_FLAGS, 100), &world.store), Some(RivalBackup::Interim(&world.store[2])));
+    assert_eq!(rival_of(&live(OTHER, 100), &world.store), None);
 
     // Clusters whose backups alternate are neighbours.
     world.back_up(1, 50, 50);
-    assert_eq!(rival(&world, CLUSTER_OF_FLAGS), None);
+    assert_eq!(rival_of(&live(CLUSTER_OF_FLAGS, 100), &world.store), None);
+}
+
+#[test]
+fn interim_cluster_is_found_without_a_backup_from_before_the_outage() {
+    let mut world = two_clusters([CLUSTER_OF_FLAGS, 200]);
+    for (number, clock) in [(1, 20), (1, 30), (0, 40)] {
+        world.back_up(number, clock, clock.into());
+    }
+
+    let rival = |created| rival_of(&LiveCluster { created: Some(at_second(created)), ..live(CLUSTER_OF_FLAGS, 35) }, &world.store);
+    assert_eq!(rival(10), Some(RivalBackup::Interim(&world.store[1])));
+    assert_eq!(rival(25), None, "the other cluster is the older one");
 }

@@ -376,11 +376,8 @@ impl NodeParts {
         let cluster = self.node.known().and_then(|known| raft_cluster_id(&known.decision));
 
         let node = Arc::downgrade(&self.node);
-        let empty_since_ms = Box::new(move || {
-            let origin = node.upgrade()?.record.get(|record| record.origin.clone())?;
-            (!origin.is_restored).then_some(origin.created_ms)
-        });
-        let facts = NodeSite { cluster, leads, member: server.map(|server| server.member().clone()), empty_since_ms };
+        let origin = Box::new(move || node.upgrade()?.record.get(|record| record.origin.clone()));
+        let facts = NodeSite { cluster, leads, member: server.map(|server| server.member().clone()), origin };
 
         let backups = Arc::new(NodeBackups::start(client, wanted, counters, facts)?);
         outputs.report.set(|facts| facts.backups = Some(backups.clone()));
