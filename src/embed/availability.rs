@@ -53,6 +53,13 @@ pub enum Access {
     ReadOnly,
 }
 
+impl Access {
+    /// Whether the host is told not to write. It may while the store is only degraded.
+    pub(crate) fn refuses_writes(self) -> bool {
+        matches!(self, Access::Starting | Access::ReadOnly)
+    }
+}
+
 impl std::fmt::Display for Access {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {

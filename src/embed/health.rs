@@ -58,7 +58,7 @@ pub(super) struct Report {
     name: String,
     zone: String,
     misread_settings: Vec<String>,
-    availability: watch::Receiver<Availability>,
+    pub availability: watch::Receiver<Availability>,
     peers: watch::Receiver<Vec<Peer>>,
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
     pub replacement: ReplacementStatus,

@@ -329,6 +329,7 @@ impl Supervisor<'_> {
         });
         let report = Arc::downgrade(&outputs.report);
         node.status.get_or_init(|| report);
+        node.availability.get_or_init(|| outputs.report.availability.clone());
 
         // The ports open before the join: the health port reports on the wait, and the bootstrap needs the peer port.
         if self.health_port.is_none() {

@@ -20,7 +20,7 @@ use super::{block_on, report, unsupported};
 /// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
-/// How long the servers may take to accept writes after `resume` or `recover`, and how often they are asked.
+/// How long the servers may take to accept writes after `resume`, and how often they are asked.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RESUME_POLL: Duration = Duration::from_millis(250);
 
@@ -52,17 +52,9 @@ async fn lost_quorum(cluster: &Cluster) -> Option<String> {
 /// Returns the command's output, or the message for its failure. A lost quorum is reported wherever it makes the outcome misleading.
 async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<String, String> {
     let admin = cluster.admin().map_err(|error| error.to_string())?;
-    let recover_nodes = async |keep: Option<&str>, is_confirmed: bool| -> Result<String, String> {
-        let text = recover::nodes(admin, keep, is_confirmed).await?;
-        // The nodes allow their hosts to write only after their next probe of the new cluster.
-        if let Err(reason) = confirm_writes(cluster).await {
-            tracing::warn!("the status does not show the recovery yet: {reason}");
-        }
-        Ok(text)
-    };
     match &command {
-        NodeCommand::Recover { yes } => return recover_nodes(None, *yes).await,
-        NodeCommand::RecoverKeeping { side, yes, .. } => return recover_nodes(Some(side.as_str()), *yes).await,
+        NodeCommand::Recover { yes } => return recover::nodes(admin, None, *yes).await,
+        NodeCommand::RecoverKeeping { side, yes, .. } => return recover::nodes(admin, Some(side), *yes).await,
         _ => {}
     }
 
@@ -78,10 +70,7 @@ async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<
     }
 
     let error = match execute(command, admin).await {
-        Ok(text) if is_resume => {
-            let explain = |reason| format!("the older clusters are dismissed, but writes still fail: {reason}; see `quorate status`");
-            return confirm_writes(cluster).await.map(|()| text).map_err(explain);
-        }
+        Ok(text) if is_resume => return confirm_writes(cluster).await.map(|()| text),
         Ok(text) => return Ok(text),
         Err(error) => error,
     };
@@ -101,7 +90,7 @@ async fn confirm_writes(cluster: &Cluster) -> Result<(), String> {
     let deadline = Instant::now() + RESUME_TIMEOUT;
     while let Some(reason) = cluster.status().await.ok().and_then(|status| status.write_refusal()) {
         if Instant::now() >= deadline {
-            return Err(reason);
+            return Err(format!("the older clusters are dismissed, but writes still fail: {reason}; see `quorate status`"));
         }
         tokio::time::sleep(RESUME_POLL).await;
     }

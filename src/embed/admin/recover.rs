@@ -26,6 +26,9 @@ const INVITED_MAX: usize = 256;
 /// How long a recovery may go without visible progress. It outlasts a pledge to another node.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// How long the nodes of a recovered cluster may take to let their hosts write. They need a few good probes of it.
+const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The way in which a cluster would be rebuilt.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -195,9 +198,9 @@ impl Admin {
         })
     }
 
-    /// Carries out a plan, and waits until the cluster has as many of its servers as the running nodes allow. With continuous backups it
-    /// first watches the backup store for up to 45 s, to see whether the missing servers still run. Without them, make sure that those are
-    /// lost: a partition looks the same.
+    /// Carries out a plan, and waits until the cluster has as many of its servers as the running nodes allow, and for up to 10 s more until
+    /// those nodes report that they can write. With continuous backups it first watches the backup store for up to 45 s, to see whether
+    /// the missing servers still run. Without them, make sure that those are lost: a partition looks the same.
     ///
     /// No data is deleted. After an interruption, plan and call this again.
     ///
@@ -298,6 +301,7 @@ impl Admin {
     async fn follow_recovery(&self, subject: &Subject) -> Result<Recovered> {
         let mut last_progress: Option<Progress> = None;
         let mut undivided_at = Instant::now();
+        let mut completed_at = None;
         let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
         loop {
             // The missing nodes are left out, because each would delay every round.
@@ -335,7 +339,11 @@ impl Admin {
 
             let is_late = Instant::now() >= deadline;
             match progress {
-                Some(Progress { voters, pending, is_final }) if is_final || is_late => return Ok(Recovered { servers: voters, pending }),
+                Some(Progress { voters, pending, is_final }) if is_final || is_late => {
+                    if !awaits_writes(&joined, *completed_at.get_or_insert_with(Instant::now)) {
+                        return Ok(Recovered { servers: voters, pending });
+                    }
+                }
                 None if is_late => {
                     let problem = format!(
                         "no new cluster has answered for {PROGRESS_TIMEOUT:?}. The chosen node may have stopped: start it, and run \
@@ -343,8 +351,9 @@ impl Admin {
                     );
                     return Err(Error::OutcomeUnknown(problem));
                 }
-                _ => sleep(POLL_INTERVAL).await,
+                _ => {}
             }
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -361,6 +370,19 @@ impl Admin {
         let silent = || ineligible(UNREACHABLE, format!("the node at {url} has stopped answering; run the command again"));
         self.send_to_node(url.to_owned(), node, command).await.ok_or_else(silent)?.map(drop)
     }
+}
+
+/// Whether to wait for a node that still tells its host not to write. A timeout is only logged: the recovery has had its effect, and the
+/// cause, such as a full disk, has a remedy of its own.
+fn awaits_writes(nodes: &[&Answer], completed_at: Instant) -> bool {
+    let refusal = nodes.iter().find_map(|node| Some((&node.who.name, node.survey.as_ref()?.write_refusal.as_ref()?)));
+    let Some((node, reason)) = refusal else { return false };
+
+    let is_late = completed_at.elapsed() >= WRITES_TIMEOUT;
+    if is_late {
+        tracing::warn!(node, reason, "the cluster is recovered, but a node still refuses writes; see `quorate status`");
+    }
+    !is_late
 }
 
 /// Whether an order may succeed later: another operator is at work, or a node has closed its port for a moment.

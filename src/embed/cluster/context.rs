@@ -14,6 +14,7 @@ use super::local_server::LocalServer;
 use super::reachability::Reachability;
 use super::recovery::RecoveryState;
 use crate::config::Url;
+use crate::embed::availability::Availability;
 use crate::embed::bootstrap::admin::AdminRequests;
 use crate::embed::bootstrap::client::{Dialer, NodeClient, is_tls};
 use crate::embed::bootstrap::driver::Driver;
@@ -86,6 +87,8 @@ pub(in crate::embed) struct NodeContext {
     pub join: Vec<String>,
     /// The source of the node's status page, for `quorate status`.
     pub status: OnceLock<Weak<dyn StatusSource>>,
+    /// The availability that the node's host sees.
+    pub availability: OnceLock<watch::Receiver<Availability>>,
 }
 
 impl NodeContext {
@@ -133,6 +136,7 @@ impl NodeContext {
             server_setting: ServerSetting((!config.has_auto_servers()).then(|| config.founders())),
             join: config.join.clone(),
             status: OnceLock::new(),
+            availability: OnceLock::new(),
         }
     }
 

@@ -74,7 +74,7 @@ impl AvailabilityPublisher {
     pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool, is_unreadable: bool) {
         let counters = lock(&self.counters).clone();
         counters.node.set_access(kv, kv_write);
-        counters.node.set_write_refusal(matches!(access, Access::Starting | Access::ReadOnly).then_some(reason));
+        counters.node.set_write_refusal(access.refuses_writes().then_some(reason));
         self.gate.set(is_lost.then_some(reason), is_unreadable.then_some(reason));
 
         self.availability.send_if_modified(|now| {

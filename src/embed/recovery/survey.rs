@@ -6,6 +6,7 @@ use crate::embed::cluster::local_server::Failure;
 use crate::proto::node::survey::ServerState;
 use crate::proto::node::{Survey, VoterSet};
 use crate::proto::recovery::{Inventory, SurveyRequest};
+use crate::util::environment;
 
 /// Describes this node. Its sources are added only on request, because that takes reading its disk and the backup store.
 pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest) -> Survey {
@@ -27,16 +28,30 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
         survey.voter_sets = voter_sets.into_iter().map(|voters| VoterSet { members: voters.into_iter().collect() }).collect();
     }
     survey.desired_servers = node.server.desired_servers().unwrap_or(0) as u32;
-    let mut contacts = node.roster.select(|contact| contact.is_recent());
-    if !node.standing().rivals.is_empty() {
-        contacts.extend(node.rivals.select(|_| true));
+    survey.nodes = known_nodes(node);
+
+    // A simulated node does not probe the store, and so never learns that it can write.
+    if !environment::is_simulated() {
+        let availability = node.availability.get().map(|current| current.borrow().clone()).unwrap_or_default();
+        survey.write_refusal = availability.access.refuses_writes().then_some(availability.reason);
     }
-    survey.nodes = contacts.into_iter().map(|contact| contact.who.peer_url).collect();
 
     let has_ca_key = node.record.get(|record| record.authorities.iter().any(|authority| !authority.key.is_empty()));
     survey.lacks_ca_key = node.certificates.is_some() && !has_ca_key;
     (survey.is_rebuilding, survey.failure) = node.recovery.rebuilder.progress();
     survey
+}
+
+/// The peer URLs of the nodes that are up, and of the other sides' nodes while the cluster is diverged.
+fn known_nodes(node: &NodeContext) -> Vec<String> {
+    let mut contacts = node.roster.select(|contact| contact.is_recent());
+
+    // The roster also has the nodes of settled divergences, which may belong to anyone by now. Releases up to 0.1.4 name no cluster.
+    let rivals = node.standing().rivals;
+    contacts.extend(node.rivals.select(|contact| {
+        rivals.iter().any(|rival| contact.report.standing.as_ref().is_none_or(|standing| standing.cluster_id == rival.cluster_id()))
+    }));
+    contacts.into_iter().map(|contact| contact.who.peer_url).collect()
 }
 
 async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {

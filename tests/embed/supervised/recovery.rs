@@ -8,7 +8,7 @@ use harness::nodes::{get, put};
 use harness::{Fleet, eventually, run, until_logged};
 use quorate::Client;
 
-use crate::supervised::fleet::{Observer, command, fleet, until_health, until_role, until_settled, until_writable};
+use crate::supervised::fleet::{Observer, command, fleet, healths, summary, until_health, until_role, until_settled, until_writable};
 use crate::supervised::loopback::TIMEOUT;
 use crate::supervised::tls::credentials;
 
@@ -105,6 +105,23 @@ async fn two_operators_recover_one_cluster_and_the_old_majority_joins_it() {
     assert_eq!(until_writable(&fleet, &fleet.all()).await, recovered);
     assert_eq!(elections(&fleet), elections_before, "the old majority has held an election");
     assert!(has_copy(&fleet, 0, "removed-"));
+}
+
+/// Two nodes are too few to add servers, so the recovery is complete before they have probed the new cluster often enough.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn recovery_returns_only_when_all_nodes_can_write() {
+    let mut fleet = fleet(4, 3);
+    let survivors = [2, 3];
+    fleet.start(&fleet.all());
+    until_settled(&fleet, &fleet.all()).await;
+    fleet.kill(&[0, 1]);
+    until_read_only(&fleet, &survivors).await;
+
+    command(&fleet, &RECOVER).await;
+    let after = healths(&fleet, &survivors).await;
+    let is_writable = after.iter().all(|health| health["access"] == "read-write" || health["access"] == "degraded");
+    assert!(is_writable, "{}", summary(&after));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
