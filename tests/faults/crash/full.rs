@@ -173,6 +173,29 @@ async fn recovers_from_exceeded_quota() {
     println!("{}", trial.ledger.summary("quota"));
 }
 
+/// After a kill the alarm is not in the stored state yet, but replayed from the log.
+#[tokio::test]
+#[ignore = "slow"]
+async fn larger_quota_clears_the_alarm_after_a_kill() {
+    if Kind::subject().is_etcd() {
+        return; // etcd's alarm must be disarmed manually.
+    }
+    let mut member = Member::start(Kind::subject(), &["--quota-backend-bytes=2000000"]).await;
+    let refusal = loop {
+        if let Err(status) = member.client().put("key", vec![0; 100_000]).await {
+            break status;
+        }
+    };
+    assert!(refusal.message().contains("database space exceeded"), "{refusal}");
+    until_within("the alarm is raised", TIMEOUT, async || has_alarm(&member).await).await;
+
+    member.kill();
+    member.add_flag("--quota-backend-bytes=8000000");
+    member.launch().await;
+    until_within("the alarm is cleared", TIMEOUT, async || !has_alarm(&member).await).await;
+    member.client().put("key", "accepted").await.unwrap();
+}
+
 async fn has_alarm(member: &Member) -> bool {
     Client::new(member).has_alarm().await.expect("Alarm succeeds")
 }
