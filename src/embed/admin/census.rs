@@ -33,7 +33,7 @@ pub(super) struct Census {
     /// The nodes that belong to a cluster, each with the URL at which it has answered.
     pub answers: BTreeMap<NodeId, (String, Answer)>,
     /// The URLs of the nodes that belong to none.
-    unbound: BTreeSet<String>,
+    pub unbound: BTreeSet<String>,
     /// The other addresses, each with its error.
     pub failures: BTreeMap<String, String>,
     /// Those among them at which a node has answered, but has not completed its survey.

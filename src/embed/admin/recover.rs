@@ -29,6 +29,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long the nodes of a recovered cluster may take to let their hosts write. They need a few good probes of it.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a node may take from leaving its old cluster to joining the new one.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The way in which a cluster would be rebuilt.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -58,6 +61,8 @@ pub struct RecoveryPlan {
     made: Instant,
     /// The addresses that have not answered.
     silent: BTreeSet<String>,
+    /// The addresses of the nodes that belong to no cluster.
+    unbound: BTreeSet<String>,
 }
 
 /// The recovery that a command follows.
@@ -195,6 +200,7 @@ impl Admin {
             subject,
             made: Instant::now(),
             silent: census.failures.into_keys().collect(),
+            unbound: census.unbound,
         })
     }
 
@@ -234,8 +240,29 @@ impl Admin {
                     Err(err) => return Err(err),
                 }
             }
+        } else {
+            Box::pin(self.add_rejoining_nodes(&mut subject, plan.unbound.clone())).await;
         }
         Box::pin(self.follow_recovery(&subject)).await
+    }
+
+    /// Waits for the `unbound` nodes, and adds those that join the new cluster to `subject`. A command that takes over a recovery finds
+    /// them between two clusters, and would otherwise report that there are too few nodes.
+    async fn add_rejoining_nodes(&self, subject: &mut Subject, mut unbound: BTreeSet<String>) {
+        let deadline = Instant::now() + REJOIN_TIMEOUT;
+        while !unbound.is_empty() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            let census = self.survey(unbound.into_iter().collect(), &BTreeSet::new(), &SurveyRequest::default()).await;
+            for (url, node) in census.answers.values() {
+                if subject.has_joined(node) {
+                    subject.nodes.insert(url.clone(), node.who.clone());
+                }
+            }
+
+            // A node closes its port for a moment when it changes its role.
+            unbound = census.unbound;
+            unbound.extend(census.failures.into_keys());
+        }
     }
 
     /// Checks that the plan still holds, because the operator may have taken long to confirm it, and gives the order. Returns a delay
@@ -340,7 +367,8 @@ impl Admin {
             let is_late = Instant::now() >= deadline;
             match progress {
                 Some(Progress { voters, pending, is_final }) if is_final || is_late => {
-                    if !awaits_writes(&joined, *completed_at.get_or_insert_with(Instant::now)) {
+                    let completed_at = *completed_at.get_or_insert_with(Instant::now);
+                    if !awaits_writes(&joined, completed_at) {
                         return Ok(Recovered { servers: voters, pending });
                     }
                 }

@@ -16,13 +16,22 @@ const RECOVER: [&str; 2] = ["recover", "--yes"];
 
 /// Starts the command on a node's machine, and waits until it has shown its plan.
 fn plan_recovery(fleet: &Fleet, node: usize) -> Child {
-    let mut command = fleet.node_command(node);
+    spawn_recovery(fleet, Some(node), "The cluster has no quorum.\n")
+}
+
+/// Starts the command on a node's machine, or else on the operator's, and waits for its first line.
+fn spawn_recovery(fleet: &Fleet, node: Option<usize>, expected_first_line: &str) -> Child {
+    let mut command = fleet.node_command(node.unwrap_or(0));
     command.args(["node", "recover"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = fleet.beside(node, move || command.spawn().unwrap());
+    let spawn = move || command.spawn().unwrap();
+    let mut child = match node {
+        Some(node) => fleet.beside(node, spawn),
+        None => fleet.as_operator(spawn),
+    };
 
     let mut first_line = String::new();
     BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut first_line).unwrap();
-    assert_eq!(first_line, "The cluster has no quorum.\n");
+    assert_eq!(first_line, expected_first_line);
     child
 }
 
@@ -122,6 +131,30 @@ async fn recovery_returns_only_when_all_nodes_can_write() {
     let after = healths(&fleet, &survivors).await;
     let is_writable = after.iter().all(|health| health["access"] == "read-write" || health["access"] == "degraded");
     assert!(is_writable, "{}", summary(&after));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
+async fn repeated_recovery_waits_for_nodes_between_two_clusters() {
+    let mut fleet = fleet(3, 3);
+    let returning = [0, 1];
+    fleet.start(&fleet.all());
+    until_settled(&fleet, &fleet.all()).await;
+    fleet.wipe(&returning);
+    until_read_only(&fleet, &[2]).await;
+    command(&fleet, &RECOVER).await;
+
+    // Like nodes that have just left the old cluster, they have no cluster when the second command surveys them.
+    fleet.cut(&returning, &[2]);
+    fleet.start(&returning);
+    for node in returning {
+        until_health(&fleet, &[node], "bootstrapping", |all| all[0]["bootstrap"].is_string()).await;
+    }
+    let repeated = spawn_recovery(&fleet, None, "A recovery has already begun; waiting for it to complete.\n");
+    fleet.heal();
+
+    let output = repeated.wait_with_output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("has 3 servers"), "{output:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
