@@ -218,7 +218,7 @@ impl Supervisor {
             RivalBackup::Interim(backup) => format!(
                 "the backup store has different timelines: {} is of a cluster that may have started empty while this one was down. If that \
                  cluster only shares the backup store, do nothing: its next backup ends this warning. Otherwise copy the keys that you \
-                 need from that backup (docs/recovery.md), and then move that cluster's backups away",
+                 need from that backup (docs/recovery.md), and then move all backups of its timeline away",
                 backup.path.display()
             ),
         })

@@ -150,7 +150,8 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             warning(id, "The cluster started empty beside earlier backups", detail, action)
         }
         NodeWarning::BackupStore(_) => {
-            let action = "Check `KV_BACKUP_STORE`, its content, and the permissions that this node has there (docs/backup-and-restore.md).";
+            let action = "Follow the reason's advice, if it has any. Otherwise check `KV_BACKUP_STORE`, its content, and the permissions \
+                          that this node has there (docs/backup-and-restore.md).";
             warning(id, "The backup store has a problem", detail, action)
         }
         NodeWarning::ClockOffset(_) => {
@@ -487,7 +488,8 @@ impl Status {
     /// An embedded node reports this among its own warnings.
     fn store_problem(&self) -> Option<Problem> {
         let reason = self.backups.as_ref()?.store_problem.as_ref()?;
-        let action = "Check `--backup-store`, its content, and the permissions that this member has there (docs/backup-and-restore.md).";
+        let action = "Follow the reason's advice, if it has any. Otherwise check `--backup-store`, its content, and the permissions that \
+                      this member has there (docs/backup-and-restore.md).";
         (self.role == NodeRole::Member)
             .then(|| warning("backup-store", "The backup store has a problem", format!("Reason: {reason}."), action))
     }
