@@ -65,13 +65,13 @@ async fn remedies_mend_the_faults_of_members() {
 
     trio[2].kill();
     let status = until_status(&at, &["server-away"], |_| true).await;
-    assert_matches_manual(&status, "standalone: one member of three is lost");
+    assert_matches_manual(&status, "other standalone members: one of three is lost");
     run_etcdctl(&status).await;
     until_status(&at, &["not-redundant"], |_| true).await;
 
     trio[1].kill();
     let status = until_status(&at, &["no-quorum"], |_| true).await;
-    assert_matches_manual(&status, "standalone: two of three are lost");
+    assert_matches_manual(&status, "other standalone members: two of three are lost");
     let flag = column(&status["problems"], "action")[0].split('`').nth(1).unwrap();
     trio[0].stop().await;
     trio[0].spawn_with(&[flag]);
