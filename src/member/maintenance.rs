@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
-//! compaction, deletions    ->  usage has fallen, to at most 90 % of the quota   the leader disarms alarms raised by quotas
+//! compaction, deletions    ->  usage has fallen, to at most 90 % of the quota   alarms raised by quotas are disarmed
 //! ```
 //!
 //! # Invariants
@@ -89,7 +89,7 @@ impl Maintenance {
         self.proposer.propose_command(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
     }
 
-    /// As the leader, disarms quota alarms once space is available again.
+    /// Disarms quota alarms once space is available again: all of them as the leader, and otherwise this member's own.
     pub async fn disarm_alarms(self: Arc<Self>) {
         let mut changed = Instant::now();
         loop {
@@ -103,12 +103,14 @@ impl Maintenance {
             }
 
             let has_room = |quota| self.ctx.store().history().live_bytes() <= quota / 100 * DISARM_PERCENT;
-            if !self.ctx.leadership.is_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
+            if !self.ctx.leadership.has_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
                 continue;
             }
 
-            // Disarm the alarms of all members, because they store the same data, and a removed member cannot disarm its own alarm.
-            for member_id in self.ctx.machine.freed_by_quota() {
+            // The leader acts for all members, because they store the same data, and a removed member cannot disarm its own alarm.
+            // But it cannot tell that a member was restarted with a larger quota, so that is left to the member.
+            let is_responsible = |member_id: &u64| self.ctx.leadership.is_leader() || *member_id == self.ctx.id();
+            for member_id in self.ctx.machine.freed_by_quota().into_iter().filter(is_responsible) {
                 let disarmed = self.propose_alarm(member_id, AlarmAction::Deactivate, None).await;
                 let member = format_args!("{member_id:x}");
                 match disarmed {

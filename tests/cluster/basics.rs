@@ -256,6 +256,36 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     stop_all(servers).await;
 }
 
+/// A rolling restart raises the quota, and the last member exceeds its old one before its turn. The leader sees no space being freed.
+#[tokio::test(flavor = "multi_thread")]
+async fn larger_quota_clears_the_alarm_without_a_restart_of_the_leader() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let with_quota = |at, mebibytes: i64| {
+        let mut config = config(dir.path(), &ports, at);
+        config.quota_backend_bytes = mebibytes << 20;
+        config
+    };
+    let mut servers = start_all(|at| with_quota(at, if at == 2 { 1 } else { 64 })).await;
+
+    let last = servers[2].client();
+    until("the alarm is raised", async || {
+        // The alarm is the outcome that counts, whichever put raises it.
+        let _ = last.put("key", vec![b'x'; 100_000]).await;
+        !last.last_alarms().is_empty()
+    })
+    .await;
+
+    stop_all(servers.split_off(2)).await;
+    until("another member leads", async || servers.iter().any(|server| server.client().last_status().leader == server.member_id())).await;
+    servers.push(Server::start(with_quota(2, 64)).await.unwrap());
+
+    for server in &servers {
+        until("the alarm is disarmed", async || server.client().alarm_list().await.is_ok_and(|alarms| alarms.is_empty())).await;
+        put(&server.client(), "again", "1").await;
+    }
+    stop_all(servers).await;
+}
+
 /// Members that share only a token discover each other through another cluster. A late member is refused because the cluster is full.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_bootstrap_via_discovery() {
