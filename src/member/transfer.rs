@@ -79,7 +79,12 @@ impl LeadershipTransfer {
                 continue;
             };
             polls += 1;
-            let required_polls = if reason == Reason::FewerReached { FEWER_REACHED_POLLS } else { CONFIRMING_POLLS };
+            let required_polls = match reason {
+                // A full disk is no effect of a pause, and puts already wait for the successor.
+                Reason::Unfit(Problem::DiskFull) => 1,
+                Reason::FewerReached => FEWER_REACHED_POLLS,
+                _ => CONFIRMING_POLLS,
+            };
             if polls < required_polls {
                 continue;
             }
