@@ -304,6 +304,9 @@ impl Admin {
 
     /// Re-enables writes in a cluster that became read-only because it found an older cluster with the same `JOIN` list.
     ///
+    /// Returns once a majority of the servers has stored the decision. Each node's [availability](super::Node::availability) follows a few
+    /// probes later.
+    ///
     /// # Errors
     /// See [`Admin`].
     pub async fn resume(&self) -> Result<()> {

@@ -46,7 +46,7 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
 fn known_nodes(node: &NodeContext) -> Vec<String> {
     let mut contacts = node.roster.select(|contact| contact.is_recent());
 
-    // The roster also has the nodes of settled divergences, which may belong to anyone by now. Releases up to 0.1.4 name no cluster.
+    // `node.rivals` keeps the nodes of settled divergences, which may belong to anyone by now. Releases up to 0.1.4 name no cluster.
     let rivals = node.standing().rivals;
     contacts.extend(node.rivals.select(|contact| {
         rivals.iter().any(|rival| contact.report.standing.as_ref().is_none_or(|standing| standing.cluster_id == rival.cluster_id()))
