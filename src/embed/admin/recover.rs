@@ -241,27 +241,30 @@ impl Admin {
                 }
             }
         } else {
-            Box::pin(self.add_rejoining_nodes(&mut subject, plan.unbound.clone())).await;
+            Box::pin(self.add_rejoining_nodes(&mut subject, plan)).await;
         }
         Box::pin(self.follow_recovery(&subject)).await
     }
 
-    /// Waits for the `unbound` nodes, and adds those that join the new cluster to `subject`. A command that takes over a recovery finds
-    /// them between two clusters, and would otherwise report that there are too few nodes.
-    async fn add_rejoining_nodes(&self, subject: &mut Subject, mut unbound: BTreeSet<String>) {
+    /// Waits for the plan's unbound nodes, and adds those that join the new cluster to `subject`. A command that takes over a recovery
+    /// finds them between two clusters, and would otherwise report that there are too few nodes.
+    async fn add_rejoining_nodes(&self, subject: &mut Subject, plan: &RecoveryPlan) {
+        // A node closes its port for a moment when it changes its role, so the silent ones are asked once more.
+        let mut awaited: Vec<String> = plan.unbound.iter().chain(&plan.silent).cloned().collect();
+        let mut unbound = plan.unbound.clone();
+
         let deadline = Instant::now() + REJOIN_TIMEOUT;
-        while !unbound.is_empty() && Instant::now() < deadline {
+        while !awaited.is_empty() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
-            let census = self.survey(unbound.into_iter().collect(), &BTreeSet::new(), &SurveyRequest::default()).await;
+            let census = self.survey(awaited, &BTreeSet::new(), &SurveyRequest::default()).await;
             for (url, node) in census.answers.values() {
                 if subject.has_joined(node) {
                     subject.nodes.insert(url.clone(), node.who.clone());
                 }
             }
 
-            // A node closes its port for a moment when it changes its role.
-            unbound = census.unbound;
-            unbound.extend(census.failures.into_keys());
+            unbound.extend(census.unbound.iter().cloned());
+            awaited = census.unbound.into_iter().chain(census.failures.into_keys()).filter(|url| unbound.contains(url)).collect();
         }
     }
 
