@@ -154,7 +154,12 @@ impl BackgroundWriter {
 
     /// Whether the disk was full at the last write, or has no room for more changes beside the storage's reserve.
     pub fn is_full(&self) -> bool {
-        self.shared.full.load(Ordering::Relaxed) || self.shared.is_room_used_up.load(Ordering::Relaxed)
+        self.is_measured_full() || self.shared.is_room_used_up.load(Ordering::Relaxed)
+    }
+
+    /// Like [`is_full`](Self::is_full), but without the estimate that holds only until the next measurement.
+    pub fn is_measured_full(&self) -> bool {
+        self.shared.full.load(Ordering::Relaxed)
     }
 
     /// Whether the disk is full, and there is nothing left to free.

@@ -100,6 +100,11 @@ impl Fitness {
         self.background.is_full() || self.ctx.wal.space_low()
     }
 
+    /// Whether a measurement has confirmed that a disk is [full](Self::is_disk_full).
+    pub(super) fn is_disk_measured_full(&self) -> bool {
+        self.background.is_measured_full() || self.ctx.wal.space_low()
+    }
+
     /// Whether any stored data is known to be damaged.
     pub fn is_damaged(&self) -> bool {
         self.ctx.store().history().damage().first().is_some() || self.ctx.wal.is_damaged()

@@ -24,8 +24,8 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::stream::Problem;
 use crate::raft::voters::is_voter;
 
-/// The number of consecutive polls for which a verdict must hold before the leader acts. The delay gives replies time to arrive after this
-/// process was paused.
+/// The number of consecutive polls for which most verdicts must hold before the leader acts. The delay gives replies time to arrive after
+/// this process was paused.
 const CONFIRMING_POLLS: u32 = 3;
 
 /// The number of consecutive polls for a [`Reason::FewerReached`] verdict. It is higher because members notice a failed link at different
@@ -80,8 +80,8 @@ impl LeadershipTransfer {
             };
             polls += 1;
             let required_polls = match reason {
-                // A full disk is no effect of a pause, and puts already wait for the successor.
-                Reason::Unfit(Problem::DiskFull) => 1,
+                // A pause cannot cause this verdict, and no put succeeds until the handover.
+                Reason::Unfit(Problem::DiskFull) if self.fitness.is_disk_measured_full() => 1,
                 Reason::FewerReached => FEWER_REACHED_POLLS,
                 _ => CONFIRMING_POLLS,
             };
