@@ -186,8 +186,13 @@ impl Member {
         let queue = ProposalQueue::new(ctx.clone(), fitness.clone(), pacer.clone());
         let proposer = Proposer::new(ctx.clone(), leader.clone(), queue.clone());
         let reads = ReadIndex::new(ctx.clone(), leader.clone());
-        let maintenance =
-            Maintenance { ctx: ctx.clone(), proposer: proposer.clone(), background: background.clone(), fitness: fitness.clone() };
+        let maintenance = Maintenance {
+            ctx: ctx.clone(),
+            proposer: proposer.clone(),
+            background: background.clone(),
+            fitness: fitness.clone(),
+            has_raised_alarm: false.into(),
+        };
         let snapshot_receiver = SnapshotReceiver::new(ctx.clone(), fitness.clone());
         let peer_store = ctx.dir.clone().map(PeerStore::new);
         let scrubber = Scrubber::new(ctx.clone(), background.clone(), fitness.clone(), peer_store.clone());

@@ -12,6 +12,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -51,6 +52,8 @@ pub(super) struct Maintenance {
     pub proposer: Arc<Proposer>,
     pub background: Arc<BackgroundWriter>,
     pub fitness: Arc<Fitness>,
+    /// Whether this member has exceeded its quota since it started.
+    pub has_raised_alarm: AtomicBool,
 }
 
 impl Maintenance {
@@ -78,6 +81,7 @@ impl Maintenance {
         }
 
         tracing::warn!(quota, "the space quota is exceeded: raising the NOSPACE alarm");
+        self.has_raised_alarm.store(true, Ordering::Relaxed);
         Ok(Some(Box::pin(async move {
             self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
             Err(ApplyError::NoSpace.into())
@@ -89,7 +93,7 @@ impl Maintenance {
         self.proposer.propose_command(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
     }
 
-    /// Disarms quota alarms once space is available again: all of them as the leader, and otherwise this member's own.
+    /// Disarms quota alarms once space is available again.
     pub async fn disarm_alarms(self: Arc<Self>) {
         let mut changed = Instant::now();
         loop {
@@ -107,10 +111,10 @@ impl Maintenance {
                 continue;
             }
 
-            // The leader acts for all members, because they store the same data, and a removed member cannot disarm its own alarm.
-            // But it cannot tell that a member was restarted with a larger quota, so that is left to the member.
-            let is_responsible = |member_id: &u64| self.ctx.leadership.is_leader() || *member_id == self.ctx.id();
-            for member_id in self.ctx.machine.freed_by_quota().into_iter().filter(is_responsible) {
+            for (member_id, is_freed) in self.ctx.machine.quota_alarms() {
+                if !self.should_disarm(member_id, is_freed) {
+                    continue;
+                }
                 let disarmed = self.propose_alarm(member_id, AlarmAction::Deactivate, None).await;
                 let member = format_args!("{member_id:x}");
                 match disarmed {
@@ -118,6 +122,21 @@ impl Maintenance {
                     Err(err) => tracing::warn!(%member, error = %err, "failed to disarm the NOSPACE alarm"),
                 }
             }
+        }
+    }
+
+    /// Whether this member, whose quota has room, disarms the alarm of `owner`. If no space was freed, the alarm stands for as long as
+    /// the process that raised it is at work, because that would only raise it again.
+    fn should_disarm(&self, owner: u64, is_freed: bool) -> bool {
+        let is_leader = self.ctx.leadership.is_leader();
+        let is_owner_fit = self.fitness.problem_of(owner).is_none();
+
+        if owner == self.ctx.id() {
+            // Only the owner knows that it was restarted, perhaps with a larger quota. An unfit follower may have an outdated state.
+            (is_leader || is_owner_fit) && (is_freed || !self.has_raised_alarm.load(Ordering::Relaxed))
+        } else {
+            // All members store the same data, so the leader can act for them.
+            is_leader && (is_freed || !is_owner_fit || self.fitness.condition_of(owner).is_none())
         }
     }
 

@@ -55,9 +55,9 @@ impl Alarms {
         raised.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
     }
 
-    /// Returns the members whose quota alarm was raised when usage was higher than `in_use`, or was raised before startup.
-    pub fn freed_by_quota(&self, in_use: u64) -> impl Iterator<Item = u64> {
-        self.by_quota.iter().filter(move |(_, then)| then.is_none_or(|then| in_use < then)).map(|(member, _)| *member)
+    /// Returns the members with a quota alarm, each with whether the usage at the time was higher than `in_use`, or is unknown.
+    pub fn raised_by_quota(&self, in_use: u64) -> impl Iterator<Item = (u64, bool)> {
+        self.by_quota.iter().map(move |(member, then)| (*member, then.is_none_or(|then| in_use < then)))
     }
 
     /// Lists, raises or disarms alarms. `by_quota` marks a request from the space quota, and `in_use` is the usage on the requesting
@@ -115,13 +115,13 @@ mod tests {
     fn quota_alarm_can_be_disarmed_once_space_is_freed() {
         let mut alarms = Alarms::default();
         let request = |action: AlarmAction| AlarmRequest { action: action as i32, member_id: 1, alarm: AlarmType::Nospace as i32 };
-        let freed = |alarms: &Alarms, in_use| alarms.freed_by_quota(in_use).collect::<Vec<_>>();
+        let freed = |alarms: &Alarms, in_use| alarms.raised_by_quota(in_use).collect::<Vec<_>>();
         alarms.apply(&request(AlarmAction::Activate), true, Some(80)).unwrap();
-        assert_eq!((freed(&alarms, 80), freed(&alarms, 79)), (vec![], vec![1]));
+        assert_eq!((freed(&alarms, 80), freed(&alarms, 79)), (vec![(1, false)], vec![(1, true)]));
         // The usage at the time of the alarm is not persisted.
         let mut loaded = Alarms::default();
         assert!(alarms.metas().all(|(name, value)| loaded.load(&name, &value).unwrap()));
-        assert_eq!(freed(&loaded, 80), [1]);
+        assert_eq!(freed(&loaded, 80), [(1, true)]);
         // The quota does not own a client's alarm.
         for alarms in [&mut alarms, &mut loaded] {
             alarms.apply(&request(AlarmAction::Activate), false, None).unwrap();

@@ -394,8 +394,6 @@ impl StateMachine {
     }
 
     fn alarm(&self, request: &AlarmRequest, by_quota: bool, in_use: Option<u64>) -> Result<Reply> {
-        // The quota may have been raised since an earlier run's alarm, which must then clear although no space was freed.
-        let in_use = in_use.filter(|_| !self.is_replaying());
         let (alarms, changes) = lock(&self.alarms).apply(request, by_quota, in_use)?;
         self.save(changes);
         self.alarms_changed.notify_one();

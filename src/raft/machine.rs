@@ -85,8 +85,6 @@ pub(crate) struct StateMachine {
     exposed: Mutex<Option<LogId>>,
     /// See [`StateMachine::installed`].
     installed: Option<LogId>,
-    /// See [`StateMachine::replay_until`].
-    replay_end: AtomicU64,
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
     gate: Gate,
@@ -178,7 +176,6 @@ impl StateMachine {
             durable: Mutex::new(position),
             exposed: Mutex::default(),
             installed,
-            replay_end: AtomicU64::new(0),
             retired: Mutex::default(),
             gate: Gate::default(),
             transfers,
@@ -206,16 +203,6 @@ impl StateMachine {
     /// The last entry of the installed snapshot, as of startup. The log should have been purged up to it.
     pub fn installed(&self) -> Option<LogId> {
         self.installed
-    }
-
-    /// Records the log's last index at startup. The entries up to it stem from an earlier run, which may have had other settings.
-    pub fn replay_until(&self, index: u64) {
-        self.replay_end.store(index, Ordering::Relaxed);
-    }
-
-    /// Whether the next entry to apply was already in the log at startup.
-    pub(super) fn is_replaying(&self) -> bool {
-        self.applied_log_id().map_or(0, |id| id.index) < self.replay_end.load(Ordering::Relaxed)
     }
 
     /// Loads a store's state, to [replace](Self::replace) the current one later. May be slow.
@@ -360,10 +347,10 @@ impl StateMachine {
         lock(&self.alarms).list(alarm)
     }
 
-    /// The members whose alarm was raised by the space quota rather than by a client, provided that space has been freed since then.
-    pub fn freed_by_quota(&self) -> Vec<u64> {
+    /// The members whose alarm was raised by the space quota rather than by a client, each with whether space has been freed since.
+    pub fn quota_alarms(&self) -> Vec<(u64, bool)> {
         let in_use = self.store().history().live_bytes();
-        lock(&self.alarms).freed_by_quota(in_use).collect()
+        lock(&self.alarms).raised_by_quota(in_use).collect()
     }
 
     /// Whether any member has raised an alarm of this type.

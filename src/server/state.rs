@@ -143,7 +143,6 @@ pub(crate) async fn check_log_matches(machine: &StateMachine, wal: &Wal) -> Resu
         check_reach(machine, wal)?;
     }
     wal.accept().map_err(OpenError::Other)?;
-    machine.replay_until(wal.log_state().last.map_or(0, |id| id.index));
     match interrupted {
         Some(installed) => finish_install(wal, installed).await.map_err(OpenError::Other),
         None => Ok(()),

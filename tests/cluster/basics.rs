@@ -215,12 +215,7 @@ async fn only_serializable_reads_work_without_quorum() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_recovers_from_quota_exceeded_via_follower() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let small = |at| {
-        let mut config = config(dir.path(), &ports, at);
-        config.quota_backend_bytes = 4 << 20;
-        config
-    };
-    let servers = start_all(small).await;
+    let servers = start_all(|at| config_with_quota(dir.path(), &ports, at, 4)).await;
     put(&servers[0].client(), "first", "0").await;
     let leader = servers[0].client().last_status().leader;
     let follower = servers.iter().find(|server| server.member_id() != leader).unwrap().client();
@@ -256,16 +251,16 @@ async fn cluster_recovers_from_quota_exceeded_via_follower() {
     stop_all(servers).await;
 }
 
-/// A rolling restart raises the quota, and the last member exceeds its old one before its turn. The leader sees no space being freed.
-#[tokio::test(flavor = "multi_thread")]
-async fn larger_quota_clears_the_alarm_without_a_restart_of_the_leader() {
-    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
-    let with_quota = |at, mebibytes: i64| {
-        let mut config = config(dir.path(), &ports, at);
-        config.quota_backend_bytes = mebibytes << 20;
-        config
-    };
-    let mut servers = start_all(|at| with_quota(at, if at == 2 { 1 } else { 64 })).await;
+fn config_with_quota(dir: &Path, ports: &[u16; 3], at: usize, mebibytes: i64) -> Config {
+    let mut config = config(dir, ports, at);
+    config.quota_backend_bytes = mebibytes << 20;
+    config
+}
+
+/// Starts a cluster halfway through a rolling increase of the quota, and has the last member exceed its old one. Stops that member,
+/// and returns the others, which see no space being freed.
+async fn stop_member_over_its_quota(dir: &Path, ports: &[u16; 3]) -> Vec<Server> {
+    let mut servers = start_all(|at| config_with_quota(dir, ports, at, if at == 2 { 1 } else { 64 })).await;
 
     let last = servers[2].client();
     until("the alarm is raised", async || {
@@ -277,12 +272,32 @@ async fn larger_quota_clears_the_alarm_without_a_restart_of_the_leader() {
 
     stop_all(servers.split_off(2)).await;
     until("another member leads", async || servers.iter().any(|server| server.client().last_status().leader == server.member_id())).await;
-    servers.push(Server::start(with_quota(2, 64)).await.unwrap());
+    servers
+}
 
-    for server in &servers {
+async fn until_puts_resume(servers: &[Server]) {
+    for server in servers {
         until("the alarm is disarmed", async || server.client().alarm_list().await.is_ok_and(|alarms| alarms.is_empty())).await;
         put(&server.client(), "again", "1").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_alarm_clears_when_its_member_returns_with_a_larger_quota() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let mut servers = stop_member_over_its_quota(dir.path(), &ports).await;
+    servers.push(Server::start(config_with_quota(dir.path(), &ports, 2, 64)).await.unwrap());
+
+    until_puts_resume(&servers).await;
+    stop_all(servers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn quota_alarm_of_a_stopped_member_clears_if_the_others_have_room() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    let servers = stop_member_over_its_quota(dir.path(), &ports).await;
+
+    until_puts_resume(&servers).await;
     stop_all(servers).await;
 }
 
