@@ -33,6 +33,7 @@ use super::store::{BackupKind, is_missing};
 use crate::config::BackupLocation;
 use crate::error::{Error, Result};
 use crate::member::Member;
+use crate::proto::internal::TimelinePoint;
 use crate::storage::wal::LogEntry;
 use crate::telemetry::metrics::backups::{Shipping, StoreProblem};
 use crate::telemetry::status::unix_ms;
@@ -83,6 +84,8 @@ pub(super) struct Shipper {
     cursor: Mutex<Option<Cursor>>,
     /// `None` unless the store is believed to have a whole chain up to the cursor.
     chain: Mutex<Option<presence::ChainEnds>>,
+    /// The end of a chain from another release or with another key, until a new base replaces it.
+    superseded: Mutex<Option<Cursor>>,
     is_disputed: AtomicBool,
     /// The listing from which the shipper has resumed, which serves the first round of maintenance too.
     resumed_from: Mutex<Option<(Cursor, resume::Stored)>>,
@@ -113,6 +116,7 @@ impl Shipper {
             interval,
             cursor: Mutex::default(),
             chain: Mutex::default(),
+            superseded: Mutex::default(),
             is_disputed: AtomicBool::new(false),
             resumed_from: Mutex::default(),
             listed: Mutex::default(),
@@ -214,10 +218,25 @@ impl Shipper {
     async fn start_chain(&self) -> Result<()> {
         let base = self.maker.back_up(BackupKind::Base).await?;
         let point = base.point();
+        self.complete_superseded_chain(point).await?;
+
         self.set_chain(base.name, None);
         *lock(&self.resumed_from) = None;
         self.advance(Cursor { timeline: point.key(), index: point.index, revision: point.revision, ..Cursor::default() });
         self.maintenance_due.notify_one();
+        Ok(())
+    }
+
+    /// Ships the entries between a superseded chain and the new `base`, as far as the log has them. The latest state does not depend on
+    /// them, but their revisions could otherwise not be restored.
+    async fn complete_superseded_chain(&self, base: TimelinePoint) -> Result<()> {
+        let superseded = lock(&self.superseded).take();
+        let Some(mut cursor) = superseded.filter(|cursor| cursor.timeline == base.key() && self.is_log_current()) else { return Ok(()) };
+        while cursor.index < base.index
+            && let Some(next) = self.upload_segment(cursor, base.index, base.revision).await?
+        {
+            cursor = next;
+        }
         Ok(())
     }
 
@@ -237,21 +256,9 @@ impl Shipper {
                 return Ok(false);
             }
 
-            let entries = self.entries(cursor.index + 1, end).await?;
-            let Some(last) = entries.last() else { return Ok(false) };
-            let previous = cursor.fingerprint.replace(fingerprint(last));
-            cursor.index = last.id.index;
-            if cursor.index == end {
-                cursor.revision = revision;
-            }
-
-            let created_unix_s = unix_ms(environment::now()) / 1000;
-            let bytes =
-                self.put(Segment { timeline: cursor.timeline, revision: cursor.revision, created_unix_s, previous, entries }).await?;
+            let Some(next) = self.upload_segment(cursor, end, revision).await? else { return Ok(false) };
+            cursor = next;
             self.advance(cursor);
-            if lock(&self.growth).add(bytes) {
-                self.maintenance_due.notify_one();
-            }
         }
 
         // The last entry may have been only half applied in the previous round.
@@ -261,6 +268,25 @@ impl Shipper {
             self.report(|state| state.unsaved_since = has_more.then_some(began));
         }
         Ok(true)
+    }
+
+    /// Uploads the next segment towards the entry `end`, which reaches `revision`. Returns the cursor after it, or `None` if the log lacks
+    /// the entries.
+    async fn upload_segment(&self, mut cursor: Cursor, end: u64, revision: i64) -> Result<Option<Cursor>> {
+        let entries = self.entries(cursor.index + 1, end).await?;
+        let Some(last) = entries.last() else { return Ok(None) };
+        let previous = cursor.fingerprint.replace(fingerprint(last));
+        cursor.index = last.id.index;
+        if cursor.index == end {
+            cursor.revision = revision;
+        }
+
+        let created_unix_s = unix_ms(environment::now()) / 1000;
+        let bytes = self.put(Segment { timeline: cursor.timeline, revision: cursor.revision, created_unix_s, previous, entries }).await?;
+        if lock(&self.growth).add(bytes) {
+            self.maintenance_due.notify_one();
+        }
+        Ok(Some(cursor))
     }
 
     /// Reads one segment's worth of the entries from `first` to `last`; none if the first is purged or damaged.

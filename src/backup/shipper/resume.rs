@@ -4,6 +4,7 @@
 //! |---|---|
 //! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
 //! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which spares them |
+//! | such a chain from another release, or with another key | makes a new base, and completes the old chain up to it |
 //! | anything else | makes a new base |
 //!
 //! # Caveats
@@ -23,6 +24,7 @@ use crate::backup::segment::{TimelineKey, fingerprint};
 use crate::backup::store::{BackupInfo, BackupStore, is_archived, is_missing};
 use crate::backup::{format, lineage};
 use crate::error::{Error, Result};
+use crate::proto::internal::TimelinePoint;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::environment;
 use crate::util::sync::lock;
@@ -38,6 +40,8 @@ pub(super) struct Stored {
     last: Option<(u64, u32)>,
     /// The chain to continue, if any.
     chain: Option<Chain>,
+    /// The end of a log that is intact, but whose base has to be replaced.
+    superseded_end: Option<TimelinePoint>,
     /// Whether the base or the last segment is listed, but cannot be used.
     pub is_damaged: bool,
 }
@@ -97,10 +101,13 @@ impl Shipper {
         self.record_store().await;
 
         let shipped_before = stored.catalog.logs.get(&timeline).map(StoredLog::end).unwrap_or_default();
-        let end = stored.chain.as_ref().map(|chain| chain.end).unwrap_or_default();
-        let fingerprint = stored.last.filter(|(index, _)| *index == end.index).map(|(_, fingerprint)| fingerprint);
         let saved_before = stored.catalog.logs.get(&timeline).and_then(|log| log.heartbeat?.saved_at());
-        let cursor = Cursor { timeline, index: end.index, revision: end.revision, fingerprint, shipped_before, saved_before };
+        let cursor_at = |end: TimelinePoint| {
+            let fingerprint = stored.last.filter(|(index, _)| *index == end.index).map(|(_, fingerprint)| fingerprint);
+            Cursor { timeline, index: end.index, revision: end.revision, fingerprint, shipped_before, saved_before }
+        };
+        let cursor = cursor_at(stored.chain.as_ref().map(|chain| chain.end).unwrap_or_default());
+        *lock(&self.superseded) = stored.superseded_end.map(cursor_at);
 
         match &stored.chain {
             Some(chain) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
@@ -144,12 +151,15 @@ fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
 
     let end = catalog.end(timeline).index;
     let chain = base.map(|base| catalog.chain(&base));
+    let is_end_damaged = chain.as_ref().is_some_and(|chain| !chain.segments.is_empty() && last.is_none());
     let is_damaged = match &chain {
-        Some(chain) => (!chain.segments.is_empty() && last.is_none()) || !is_current(store, chain)?,
+        Some(chain) => is_end_damaged || !is_current(store, chain)?,
         None => false,
     };
-    let chain = chain.filter(|chain| chain.end.index == end && !is_damaged);
-    Ok(Stored { catalog, last, chain, is_damaged })
+
+    let whole = chain.filter(|chain| chain.end.index == end && !is_end_damaged);
+    let (chain, superseded_end) = if is_damaged { (None, whole.map(|chain| chain.end)) } else { (whole, None) };
+    Ok(Stored { catalog, last, chain, superseded_end, is_damaged })
 }
 
 /// Whether this release has made the chain's base, with the key that encrypts now. A new base after an upgrade keeps the replay of another

@@ -294,6 +294,31 @@ async fn each_new_key_gets_a_base_and_old_chains_expire() {
     assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
 
+/// A new release replaces the base in the same way.
+#[tokio::test]
+async fn revisions_just_before_the_base_of_a_new_key_can_be_restored() {
+    let mut site = Site::new().with_new_key("first");
+    let Running { server, client, backups } = site.start("data").await;
+    put(&client, "shipped", "1").await;
+    until_saved(&server).await;
+    backups.shutdown().await;
+    let revision = put(&client, "unshipped", "2").await;
+    put(&client, "last before the base", "3").await;
+
+    site = site.with_new_key("second");
+    let both_keys = ["second", "first"].map(|name| fs::read_to_string(site.path(name)).unwrap()).concat();
+    fs::write(site.path("second"), both_keys).unwrap();
+    let backups = Backups::start_shared(&server, site.config.clone()).unwrap();
+    let member = Running { server, client, backups };
+    member.save("after the base").await;
+    let expected = keys(&member.client, revision).await;
+    let latest = member.stop().await;
+
+    assert_eq!(site.listing().backups.len(), 2);
+    assert_eq!(site.restored_keys(Some(revision)).await.unwrap(), expected);
+    assert_eq!(site.restored_keys(None).await.unwrap(), latest);
+}
+
 #[tokio::test]
 async fn start_without_the_key_warns_and_spares_the_encrypted_log() {
     let mut site = Site::new().with_new_key("key");
