@@ -188,10 +188,16 @@ impl Store {
 
     /// Waits until `program` can restore a member's current revision, and compares the result with that member.
     async fn check(&self, program: &Path, member: &mut Clients) {
-        let revision = status(member).await.header.unwrap().revision;
-        let flag = format!("--to-revision={revision}");
+        let mut revision = status(member).await.header.unwrap().revision;
         let began = Instant::now();
         loop {
+            // A leader of 0.1.4 that replaces the base of another release does not ship the entries just before its own.
+            let backups = Listing::read(&BackupConfig::new(&self.dir)).unwrap().backups;
+            if backups.iter().any(|base| base.revision > revision) {
+                revision = status(member).await.header.unwrap().revision;
+            }
+
+            let flag = format!("--to-revision={revision}");
             let dir = tempfile::Builder::new().prefix("quorate-upgrade-").tempdir().unwrap();
             match restore_with(program, &self.dir, &[&flag], dir.path(), &self.address) {
                 Ok(mut restored) => {
