@@ -49,7 +49,7 @@ fn outdated(id: u64) -> Error {
 /// # Errors
 /// `Failed` if this member was stopped.
 pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Result<()> {
-    if !ctx.votes_alone() {
+    if !ctx.votes_alone() || has_fault(Fault::OutdatedDataServed) {
         return Ok(());
     }
 
