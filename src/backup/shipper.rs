@@ -84,7 +84,7 @@ pub(super) struct Shipper {
     cursor: Mutex<Option<Cursor>>,
     /// `None` unless the store is believed to have a whole chain up to the cursor.
     chain: Mutex<Option<presence::ChainEnds>>,
-    /// The end of a chain from another release or with another key, until a new base replaces it.
+    /// The end of the stored chain, if a new base is about to replace it.
     superseded: Mutex<Option<Cursor>>,
     is_disputed: AtomicBool,
     /// The listing from which the shipper has resumed, which serves the first round of maintenance too.

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
 //! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which spares them |
-//! | such a chain from another release, or with another key | makes a new base, and completes the old chain up to it |
+//! | an unbroken log whose base is from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
 //! | anything else | makes a new base |
 //!
 //! # Caveats
@@ -40,7 +40,7 @@ pub(super) struct Stored {
     last: Option<(u64, u32)>,
     /// The chain to continue, if any.
     chain: Option<Chain>,
-    /// The end of a log that is intact, but whose base has to be replaced.
+    /// The end of a chain whose log is unbroken, but that is not continued.
     superseded_end: Option<TimelinePoint>,
     /// Whether the base or the last segment is listed, but cannot be used.
     pub is_damaged: bool,
@@ -157,8 +157,11 @@ fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
         None => false,
     };
 
-    let whole = chain.filter(|chain| chain.end.index == end && !is_end_damaged);
-    let (chain, superseded_end) = if is_damaged { (None, whole.map(|chain| chain.end)) } else { (whole, None) };
+    let unbroken = chain.filter(|chain| !is_end_damaged && last.is_none_or(|(index, _)| index <= chain.end.index));
+    let (chain, superseded_end) = match unbroken {
+        Some(chain) if chain.end.index == end && !is_damaged => (Some(chain), None),
+        unbroken => (None, unbroken.map(|chain| chain.end)),
+    };
     Ok(Stored { catalog, last, chain, superseded_end, is_damaged })
 }
 
