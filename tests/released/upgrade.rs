@@ -4,12 +4,14 @@
 //! them. The tests run only with `-- --include-ignored`, and fail without their binary.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate::backup::{BackupConfig, Listing};
+use quorate::snapshot::Decoder;
 use quorate::storage::wal;
 
 use crate::common::{Clients, pb};
@@ -193,7 +195,7 @@ impl Store {
         loop {
             // A leader of 0.1.4 that replaces the base of another release does not ship the entries just before its own.
             let backups = Listing::read(&BackupConfig::new(&self.dir)).unwrap().backups;
-            if backups.iter().any(|base| base.revision > revision) {
+            if backups.iter().any(|base| base.revision > revision && !is_from_this_release(&base.path)) {
                 revision = status(member).await.header.unwrap().revision;
             }
 
@@ -210,6 +212,11 @@ impl Store {
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
+}
+
+fn is_from_this_release(backup: &Path) -> bool {
+    let decoder = Decoder::new(File::open(backup).unwrap(), backup).unwrap();
+    decoder.header().version == env!("CARGO_PKG_VERSION")
 }
 
 /// The optional steps of an upgrade.
