@@ -3,6 +3,7 @@
 //! ```text
 //! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
 //! compaction, deletions    ->  usage has fallen, to at most 90 % of the quota   alarms raised by quotas are disarmed
+//! restart, absence         ->  an alarm's process is gone, and there is room    that alarm is disarmed
 //! ```
 //!
 //! # Invariants
@@ -36,8 +37,8 @@ use crate::raft::apply::BY_QUOTA;
 /// How often space usage and openraft are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A quota alarm is disarmed when usage is at most this percentage of the quota, and lower than when the alarm was raised: a large request
-/// may have raised the alarm while usage was already below this percentage.
+/// A quota alarm is disarmed only when usage is at most this percentage of the quota. That does not
+/// [suffice](Maintenance::should_disarm): a large request may have raised the alarm while usage was already below this percentage.
 const DISARM_PERCENT: u64 = 90;
 
 /// An alarm is not disarmed automatically before it has stood this long, so that the client that was refused can still list and disarm it.
