@@ -512,3 +512,121 @@ async fn recovered_node_is_joined_by_the_lost_servers() {
         harness::eventually("the lost server has joined", WAIT_TIMEOUT, read).await;
     }
 }
+
+// ---- 956dc452
+
+/// Waits until the member at an address reports a problem, and returns its description.
+async fn until_reported(address: &str, id: &str) -> String {
+    let problem = async || {
+        let url = format!("http://{address}:2379");
+        let output = Command::new(current()).env_clear().args(["status", "--json", "--endpoints", &url]).output().unwrap();
+        let status: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let found = status["problems"].as_array().and_then(|problems| problems.iter().find(|problem| problem["id"] == id));
+        found.map(Value::to_string).ok_or_else(|| tonic::Status::not_found(status.to_string()))
+    };
+    harness::eventually(&format!("{address} reports {id}"), WAIT_TIMEOUT, problem).await
+}
+
+/// The `--initial-cluster` flag of the sample `diverged`.
+fn diverged_cluster() -> String {
+    format!("--initial-cluster={}", DIVERGED.map(|(name, at)| format!("{name}=http://{at}:2380")).join(","))
+}
+
+fn start_diverged(dir: &Path, (name, address): (&str, &str), flags: &[&str]) -> Member {
+    start(dir, name, address, &[&[&diverged_cluster(), "--initial-cluster-state=auto"], flags].concat())
+}
+
+/// The members of the sample `diverged`. The first is the successor.
+const DIVERGED: [(&str, &str); 3] = [("a", "127.83.0.81"), ("b", "127.83.0.82"), ("c", "127.83.0.83")];
+
+/// The steps share the sample's addresses, so they cannot be tests of their own.
+#[tokio::test]
+async fn diverged_members_keep_their_verdicts_and_forks() {
+    // Each side runs alone, so only its files tell it of the other.
+    for (sample, side) in [("successor", &DIVERGED[..1]), ("predecessor", &DIVERGED[1..])] {
+        let (dir, expected) = unpack_from("956dc452", "diverged", sample);
+        let mut members: Vec<_> = side.iter().map(|member| start_diverged(dir.path(), *member, &[])).collect();
+        for (member, (_, address)) in members.iter_mut().zip(side) {
+            let user = anonymous(member).await;
+            until_reported(address, "diverged").await;
+            let refusal = put(&user, "new").await.unwrap_err();
+            assert!(refusal.message().contains("diverged"), "{refusal}");
+            check_data(&user, &expected).await;
+            check_members(&user, &expected).await;
+        }
+    }
+
+    // Without its verdict, a member of the predecessor finds the fork in the backup store.
+    {
+        let (dir, _) = unpack_from("956dc452", "diverged", "predecessor");
+        let (store, _) = unpack_from("956dc452", "forked", "successor");
+        std::fs::remove_file(dir.path().join("b/member/verdict")).unwrap();
+        let store_flag = format!("--backup-store={}", store.path().join("forked").display());
+        let _member = start_diverged(dir.path(), DIVERGED[1], &[&store_flag, "--backup-continuous=1s"]);
+        let problem = until_reported(DIVERGED[1].1, "diverged").await;
+        assert!(problem.contains("the backup store"), "{problem}");
+    }
+
+    // An operator can still choose a side.
+    let (dir, expected) = unpack_from("956dc452", "diverged", "successor");
+    let mut members = DIVERGED.map(|member| start_diverged(dir.path(), member, &[]));
+    for member in &mut members {
+        member.ready().await;
+    }
+    harness::run(Command::new(current()).env_clear().args(["cluster", "recover", "--keep=a", "--yes", &diverged_cluster()]));
+    for (_, address) in DIVERGED {
+        let user = User::nobody(&channel(address));
+        harness::until_within("the member has the chosen side's data", WAIT_TIMEOUT, async || {
+            user.get("key/1").await.is_ok_and(|value| value.as_deref() == Some("in the successor 5"))
+        })
+        .await;
+        assert_eq!(hash(&user).await["hash"], expected["hash"]);
+    }
+    let user = User::nobody(&channel(DIVERGED[0].1));
+    harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
+}
+
+#[tokio::test]
+async fn forked_backups_restore_the_successor() {
+    let (dir, expected) = unpack_from("956dc452", "forked", "successor");
+    let store = dir.path().join("forked");
+    check_store(&store, None, 2);
+    let mut member = restore_with(&current(), &store, &["--latest"], dir.path(), "127.83.0.84").unwrap();
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+}
+
+#[tokio::test]
+async fn nodes_keep_reporting_the_writes_that_they_have_set_aside() {
+    let (dir, expected) = unpack_from("956dc452", "yielded", "yielded");
+    let mut nodes = [91, 92, 93].map(|number| {
+        let (name, address) = (format!("node-{number}"), format!("127.83.0.{number}"));
+        let mut variables = node_variables(&dir.path().join(&name), &address).to_vec();
+        let join = "127.83.0.91:2380,127.83.0.92:2380,127.83.0.93:2380";
+        variables.extend([("JOIN", join.into()), ("KV_SERVERS", "3".into()), ("HOSTNAME", name.clone())]);
+        Member::spawn(&current(), &["embed".into()], &variables, &format!("http://{address}:2379"), dir.path().join(format!("{name}.log")))
+    });
+    for node in &mut nodes {
+        let user = anonymous(node).await;
+        check_data(&user, &expected).await;
+        check_members(&user, &expected).await;
+    }
+
+    let (_, tail) = unpack_from("956dc452", "yielded", "tail");
+    for address in ["127.83.0.92", "127.83.0.93"] {
+        let problem = until_reported(address, "writes-set-aside").await;
+        assert!(problem.contains(&format!("up to {}", tail["revision"])), "{problem}");
+    }
+    let user = anonymous(&mut nodes[1]).await;
+    harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
+}
+
+#[tokio::test]
+async fn writes_that_were_set_aside_can_be_restored() {
+    let (dir, expected) = unpack_from("956dc452", "yielded", "tail");
+    let mut files = std::fs::read_dir(dir.path().join("node-92")).unwrap().map(|file| file.unwrap().path());
+    let given_up = files.find(|path| path.extension().is_some_and(|it| it == "backup")).expect("the data that was given up");
+    let mut member = restore_with(&current(), &given_up, &[], dir.path(), "127.83.0.94").unwrap();
+    check_data(&anonymous(&mut member).await, &expected).await;
+}

@@ -15,6 +15,7 @@ use quorate::embed::EmbedConfig;
 use serde_json::Value;
 
 use crate::common::raw::http_get;
+use crate::common::{Clients, pb};
 use crate::member::{Member, WAIT_TIMEOUT, current};
 use crate::samples::{node_variables, start, unpack, unpack_from};
 
@@ -23,7 +24,8 @@ const SETTINGS: &str = concat!(
     include_str!("b69908e/settings.txt"),
     include_str!("38afa7a/settings.txt"),
     include_str!("d30f3fc/settings.txt"),
-    include_str!("25196a08/settings.txt")
+    include_str!("25196a08/settings.txt"),
+    include_str!("956dc452/settings.txt")
 );
 
 /// How long a recording collects a cluster's metrics.
@@ -166,6 +168,29 @@ fn status(url: &str, found: &mut BTreeSet<String>) {
     }
 }
 
+/// Runs `usage` and `top` while a key is being rewritten, so that all their lists have rows.
+async fn diagnostics(url: &str, found: &mut BTreeSet<String>) {
+    let mut kv = Clients::connect(url).await.kv;
+    let put = pb::PutRequest { key: "a/b/c".into(), value: "value".into(), ..Default::default() };
+    for _ in 0..2 {
+        kv.put(put.clone()).await.unwrap();
+    }
+
+    for args in [&["usage", "--json"][..], &["top", "--json", "--duration=2s"]] {
+        let mut command = Command::new(current());
+        command.env_clear().args(args).args(["--endpoints", url]);
+        let running = std::thread::spawn(move || command.output().unwrap());
+        while !running.is_finished() {
+            kv.put(put.clone()).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+
+        let output = running.join().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        keys(&args[..2].join(" "), &serde_json::from_slice(&output.stdout).unwrap(), found);
+    }
+}
+
 #[tokio::test]
 async fn paths_metrics_and_json() {
     let mut found = BTreeSet::new();
@@ -181,10 +206,15 @@ async fn paths_metrics_and_json() {
         get("http://127.83.0.7:2379", path, &mut found);
     }
     status("http://127.83.0.7:2379", &mut found);
+    diagnostics("http://127.83.0.7:2379", &mut found).await;
     drop(member);
 
     let (dir, _) = unpack_from("25196a08", "plain", "healed");
     run(&["backup", "list", "--json"], &dir.path().join("plain"), &mut found);
+
+    let (dir, _) = unpack_from("956dc452", "forked", "successor");
+    run(&["backup", "list", "--json"], &dir.path().join("forked"), &mut found);
+    run(&["backup", "check", "--json"], &dir.path().join("forked"), &mut found);
 
     let (dir, _) = unpack_from("b69908e", "users", "users");
     run(&["log", "--json", "--data-dir"], &dir.path().join("b"), &mut found);
@@ -221,9 +251,10 @@ async fn paths_metrics_and_json() {
         include_str!("outputs.txt"),
         include_str!("b69908e/outputs.txt"),
         include_str!("38afa7a/outputs.txt"),
-        include_str!("d30f3fc/outputs.txt")
+        include_str!("d30f3fc/outputs.txt"),
+        include_str!("25196a08/outputs.txt")
     );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/25196a08/outputs.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/956dc452/outputs.txt");
     let is_recording = std::env::var_os("RECORD").is_some();
     let recorded = earlier.to_owned() + &std::fs::read_to_string(&path).unwrap();
     let began = Instant::now();
