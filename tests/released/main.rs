@@ -20,6 +20,9 @@ mod d30f3fc {
 #[rustfmt::skip]
 #[path = "25196a08/api.rs"]
 mod api_25196a08;
+#[rustfmt::skip]
+#[path = "956dc452/api.rs"]
+mod api_956dc452;
 mod host;
 mod member;
 mod samples;
