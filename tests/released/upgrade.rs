@@ -29,6 +29,7 @@ const BIN_B69908E: &str = "QUORATE_RELEASED_B69908E_BIN";
 const BIN_38AFA7A: &str = "QUORATE_RELEASED_38AFA7A_BIN";
 const BIN_D30F3FC: &str = "QUORATE_RELEASED_D30F3FC_BIN";
 const BIN_25196A08: &str = "QUORATE_RELEASED_25196A08_BIN";
+const BIN_956DC452: &str = "QUORATE_RELEASED_956DC452_BIN";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
@@ -96,13 +97,31 @@ async fn three_nodes_from_25196a08() {
     three_nodes(BIN_25196A08, "127.83.14").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_956DC452_BIN"]
+async fn three_members_from_956dc452() {
+    three_members(BIN_956DC452, "127.83.15").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_956DC452_BIN"]
+async fn three_auto_members_from_956dc452() {
+    three_auto_members(BIN_956DC452, "127.83.16").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_956DC452_BIN"]
+async fn three_nodes_from_956dc452() {
+    three_nodes(BIN_956DC452, "127.83.17").await;
+}
+
 /// Whether a release can read the directories that this build has used. The earlier ones refuse a state with value files.
 fn can_go_back(variable: &str) -> bool {
-    [BIN_D30F3FC, BIN_25196A08].contains(&variable)
+    [BIN_D30F3FC, BIN_25196A08, BIN_956DC452].contains(&variable)
 }
 
 fn has_continuous_backups(variable: &str) -> bool {
-    variable == BIN_25196A08
+    [BIN_25196A08, BIN_956DC452].contains(&variable)
 }
 
 fn start_member(program: &Path, dir: &Path, subnet: &str, at: usize, flags: &[&str]) -> Member {
@@ -195,7 +214,7 @@ impl Store {
         loop {
             // A leader of 0.1.4 that replaces the base of another release does not ship the entries just before its own.
             let backups = Listing::read(&BackupConfig::new(&self.dir)).unwrap().backups;
-            if backups.iter().any(|base| base.revision > revision && !is_from_this_release(&base.path)) {
+            if backups.iter().any(|base| base.revision > revision && is_from_0_1_4(&base.path)) {
                 revision = status(member).await.header.unwrap().revision;
             }
 
@@ -214,9 +233,9 @@ impl Store {
     }
 }
 
-fn is_from_this_release(backup: &Path) -> bool {
+fn is_from_0_1_4(backup: &Path) -> bool {
     let decoder = Decoder::new(File::open(backup).unwrap(), backup).unwrap();
-    decoder.header().version == env!("CARGO_PKG_VERSION")
+    decoder.header().version == "0.1.4"
 }
 
 /// The optional steps of an upgrade.
