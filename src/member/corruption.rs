@@ -10,9 +10,9 @@
 //! | every `compact-hash-check-time` | the leader | the history, as recorded by compactions | yes: it costs one message |
 //!
 //! ```text
-//! leader a: compaction at 900 hashed 5d1b3f0a    b: 5d1b3f0a    c: 77ac0e12    -> CORRUPT alarm for c
+//! leader a: compaction at 900 hashed 5d1b3f0a    b: 5d1b3f0a    c: 77ac0e12    -> if repeated, CORRUPT alarm for c
 //!                                                b: 5d1b3f0a    c: no hash     -> skipped, counted, retried
-//!           two voters, a and b                  b: 77ac0e12                   -> CORRUPT alarm for no specific member (id 0)
+//!           two voters, a and b                  b: 77ac0e12                   -> if repeated, CORRUPT alarm for no specific member (id 0)
 //! ```
 //!
 //! # Effect of an alarm
@@ -30,7 +30,7 @@
 //! # Invariants
 //! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these three values and
 //!   on the history, not on the progress of a member's compaction.
-//! - A mismatch is checked twice before an alarm is raised.
+//! - No member is accused on a single comparison: a mismatch counts only if [other hashes](evidence) show it again.
 //! - If the majority depends on voters whose hashes are unavailable, the alarm is delayed for at most [`UNDECIDED_TIMEOUT`].
 //! - A member that could not be compared is counted and logged, so that the operator can see which members a successful check covered.
 
@@ -50,10 +50,23 @@ use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use crate::proto::internal::command::Op;
 use crate::proto::peer::{HashRequest, HashResponse};
 use crate::state::mvcc::hash::KvHash;
+use crate::util::environment::{self, scaled};
 use crate::util::tasks::join_few;
+
+mod evidence;
+
+use evidence::{Comparison, Source, Suspects, Verdict};
 
 /// Timeout of the startup check. Members that have not responded by then are skipped, so a large history does not prevent serving.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long each hash may take when the startup check is repeated after a mismatch.
+const INITIAL_REPEAT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a comparison is repeated at most after a mismatch, and the delay before each repetition. A repetition may decide nothing,
+/// as when a compaction begins between two members' hashes.
+const REPEATS_MAX: usize = 3;
+const REPEAT_DELAY: Duration = Duration::from_millis(200);
 
 /// How long the leader's comparisons wait for a member's hash.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,63 +80,27 @@ const REVISION_WAIT: Duration = Duration::from_secs(2);
 const REVISION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Bytes hashed per step. Other work on the blocking pool can run between steps.
-const HASH_STEP_BYTES: usize = 16 << 20;
+const HASH_STEP_BYTES: u64 = 16 << 20;
 
 /// Repair instructions for the operator.
 const REMEDY: &str = "To repair a member: stop it, move its member/state directory away, start it, and it fetches the state from the others; \
                       then etcdctl alarm disarm";
 
-/// The result of comparing hashes.
-#[derive(Debug, PartialEq, Eq)]
-enum Verdict {
-    /// All hashes are the same.
-    Equal,
-    /// A majority of the voters agrees on a hash, and these members have a different hash.
-    Wrong(Vec<u64>),
-    /// The hashes differ, and the missing voters could decide which is correct.
-    Undecided,
-    /// The hashes differ, and no hash can reach a majority of the voters.
-    NoMajority,
+/// The result of repeating a comparison that found a mismatch.
+enum Finding {
+    /// The suspected members agree with the others now.
+    Cleared,
+    /// A suspected member could not be compared again.
+    Unconfirmed,
+    Confirmed(Verdict),
 }
 
-/// Determines which members' hashes differ from that of a majority of `voters`.
-fn evaluate(voters: &BTreeSet<u64>, hashes: &BTreeMap<u64, u32>) -> Verdict {
-    let mut holders: BTreeMap<u32, usize> = BTreeMap::new();
-    for (id, hash) in hashes {
-        *holders.entry(*hash).or_default() += usize::from(voters.contains(id));
-    }
-    if holders.len() <= 1 {
-        return Verdict::Equal;
-    }
-
-    let missing = voters.iter().filter(|id| !hashes.contains_key(id)).count();
-    match holders.into_iter().max_by_key(|(_, count)| *count) {
-        Some((right, count)) if count * 2 > voters.len() => {
-            Verdict::Wrong(hashes.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect())
-        }
-        Some((_, count)) if (count + missing) * 2 > voters.len() => Verdict::Undecided,
-        _ => Verdict::NoMajority,
-    }
-}
-
-/// The outcome of checking one hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
-    /// All members have the same hash.
-    Equal,
-    /// Some members could not be compared, or alarms could not be raised.
-    Unfinished,
-    /// The hashes differ. If this was the second check, alarms were raised.
-    Different,
-}
-
-/// The outcome of comparing this member's hash with the other members' hashes.
-struct Comparison {
-    verdict: Verdict,
-    /// The hashes by member id, including this member's own hash.
-    hashes: BTreeMap<u64, u32>,
-    /// Whether all members were compared, apart from those already known to be corrupt.
-    is_complete: bool,
+/// The mismatches that a leader has found in its term, and has yet to settle.
+#[derive(Default)]
+struct OpenMismatches {
+    suspects: Suspects,
+    /// The time at which a mismatch was first confirmed without a majority for either side.
+    undecided_since: Option<Instant>,
 }
 
 /// Compares this member's state with the other members' states, and raises CORRUPT alarms.
@@ -161,13 +138,13 @@ impl CorruptionChecker {
     /// cancelled request stops early.
     ///
     /// # Errors
-    /// `Compacted` or `FutureRevision`; or a record that cannot be read.
+    /// `FutureRevision`; `Compacted`, also if the hash is aborted for lack of space; or a record that cannot be read.
     pub async fn hash(&self, revision: i64) -> Result<KvHash> {
         let _one = self.hashing.lock().await;
         let store = self.ctx.store();
         let mut hashing = self.ctx.blocking(move || store.begin_hash(revision)).await??;
         loop {
-            let step = self.ctx.blocking(move || (hashing.step(HASH_STEP_BYTES), hashing));
+            let step = self.ctx.blocking(move || (hashing.step(scaled(HASH_STEP_BYTES) as usize), hashing));
             let more;
             (more, hashing) = step.await?;
             if !more? {
@@ -187,47 +164,54 @@ impl CorruptionChecker {
             return Ok(());
         }
 
-        let store = self.ctx.store();
         let began = Instant::now();
-        let own = match self.ctx.within(INITIAL_TIMEOUT, self.hash(store.revision())).await {
-            Err(Error::Timeout) => {
+        let own = match self.hash_newest(INITIAL_TIMEOUT).await {
+            Ok(own) => own,
+            // A failed hash proves nothing. If the cause is damage, the running member repairs it.
+            Err(error) => {
+                self.ctx.check_running()?;
                 self.ctx.counters().corruption_skipped.inc();
-                tracing::warn!(limit = ?INITIAL_TIMEOUT, "hashing timed out: the state was not compared with the other members'");
+                tracing::warn!(%error, limit = ?INITIAL_TIMEOUT, "hashing failed: the state was not compared with the other members'");
                 return Ok(());
             }
-            // The damage was recorded, and the running member repairs it.
-            Ok(Err(Error::Corrupt { .. })) => return Ok(()),
-            own => own??,
         };
 
-        let Comparison { verdict, hashes, .. } = self.compare(own, false, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
+        let comparison = self.compare(own, Source::Recomputed, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
         let revision = own.hashed;
-        match verdict {
-            Verdict::Equal => {
-                let compared = hashes.len() - 1;
-                let took = began.elapsed();
-                tracing::info!(revision, hash = own.hash, compared, ?took, "compared the state with the other members'");
-                return Ok(());
-            }
+        if comparison.verdict() == Verdict::Equal {
+            let compared = comparison.hashes.len() - 1;
+            let took = began.elapsed();
+            tracing::info!(revision, hash = own.hash, compared, ?took, "compared the state with the other members'");
+            return Ok(());
+        }
+
+        let others: Vec<u64> = comparison.hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
+        let Finding::Confirmed(verdict) = self.confirm(comparison, &mut Suspects::default(), INITIAL_REPEAT_TIMEOUT).await else {
+            return Ok(());
+        };
+        self.ctx.counters().corruption_mismatches.inc();
+        let doubt = match verdict {
             Verdict::Wrong(wrong) if !wrong.contains(&self.ctx.id()) => {
-                self.ctx.counters().corruption_mismatches.inc();
                 tracing::error!(revision, members = hex_list(&wrong), "some members' state differs from the majority's");
                 let checker = self.clone();
                 self.ctx.spawn(async move { _ = checker.raise_alarms(&wrong).await });
                 return Ok(());
             }
-            Verdict::Wrong(_) | Verdict::Undecided | Verdict::NoMajority => {}
-        }
+            Verdict::Undecided => {
+                "Too few voters were compared to tell which state is correct: start the missing ones, and then this member again, before \
+                 you repair any. "
+            }
+            Verdict::NoMajority => "No state has a majority, so this member's may be the correct one: keep it. ",
+            Verdict::Wrong(_) | Verdict::Equal => "",
+        };
 
-        // No majority confirms this member's state.
-        self.ctx.counters().corruption_mismatches.inc();
-        let others: Vec<u64> = hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
         let what = format!(
-            "found data inconsistency with peers: at revision {revision}, above compaction {}, members {} have a different state. {REMEDY}",
+            "found data inconsistency with peers: at revision {revision}, above compaction {}, members {} have a different state. \
+             {doubt}{REMEDY}",
             own.compacted,
             hex_list(&others)
         );
-        Err(Error::Corrupt { path: store.history().backend().path(), offset: None, what })
+        Err(Error::Corrupt { path: self.ctx.store().history().backend().path(), offset: None, what })
     }
 
     /// Waits until a check is due while this member is the leader.
@@ -243,30 +227,16 @@ impl CorruptionChecker {
     /// As the leader, compares all members' histories.
     pub(super) async fn check_history(self: Arc<Self>) {
         let mut term = 0;
-        let mut undecided = None;
+        let mut open = OpenMismatches::default();
         loop {
             self.next_turn(self.ctx.options.corrupt_check_time).await;
             if term != self.ctx.leadership.term() {
                 term = self.ctx.leadership.term();
-                undecided = None;
+                open = OpenMismatches::default();
             }
 
-            // A mismatch is checked again, with all hashes recomputed.
-            for is_second in [false, true] {
-                match self.hash(self.ctx.store().revision()).await {
-                    Ok(own) => match self.check(own, false, is_second, &mut undecided).await {
-                        Outcome::Different => {}
-                        Outcome::Unfinished => break,
-                        Outcome::Equal => {
-                            undecided = None;
-                            break;
-                        }
-                    },
-                    Err(err) => {
-                        tracing::warn!(error = %err, "failed to hash the history");
-                        break;
-                    }
-                }
+            if let Some(comparison) = self.compare_newest(COMPARE_TIMEOUT).await {
+                self.settle(comparison, &mut open).await;
             }
         }
     }
@@ -276,62 +246,99 @@ impl CorruptionChecker {
         // The revision up to which all members were compared, in this term.
         let mut done = 0;
         let mut term = 0;
-        let mut undecided = None;
+        let mut open = OpenMismatches::default();
         loop {
             self.next_turn(self.ctx.options.compact_hash_check_time).await;
             if term != self.ctx.leadership.term() {
                 term = self.ctx.leadership.term();
                 done = 0;
-                undecided = None;
+                open = OpenMismatches::default();
             }
 
             // Check the newest hash first, and stop at the first hash that all members have, because a divergence persists in later hashes.
             let found = self.ctx.store().compaction_hashes();
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
-                let mut outcome = self.check(own, true, false, &mut undecided).await;
-                if outcome == Outcome::Different {
-                    outcome = self.check(own, true, true, &mut undecided).await;
-                }
-                if outcome != Outcome::Unfinished {
+                let comparison = self.compare(own, Source::Compaction(own.hashed), COMPARE_TIMEOUT).await;
+                let is_equal = comparison.verdict() == Verdict::Equal;
+                if self.settle(comparison, &mut open).await {
                     done = own.hashed;
-                    tracing::info!(revision = own.hashed, hash = own.hash, ?outcome, "finished compaction hash check");
+                    tracing::info!(revision = own.hashed, hash = own.hash, is_equal, "finished compaction hash check");
+                    break;
+                }
+                // An older hash may precede the divergence, and must not clear its suspects.
+                if !is_equal {
                     break;
                 }
             }
         }
     }
 
-    /// Compares a hash with the other members' and logs a mismatch; the second check raises alarms. `undecided` is the time at which the
-    /// mismatch was first found to be undecided.
-    async fn check(&self, own: KvHash, of_compaction: bool, is_second: bool, undecided: &mut Option<Instant>) -> Outcome {
-        let Comparison { verdict, hashes, is_complete } = self.compare(own, of_compaction, COMPARE_TIMEOUT).await;
-        if verdict == Verdict::Equal {
-            return if is_complete { Outcome::Equal } else { Outcome::Unfinished };
-        }
+    /// Acts on the leader's comparison: raises alarms if a mismatch is confirmed. Returns false if the comparison should be made again.
+    async fn settle(&self, comparison: Comparison, open: &mut OpenMismatches) -> bool {
+        let is_complete = comparison.skipped.is_empty();
+        let finding = if comparison.verdict() == Verdict::Equal {
+            open.suspects.record(&comparison);
+            if open.suspects.is_empty() { Finding::Cleared } else { Finding::Unconfirmed }
+        } else {
+            self.confirm(comparison, &mut open.suspects, COMPARE_TIMEOUT).await
+        };
 
-        let all: Vec<String> = hashes.iter().map(|(id, hash)| format!("{id:x}: {hash:08x}")).collect();
-        tracing::error!(revision = own.hashed, compacted = own.compacted, hashes = all.join(", "), "found hash mismatch");
-
-        // The missing voters may yet decide which hash is correct, so wait for them before an alarm stops all writes.
-        if verdict != Verdict::Undecided {
-            *undecided = None;
-        } else if undecided.get_or_insert_with(Instant::now).elapsed() < UNDECIDED_TIMEOUT {
-            return Outcome::Unfinished;
-        }
-
-        if is_second {
-            self.ctx.counters().corruption_mismatches.inc();
-            let is_raised = match verdict {
-                Verdict::Wrong(wrong) => self.raise_alarms(&wrong).await,
-                // Id 0 stands for all members.
-                _ => self.raise_alarms(&[0]).await,
-            };
-            if !is_raised {
-                return Outcome::Unfinished;
+        let accused = match finding {
+            Finding::Unconfirmed => return false,
+            Finding::Cleared => {
+                open.undecided_since = None;
+                return is_complete;
             }
-            *undecided = None;
+            Finding::Confirmed(Verdict::Wrong(wrong)) => wrong,
+            // The missing voters may yet decide which hash is correct, so wait for them before an alarm stops all writes.
+            Finding::Confirmed(Verdict::Undecided)
+                if open.undecided_since.get_or_insert_with(Instant::now).elapsed() < UNDECIDED_TIMEOUT =>
+            {
+                return false;
+            }
+            // Id 0 stands for all members.
+            Finding::Confirmed(_) => vec![0],
+        };
+
+        self.ctx.counters().corruption_mismatches.inc();
+        let is_raised = self.raise_alarms(&accused).await;
+        if is_raised {
+            *open = OpenMismatches::default();
         }
-        Outcome::Different
+        is_raised
+    }
+
+    /// Repeats a comparison that found a mismatch, with recomputed hashes, until the mismatch is cleared or confirmed.
+    async fn confirm(&self, first: Comparison, suspects: &mut Suspects, limit: Duration) -> Finding {
+        let mut first = Some(first);
+        let mut finding = Finding::Unconfirmed;
+        for _ in 0..=REPEATS_MAX {
+            let comparison = match first.take() {
+                Some(first) => first,
+                None => {
+                    tokio::time::sleep(REPEAT_DELAY).await;
+                    let Some(repeated) = self.compare_newest(limit).await else { continue };
+                    repeated
+                }
+            };
+
+            match suspects.record(&comparison) {
+                // The missing voters may answer the next time.
+                Some(Verdict::Undecided) => finding = Finding::Confirmed(Verdict::Undecided),
+                Some(verdict) => return Finding::Confirmed(verdict),
+                None if suspects.is_empty() => {
+                    tracing::info!("the hash mismatch did not recur: the members agree");
+                    return Finding::Cleared;
+                }
+                None if !suspects.contains(self.ctx.id()) => finding = Finding::Unconfirmed,
+                None => {}
+            }
+        }
+
+        if matches!(finding, Finding::Unconfirmed) {
+            tracing::warn!("the hash mismatch could not be checked again: no member is accused");
+        }
+        finding
     }
 
     /// Raises the CORRUPT alarm for each of `members` that has no such alarm yet. Returns whether all of them now have the alarm.
@@ -350,13 +357,23 @@ impl CorruptionChecker {
         are_raised
     }
 
-    /// Requests the corresponding hash from all other members, except those known to be corrupt.
-    async fn compare(&self, own: KvHash, of_compaction: bool, limit: Duration) -> Comparison {
+    async fn hash_newest(&self, limit: Duration) -> Result<KvHash> {
+        self.ctx.within(limit, self.hash(0)).await?
+    }
+
+    /// Compares the newest state, which all members hash anew. Returns `None` if this member's own hash fails.
+    async fn compare_newest(&self, limit: Duration) -> Option<Comparison> {
+        let own = self.hash_newest(limit).await.inspect_err(|error| tracing::warn!(%error, "failed to hash the history")).ok()?;
+        Some(self.compare(own, Source::Recomputed, limit).await)
+    }
+
+    /// Requests the corresponding hash from all other members, except those known to be corrupt, and logs a mismatch.
+    async fn compare(&self, own: KvHash, source: Source, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
         let asked = others.map(|(&id, member)| async move {
             let client = self.ctx.network.client(id, member);
-            let request = HashRequest { revision: own.hashed, of_compaction };
+            let request = HashRequest { revision: own.hashed, of_compaction: source != Source::Recomputed };
             let answer = client.call(request, limit).await;
             let hash = match answer {
                 Err(status) => Err(status.message().to_owned()),
@@ -370,15 +387,16 @@ impl CorruptionChecker {
         });
 
         let mut hashes = BTreeMap::from([(self.ctx.id(), own.hash)]);
-        let mut is_complete = true;
+        let mut skipped = BTreeSet::new();
         for (id, hash) in join_few(asked).await {
             match hash {
                 Ok(hash) => {
                     self.ctx.counters().corruption_compared.inc();
+                    environment::count("hashes compared");
                     hashes.insert(id, hash);
                 }
                 Err(reason) => {
-                    is_complete = false;
+                    skipped.insert(id);
                     self.ctx.counters().corruption_skipped.inc();
                     let member = format_args!("{id:x}");
                     tracing::warn!(%member, revision = own.hashed, reason, "the state of a member could not be compared");
@@ -386,7 +404,12 @@ impl CorruptionChecker {
             }
         }
 
-        Comparison { verdict: evaluate(&membership.voter_ids().collect(), &hashes), hashes, is_complete }
+        if hashes.values().any(|hash| *hash != own.hash) {
+            environment::count("hash mismatches");
+            let all: Vec<String> = hashes.iter().map(|(id, hash)| format!("{id:x}: {hash:08x}")).collect();
+            tracing::warn!(revision = own.hashed, compacted = own.compacted, hashes = all.join(", "), "found hash mismatch");
+        }
+        Comparison { source, voters: membership.voter_ids().collect(), hashes, skipped }
     }
 
     /// Computes a hash for another member, which compares it with its own.
@@ -419,30 +442,5 @@ impl CorruptionChecker {
             }
         };
         Ok(HashResponse { hash: hash.hash, compacted: hash.compacted, skipped: String::new() })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn majority_of_voters_decides() {
-        let voters = |n: u64| (1..=n).collect::<BTreeSet<u64>>();
-        let evaluated = |n, hashes: &[(u64, u32)]| evaluate(&voters(n), &hashes.iter().copied().collect());
-        assert_eq!(evaluated(3, &[(1, 7), (2, 7), (3, 7)]), Verdict::Equal);
-        assert_eq!(evaluated(3, &[(1, 7)]), Verdict::Equal);
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 7)]), Verdict::Wrong(vec![2]));
-        // The comparing member may itself be the corrupt one.
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 8)]), Verdict::Wrong(vec![1]));
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8)]), Verdict::Undecided);
-        assert_eq!(evaluated(4, &[(1, 7), (2, 7), (3, 8)]), Verdict::Undecided);
-        assert_eq!(evaluated(4, &[(1, 7), (2, 8), (3, 9)]), Verdict::NoMajority);
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 9)]), Verdict::NoMajority);
-        assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), Verdict::NoMajority);
-        assert_eq!(evaluated(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), Verdict::Wrong(vec![2, 4]));
-        // Learners do not count towards the majority, but their hashes can still be found wrong.
-        assert_eq!(evaluated(3, &[(1, 7), (2, 7), (9, 8)]), Verdict::Wrong(vec![9]));
-        assert_eq!(evaluated(3, &[(1, 7), (8, 7), (9, 8)]), Verdict::Undecided);
     }
 }

@@ -153,12 +153,14 @@ impl Maintenance {
             // As in etcd, also wait for an earlier compaction that covers this one.
             let mut done = self.background.compacted();
             let wanted = revision.min(self.ctx.store().revisions().1);
-            // There is no time limit, because the client has its own deadline. Give up only if another client's read blocks the compaction,
-            // or the background writer has stopped.
+            // There is no time limit, because the client has its own deadline. Give up only if a stalled read blocks the compaction, or the
+            // background writer has stopped.
             loop {
+                let steps = self.ctx.store().read_steps();
+                let is_blocked = || self.ctx.store().is_held(wanted) && self.ctx.store().read_steps() == steps;
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
                     Ok(_) => break,
-                    Err(Error::Timeout) if !self.ctx.store().is_held(wanted) && self.background.is_running() => {}
+                    Err(Error::Timeout) if !is_blocked() && self.background.is_running() => {}
                     Err(err) => return Err(err),
                 }
             }

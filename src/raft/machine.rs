@@ -24,7 +24,7 @@ use crate::state::auth::store::AuthStore;
 use crate::state::auth::tokens::SimpleTokens;
 use crate::state::lease::{Lease, Lessor};
 use crate::state::mvcc::watch::WatchHub;
-use crate::state::mvcc::{Current, Saved, Store};
+use crate::state::mvcc::{Current, PinnedHistory, Saved, Store};
 use crate::telemetry::metrics::Counters;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read, write};
@@ -281,8 +281,7 @@ impl StateMachine {
             return Err(Error::behind());
         }
         let store = self.store();
-        let compacted = store.revisions().1;
-        let floor = store.pin(compacted.max(1))?.revocable();
+        let PinnedHistory { pin: floor, compacted, .. } = store.pin_history();
         let position = self.applied();
         let metas = self.metas();
         let transfers = self.transfers.clone();

@@ -70,8 +70,8 @@ pub(crate) mod watch;
 use claims::Claims;
 use hash::{HashScan, KvHash};
 use index::{KeyIndex, KeyState, Meta};
-pub(crate) use pin::Pin;
 use pin::Pins;
+pub(crate) use pin::{Pin, PinnedHistory};
 use tree::{Bound, Edit, Tree};
 use txn::Tally;
 

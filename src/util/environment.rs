@@ -72,6 +72,8 @@ pub enum Fault {
     SilentMembersIgnored,
     /// With `initial-cluster-state=auto`, a member whose bootstrap was interrupted does not start over.
     StrandedMembersStay,
+    /// A compaction removes records that a running hash has yet to read, and one comparison is enough to accuse a member.
+    UnpinnedHashes,
 }
 
 /// A limit in bytes. A simulation divides it by the same factor as the log's segments, so that its small loads reach the limit.

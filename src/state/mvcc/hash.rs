@@ -12,6 +12,8 @@
 //! counted                 4      5+          2 and 3 are compacted, and would not be kept at 5
 //! ```
 //!
+//! A hash is of one state, or fails. Compactions that are requested meanwhile wait for it, unless space runs out and the hash is aborted.
+//!
 //! # Cached hashes
 //! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
 //! revision. Members compare these hashes, which are equal no matter when each member compacts. HashKV at revision *C* then returns the
@@ -28,11 +30,12 @@ use crate::error::{ApplyError, Result};
 use crate::proto::{EncodedKv, leading_key};
 use crate::storage::Revision;
 use crate::storage::history::LazyRecord;
+use crate::util::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 use crate::util::throttle::yield_if_throttled;
 
 use super::tree::Bound;
-use super::{Pin, STEP_KEYS, Store};
+use super::{Pin, PinnedHistory, STEP_KEYS, Store};
 
 /// The number of cached compaction hashes, as in etcd; beyond this number the oldest hash is dropped.
 pub(super) const CACHED_HASHES_MAX: usize = 10;
@@ -152,12 +155,11 @@ pub(super) fn key_of(store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -
     lazy.read()?.map(|record| decode(record.bytes)).transpose()
 }
 
-/// An unfinished hash, with the store and the pin that it needs.
+/// An unfinished hash, with the pin that it needs.
 pub(crate) struct Hashing {
-    store: Arc<Store>,
     scan: HashScan,
-    /// Protects the hashed revision from compaction. `None` if there is nothing to hash.
-    pin: Option<Pin>,
+    /// Protects all hashed records from compaction.
+    pin: Pin,
     /// The newest revision when hashing started.
     newest: i64,
 }
@@ -166,9 +168,10 @@ impl Hashing {
     /// Hashes records until they reach `max_bytes`. Returns whether more records remain.
     ///
     /// # Errors
-    /// Fails if a record cannot be read.
+    /// `Compacted` if the pin was revoked. Also fails if a record cannot be read.
     pub fn step(&mut self, max_bytes: usize) -> Result<bool> {
-        if self.pin.is_none() { Ok(false) } else { self.scan.step(&self.store, usize::MAX, max_bytes) }
+        let more = self.scan.step(self.pin.store(), usize::MAX, max_bytes);
+        self.pin.validate(more)
     }
 
     /// The hash, once [`step`](Self::step) has returned false.
@@ -197,24 +200,27 @@ impl Store {
         lock(&self.hashes).iter().find(|known| known.hashed == at).map(|known| KvHash { revision: self.revision(), ..*known })
     }
 
-    /// Starts a hash that the caller computes in steps, and pins its revision. This function ignores cached hashes, which differ from
+    /// Starts a hash that the caller computes in steps, and pins the history. This function ignores cached hashes, which differ from
     /// computed hashes if the revision deletes the last live key. Members must therefore never compare a computed hash with a cached one.
     ///
     /// # Errors
     /// The same errors as [`hash`](Self::hash).
     pub fn begin_hash(self: &Arc<Self>, at: i64) -> Result<Hashing> {
-        let (newest, compacted) = self.revisions();
+        let PinnedHistory { mut pin, compacted, newest } = self.pin_history();
         if at > newest {
             return Err(ApplyError::FutureRevision.into());
         }
-        // As in etcd, only 0 means the newest revision; for a negative revision there is nothing to hash.
-        if at < 0 {
-            return Ok(Hashing { store: self.clone(), pin: None, newest, scan: HashScan::new(at, compacted, Keep::Live) });
+        if at > 0 && at < compacted {
+            return Err(ApplyError::Compacted.into());
         }
-        let pin = self.pin(at)?;
-        let upto = pin.at();
-        let keep = if self.any_live(upto) { Keep::Live } else { Keep::Left };
-        Ok(Hashing { store: self.clone(), pin: Some(pin), newest, scan: HashScan::new(upto, compacted.min(upto), keep) })
+        if has_fault(Fault::UnpinnedHashes) {
+            pin = self.pin(at)?;
+        }
+
+        // As in etcd, only 0 means the newest revision; for a negative revision there is nothing to hash.
+        let upto = if at == 0 { newest } else { at };
+        let keep = if upto < 0 || self.any_live(upto) { Keep::Live } else { Keep::Left };
+        Ok(Hashing { pin, newest, scan: HashScan::new(upto, compacted, keep) })
     }
 
     /// The cached compaction hashes, oldest first.

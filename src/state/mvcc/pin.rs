@@ -3,12 +3,15 @@
 //! A read whose pace is set by its receiver makes its pin [revocable](Pin::revocable), because it could otherwise block compactions until
 //! the disk is full. A revoked pin protects nothing any more, even if its holder is stalled. Such a read therefore
 //! [validates](Pin::validate) each step after taking it.
+//!
+//! A pin keeps only the records that are visible at its revision or later. A scan of the history also visits older records, and so needs
+//! [`Store::pin_history`].
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::{Store, StoreState};
+use super::{FIRST_REVISION, Store, StoreState};
 use crate::error::{ApplyError, Result};
 use crate::util::sync::lock;
 
@@ -24,6 +27,8 @@ pub(super) struct Pins {
     counts: Mutex<BTreeMap<PinKey, usize>>,
     /// Revocable pins below this revision are revoked, and not in `counts`. It changes only while `counts` is locked.
     revoked_below: AtomicI64,
+    /// The number of validated steps.
+    steps: AtomicU64,
 }
 
 impl Pins {
@@ -89,11 +94,28 @@ impl Pin {
     /// # Errors
     /// `Compacted`, or the read's own error.
     pub fn validate<T>(&self, outcome: Result<T>) -> Result<T> {
+        self.store.pins.steps.fetch_add(1, Ordering::Relaxed);
         if self.store.pins.is_revoked(self.key) { Err(ApplyError::Compacted.into()) } else { outcome }
     }
 }
 
+/// The history from the last compaction up to the newest revision, as of one moment.
+pub(crate) struct PinnedHistory {
+    /// Holds up all later compactions. It is revocable.
+    pub pin: Pin,
+    /// The revision of the last compaction, or -1. That compaction may still be removing records.
+    pub compacted: i64,
+    pub newest: i64,
+}
+
 impl Store {
+    /// Pins the whole history, for a scan.
+    pub fn pin_history(self: &Arc<Self>) -> PinnedHistory {
+        let state = self.state();
+        let pin = Pin::new(self, PinKey { at: state.compacted.max(FIRST_REVISION), is_revocable: true });
+        PinnedHistory { pin, compacted: state.compacted, newest: state.revision }
+    }
+
     /// Pins revision `at` (0: the newest) for a multi-step read.
     pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
         // Check and pin under one lock, so that either this check sees a compaction's new mark, or the compaction sees this pin.
@@ -124,6 +146,11 @@ impl Store {
         let mut counts = lock(&self.pins.counts);
         self.pins.revoked_below.fetch_max(upto, Ordering::SeqCst);
         counts.extract_if(.., |key, _| self.pins.is_revoked(*key)).count() > 0
+    }
+
+    /// The number of steps that reads with revocable pins have taken. It stands still while all of them are stalled.
+    pub fn read_steps(&self) -> u64 {
+        self.pins.steps.load(Ordering::Relaxed)
     }
 
     /// The number of reads that have pinned a revision.

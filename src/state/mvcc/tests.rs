@@ -385,6 +385,34 @@ fn pin_does_not_change_compaction_hash() {
 
 /// With large records a hash step reads fewer of them, and the hash is unchanged.
 #[test]
+fn compaction_waits_for_a_hash_or_aborts_it() {
+    for is_urgent in [false, true] {
+        let store = open(&Arc::new(Mem::new()));
+        put_many(&store, 50);
+        let undisturbed = store.hash(0).unwrap();
+
+        let mut hashing = store.begin_hash(0).unwrap();
+        assert!(hashing.step(1).unwrap());
+        store.compact(store.revision()).unwrap();
+        if is_urgent {
+            assert!(store.revoke_pins(store.revision()));
+        }
+        while store.compact_step().unwrap().is_some() {}
+
+        let more = hashing.step(usize::MAX);
+        if is_urgent {
+            assert!(matches!(more, Err(Error::Apply(ApplyError::Compacted))), "{more:?}");
+        } else {
+            assert!(!more.unwrap());
+            assert_eq!(hashing.finish(), undisturbed);
+        }
+
+        while store.compact_step().unwrap().is_some() {}
+        assert_eq!(store.compaction_done(), store.revision());
+    }
+}
+
+#[test]
 fn hash_step_is_bounded_in_bytes() {
     let store = open(&Arc::new(Mem::new()));
     put_many(&store, 20);
