@@ -52,6 +52,7 @@ mod dev;
 pub mod embed;
 mod error;
 mod etcd_data;
+mod guards;
 mod member;
 mod net;
 // For the binary. Not part of the API.
