@@ -49,6 +49,8 @@ pub(crate) mod history;
 pub(crate) mod log;
 #[cfg(feature = "cli")]
 pub mod log_dump;
+#[cfg(test)]
+mod long_read_tests;
 pub(crate) mod machine;
 pub(crate) mod members;
 pub(crate) mod network;

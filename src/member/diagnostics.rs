@@ -21,7 +21,7 @@ impl Member {
         let _turn = self.usage_turn.lock().await;
         self.ctx.check_not_quarantined()?;
 
-        let mut scan = UsageScan::new(&self.store(), request)?;
+        let mut scan = UsageScan::new(&self.store(), request);
         let mut writes = IdleDetector::default();
         let mut is_first_step = true;
         loop {

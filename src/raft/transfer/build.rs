@@ -158,16 +158,19 @@ pub(in crate::raft) mod tests {
     }
 
     pub fn open(dir: &Path) -> Arc<StateMachine> {
+        open_on(Arc::new(Sled::open(dir).unwrap()), HistoryOptions::default())
+    }
+
+    pub fn open_on(backend: Arc<dyn Backend>, options: HistoryOptions) -> Arc<StateMachine> {
         let mut attached = Vec::new();
-        let backend = Arc::new(Sled::open(dir).unwrap());
-        let (store, saved) = Store::open(backend, HistoryOptions::default(), &mut |lease, key| attached.push((lease, key))).unwrap();
+        let (store, saved) = Store::open(backend, options, &mut |lease, key| attached.push((lease, key))).unwrap();
         let lessor = Lessor::new(LessorOptions::default());
         let clock = Arc::new(|| Duration::ZERO);
         let machine = StateMachine::new(Arc::new(store), saved, attached, lessor, clock, Duration::MAX, Arc::default());
         Arc::new(machine.unwrap())
     }
 
-    fn apply(machine: &Arc<StateMachine>, payloads: impl IntoIterator<Item = Payload>) {
+    pub fn apply(machine: &Arc<StateMachine>, payloads: impl IntoIterator<Item = Payload>) {
         let next = machine.applied_log_id().map_or(1, |id| id.index + 1);
         let entries = (next..).zip(payloads).map(|(index, payload)| Ok((RaftEntry { log_id: log_id(2, index), payload }, None)));
         let entries: Vec<_> = entries.collect();
@@ -175,7 +178,7 @@ pub(in crate::raft) mod tests {
         state.apply(futures_util::stream::iter(entries)).now_or_never().unwrap().unwrap();
     }
 
-    fn commands(ops: impl IntoIterator<Item = Op>) -> Payload {
+    pub fn commands(ops: impl IntoIterator<Item = Op>) -> Payload {
         let commands = ops.into_iter().map(|op| Command { id: 0, op: Some(op), ..Command::default() }).collect();
         EntryPayload::Normal(Proposal::new(commands))
     }
@@ -236,7 +239,7 @@ pub(in crate::raft) mod tests {
         assert_eq!((left(7), left(8)), (Some(1000), Some(600)));
     }
 
-    fn written(machine: &StateMachine, to: &Path) -> LogId {
+    pub fn written(machine: &StateMachine, to: &Path) -> LogId {
         write(machine.begin_snapshot().unwrap(), to)
     }
 

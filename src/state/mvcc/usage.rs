@@ -7,9 +7,7 @@
 //! # Invariants
 //! - Time is linear in the number of records, and memory is bounded.
 //! - Every reported figure is exact, and counts bytes as the quota does. Only the choice of rows can be approximate.
-//!
-//! # Caveats
-//! A compaction may run during the scan. The records that it has not yet removed count as history.
+//! - The figures are of one state. Compacted records do not count, even if they are still being removed, and later compactions wait.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -17,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::hash::key_of;
-use super::{Pin, Store};
+use super::{Pin, PinnedHistory, Store};
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
 use crate::storage::Revision;
@@ -56,6 +54,9 @@ impl Space {
 pub(crate) struct UsageScan {
     request: UsageRequest,
     pin: Pin,
+    /// The last compaction and the newest revision when the scan began.
+    compacted: i64,
+    newest: i64,
     is_second_pass: bool,
     pass: Pass,
     prefixes: SpaceTable,
@@ -74,15 +75,18 @@ struct Pass {
 
 impl UsageScan {
     /// Starts at the newest revision. Its pin is revocable, because freeing space is more important than reporting on it.
-    pub fn new(store: &Arc<Store>, request: UsageRequest) -> Result<UsageScan> {
-        Ok(UsageScan {
+    pub fn new(store: &Arc<Store>, request: UsageRequest) -> UsageScan {
+        let PinnedHistory { pin, compacted, newest } = store.pin_history();
+        UsageScan {
             request,
-            pin: store.pin(0)?.revocable(),
+            pin,
+            compacted,
+            newest,
             is_second_pass: false,
             pass: Pass::default(),
             prefixes: SpaceTable::new(TRACKED_MAX),
             rewritten: SpaceTable::new(TRACKED_MAX),
-        })
+        }
     }
 
     /// Whether a compaction has to wait for the end of this scan.
@@ -111,7 +115,7 @@ impl UsageScan {
         }
 
         Ok(Some(UsageResponse {
-            revision: self.pin.at(),
+            revision: self.newest,
             total: Some(self.pass.total),
             compactable_bytes: self.pass.compactable_bytes,
             prefixes: largest_rows(self.prefixes.rows(), PREFIX_ROWS_MAX),
@@ -124,7 +128,7 @@ impl UsageScan {
     /// Counts the records of one step. Returns the revision to continue from, if there is one.
     fn read(&mut self) -> Result<Option<Revision>> {
         let store = self.pin.store().clone();
-        let at = self.pin.at();
+        let at = self.newest;
         let mut read_bytes = 0;
         let mut next = None;
 
@@ -139,7 +143,12 @@ impl UsageScan {
 
             if let Some(key) = key_of(&store, revision, record)?.filter(|key| key.starts_with(&self.request.prefix)) {
                 // A compaction keeps the current records, and the tombstones of its own revision.
-                let is_kept = store.state().index.get(&key).is_some_and(|entry| entry.kept_at(at) == Some(revision));
+                let is_kept_at = |at| store.state().index.get(&key).is_some_and(|entry| entry.kept_at(at) == Some(revision));
+                if revision.main <= self.compacted && !is_kept_at(self.compacted) {
+                    return Ok(true);
+                }
+
+                let is_kept = is_kept_at(at);
                 if !is_kept {
                     self.pass.compactable_bytes += bytes;
                 }
@@ -171,8 +180,7 @@ impl UsageScan {
 }
 
 fn largest_rows<'a>(rows: impl Iterator<Item = (&'a Vec<u8>, &'a Space)>, count: usize) -> Vec<SpaceRow> {
-    // A row is empty if a compaction has removed its records between the passes.
-    let mut rows: Vec<_> = rows.filter(|(_, space)| space.bytes() > 0).collect();
+    let mut rows: Vec<_> = rows.collect();
     rows.sort_by_key(|(_, space)| Reverse(space.bytes()));
     rows.into_iter().take(count).map(|(name, space)| row(name, space)).collect()
 }
