@@ -14,24 +14,21 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, AbortHandle, BoxStream, FuturesOrdered, SelectAll};
-use prost::Message;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Proxy;
 use crate::api::watch::REPORT_REWINDS;
 use crate::api::{Credentials, status};
-use crate::client::{Client, EventKind, WatchEvent, WatchMessage, Watcher};
+use crate::client::{Client, WatchMessage, Watcher};
 use crate::error::{ApplyError, Error, Result};
-use crate::proto::EncodedKv;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::proto::mvccpb::Event;
-use crate::proto::mvccpb::event::EventType;
 use crate::state::mvcc::watch::{LIMITS, NO_WATCH};
 use crate::util::sync::lock;
 
+mod events;
 mod progress;
 
 use progress::{Answer, StreamProgress};
@@ -244,7 +241,8 @@ impl WatchStream {
         match message {
             Ok(WatchMessage::Events(events)) => {
                 self.progress.record_events(id, revision);
-                self.send_events(self.response(id, revision), events, fragment);
+                let head = self.response(id, revision);
+                self.responses.extend(events::responses(&head, &events, fragment, &LIMITS));
             }
             Ok(WatchMessage::Progress { .. }) => {
                 let answer = self.progress.record_progress(id, revision, progress_notify);
@@ -274,22 +272,6 @@ impl WatchStream {
             }
             None => {}
         }
-    }
-
-    fn send_events(&mut self, head: WatchResponse, events: Vec<WatchEvent>, is_fragmented: bool) {
-        let mut response = head.clone();
-        let mut bytes = 0;
-        for WatchEvent { kind, kv, prev_kv } in events {
-            let kind = if kind == EventKind::Delete { EventType::Delete } else { EventType::Put };
-            let event = Event { r#type: kind as i32, kv: Some(EncodedKv::encode(&kv)), prev_kv: prev_kv.as_ref().map(EncodedKv::encode) };
-            if is_fragmented && bytes > 0 && bytes + event.encoded_len() > LIMITS.fragment_bytes {
-                self.responses.push_back(WatchResponse { fragment: true, ..std::mem::replace(&mut response, head.clone()) });
-                bytes = 0;
-            }
-            bytes += event.encoded_len();
-            response.events.push(event);
-        }
-        self.responses.push_back(response);
     }
 }
 

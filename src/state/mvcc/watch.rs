@@ -10,6 +10,7 @@
 //! | `events` | the events of one revision, and their encoding |
 //! | `queue` | the events queued for one session |
 //! | `session` | creating, canceling and polling the watches of a stream |
+//! | `answer` | one response, and its size |
 //! | `catch_up` | one bounded step of reading the history |
 //!
 //! # Two states
@@ -34,9 +35,9 @@
 //! Catch-up proceeds in steps. One step serves all of a stream's watches that are behind. The step visits each record once, matches its key
 //! against the watches as publishing does, and reads the rest of a large value only if a watch matches. It stops after 512 records or 256
 //! KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer: one large value (5 ms per MiB), one
-//! revision with many records, and one extra read for each requested previous pair. A member's sessions run their steps on threads that may
-//! block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take turns, so that requests are served in
-//! between: see `member/catch_up_queue.rs`.
+//! revision with many records, and one extra read for each requested previous pair, up to one response for each watch. A member's
+//! sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take
+//! turns, so that requests are served in between: see `member/catch_up_queue.rs`.
 //!
 //! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
 //! last short step runs on the polling thread, where no commit can overtake it.
@@ -52,6 +53,7 @@
 //! # Source
 //! The wire behaviour is etcd's: `server/etcdserver/api/v3rpc/watch.go`, `server/storage/mvcc/watchable_store.go`.
 
+mod answer;
 mod catch_up;
 mod events;
 mod hub;
@@ -61,10 +63,11 @@ mod session;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use self::answer::{WatchAnswer, encode_answer};
 pub(crate) use self::catch_up::PendingStep;
 pub(crate) use self::events::Batch;
 pub(crate) use self::hub::WatchHub;
-pub(crate) use self::session::{Session, WatchAnswer, encode_answer};
+pub(crate) use self::session::Session;
 
 /// The bounds of queues, responses and steps.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +77,8 @@ pub(crate) struct WatchLimits {
     pub queue_bytes: usize,
     /// Maximum number of revisions in one response, as in etcd. Further revisions go into the next response.
     pub response_revisions: usize,
-    /// Once a response holds this many bytes of events, no further revision is added to it. This limit never splits a single revision.
+    /// Once a response holds this many bytes of events, with their previous pairs, no further revision is added to it. A larger revision
+    /// is not split, and gets a response of its own.
     pub response_bytes: usize,
     /// A response with more bytes of events is split if the watch requested fragments.
     pub fragment_bytes: usize,
@@ -86,6 +90,13 @@ pub(crate) struct WatchLimits {
     /// events, only one of the matching groups finishes the current revision; the other groups defer that revision, and all later
     /// revisions, to the next step.
     pub catch_up_events: usize,
+}
+
+impl WatchLimits {
+    /// Whether a response with `bytes` of events takes a further revision of `size` bytes.
+    pub fn has_room(&self, bytes: usize, size: usize) -> bool {
+        bytes == 0 || (bytes < self.response_bytes && size <= self.response_bytes)
+    }
 }
 
 /// The production limits. Tests use smaller limits.

@@ -191,15 +191,27 @@ impl CatchUpStep {
             Ok(true)
         })?;
 
+        // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk reads.
         let mut done = Vec::with_capacity(histories.len());
-        for (GroupHistory { from, batches, cut }, (_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
-            let batches: Vec<_> = batches.into_iter().map(|(main, events)| Batch::new(main, events)).collect();
-            // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk
-            // reads.
-            for batch in &batches {
-                batch.body(*prev_kv, &store)?;
+        let mut step_bytes = 0;
+        for (GroupHistory { from, batches, cut }, &(_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
+            let mut encoded = GroupHistory { from, batches: Vec::with_capacity(batches.len()), cut };
+            let mut group_bytes = 0;
+            for (main, events) in batches {
+                // The scan has not counted the previous pairs, which may be far larger than their events.
+                if prev_kv && (group_bytes >= limits.response_bytes || step_bytes > limits.queue_bytes) {
+                    encoded.cut = Some(main);
+                    break;
+                }
+                let batch = Batch::new(main, events);
+                group_bytes += batch.body(prev_kv, &store)?.bytes.len();
+                encoded.batches.push(batch);
             }
-            done.push(GroupHistory { from, batches, cut });
+
+            if prev_kv {
+                step_bytes += group_bytes;
+            }
+            done.push(encoded);
         }
         Ok(CatchUpResult { watches_behind, nexts, histories: done, position: if whole { upto } else { last }, whole })
     }

@@ -152,7 +152,7 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// The next watch with queued events, and as many of its events as fit into one response.
+    /// The next watch with queued events, and as many of its events as fit into one response without their previous pairs.
     pub fn pop(&self) -> Option<(i64, Vec<Arc<Batch>>)> {
         let mut state = lock(&self.state);
         let state = &mut *state;

@@ -6,19 +6,20 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use prost::Message;
 
+use super::answer::WatchAnswer;
 use super::catch_up::{BehindWatches, CatchUpResult, CatchUpStep, GroupHistory, PendingResult, PendingStep};
 use super::events::Batch;
 use super::hub::WatchHub;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, WATCHES_MAX, sampling};
-use crate::error::{ApplyError, Error, Result};
+use crate::error::{ApplyError, Result};
 use crate::proto::diagnostics::Load;
+use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::state::mvcc::{KeyRange, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
 use crate::util::sync::lock;
@@ -30,41 +31,6 @@ const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
 /// A step costs time for each of its watches, so its limits are multiplied by their number divided by this, up to [`STEP_SCALE_MAX`].
 const STEP_WATCHES: usize = 512;
 const STEP_SCALE_MAX: usize = 128;
-
-/// One response to a watching client, before it is encoded.
-#[derive(Debug, Default)]
-pub(crate) struct WatchAnswer {
-    /// Revision for the header.
-    pub revision: i64,
-    pub watch_id: i64,
-    pub created: bool,
-    pub canceled: bool,
-    pub compact_revision: i64,
-    pub cancel_reason: String,
-    /// Whether another fragment of the same response follows.
-    pub fragment: bool,
-    /// The events, in order; the in-process client takes them from here without encoding.
-    pub batches: Vec<Arc<Batch>>,
-    /// Whether the watch requested previous key-values.
-    pub prev_kv: bool,
-    /// Part of the encoded events, if this is one of several fragments.
-    part: Option<Bytes>,
-}
-
-impl WatchAnswer {
-    /// Whether [`bodies`](Self::bodies) is expensive enough to belong on a thread that may block.
-    pub fn is_long(&self) -> bool {
-        self.prev_kv && self.part.is_none() && self.batches.iter().any(|batch| batch.is_long())
-    }
-
-    /// The encoded events, each with the tag of `WatchResponse.events`.
-    pub fn bodies(&self, store: &Store) -> Result<Vec<Bytes>> {
-        match &self.part {
-            Some(part) => Ok(vec![part.clone()]),
-            None => self.batches.iter().map(|batch| Ok(batch.body(self.prev_kv, store)?.bytes.clone())).collect(),
-        }
-    }
-}
 
 struct OpenWatch {
     /// Distinguishes this watch from an earlier watch with the same id.
@@ -106,7 +72,7 @@ pub(crate) struct Session {
     missed_sync_at: Option<i64>,
     /// The events of the last step, for the next step to free.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
-    /// Responses that are sent before all queued events: creations, cancellations, fragments.
+    /// Responses that are sent before all queued events: creations, cancellations, and events that have left the queue.
     answers: VecDeque<WatchAnswer>,
     /// The store's revision at the time of a pending progress request. The response is sent once all events up to that revision have been
     /// sent.
@@ -362,7 +328,7 @@ impl Session {
         self.queue.waker.register(cx.waker());
         self.hub.check_error()?;
         self.refresh();
-        if let Some(answer) = self.answers.pop_front() {
+        if let Some(answer) = self.next_answer()? {
             return Poll::Ready(Ok(answer));
         }
 
@@ -378,7 +344,7 @@ impl Session {
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
-            self.answer(id, batches, 0)?;
+            self.answer(id, batches, 0);
         } else if behind {
             self.catch_up()?;
             // There may be more to read; yield to other tasks first.
@@ -396,48 +362,39 @@ impl Session {
             // Another thread has applied that revision, and is about to publish it.
             cx.waker().wake_by_ref();
         }
-        match self.answers.pop_front() {
-            Some(answer) => Poll::Ready(Ok(answer)),
-            None => Poll::Pending,
-        }
+        self.next_answer().transpose().map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Queues a response with these events, in fragments if the watch requested them. `revision` 0 means the revision of the last batch.
-    fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) -> Result<()> {
-        let Some(watcher) = self.watchers.get_mut(&id) else { return Ok(()) };
+    /// Takes the first queued response. If it is too large, its remainder stays first in the queue.
+    fn next_answer(&mut self) -> Result<Option<WatchAnswer>> {
+        let Some(mut answer) = self.answers.pop_front() else { return Ok(None) };
+        if let Some(excess) = answer.split_off_excess(&self.hub.limits, &self.store)? {
+            self.answers.push_front(excess);
+        }
+
+        let mut fragments = answer.fragments(&self.hub.limits, &self.store)?.into_iter();
+        let first = fragments.next().unwrap_or(answer);
+        for fragment in fragments.rev() {
+            self.answers.push_front(fragment);
+        }
+        Ok(Some(first))
+    }
+
+    /// Queues a response with these events. `revision` 0 means the revision of the last batch.
+    fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return };
         watcher.busy = true;
         self.hub.counters.events.add(batches.iter().map(|batch| batch.events.len() as u64).sum());
         sampling::record(self.sampler.as_deref(), &self.queue, watcher.range.start(), || sampling::load_of(&batches));
-        let last = batches.last().map_or(0, |batch| batch.revision);
-        let head = || WatchAnswer { revision: revision.max(last), watch_id: id, prev_kv: watcher.prev_kv, ..WatchAnswer::default() };
 
-        if watcher.fragment {
-            let mut parts = Vec::new();
-            let mut part = BytesMut::new();
-            for batch in &batches {
-                let body = batch.body(watcher.prev_kv, &self.store)?;
-                let mut from = 0;
-                for &end in &body.ends {
-                    if !part.is_empty() && part.len() + (end - from) > self.hub.limits.fragment_bytes {
-                        parts.push(part.split().freeze());
-                    }
-                    part.put_slice(&body.bytes[from..end]);
-                    from = end;
-                }
-            }
-            if !parts.is_empty() {
-                // Events that fit into one response are sent whole, below.
-                parts.push(part.freeze());
-                let fragments = parts.len();
-                for (number, part) in parts.into_iter().enumerate() {
-                    // The in-process client takes whole events from the batches and never asks for fragments.
-                    self.answers.push_back(WatchAnswer { part: Some(part), fragment: number + 1 < fragments, ..head() });
-                }
-                return Ok(());
-            }
-        }
-        self.answers.push_back(WatchAnswer { batches, ..head() });
-        Ok(())
+        self.answers.push_back(WatchAnswer {
+            revision: revision.max(batches.last().map_or(0, |batch| batch.revision)),
+            watch_id: id,
+            batches,
+            prev_kv: watcher.prev_kv,
+            allows_fragments: watcher.fragment,
+            ..WatchAnswer::default()
+        });
     }
 
     /// Marks watches with nothing left to read as synced. Does nothing while a step is in flight, because the step's events would be
@@ -469,7 +426,8 @@ impl Session {
         if let Some(step) = &self.step {
             let Some(found) = lock(step).take() else { return Ok(()) };
             self.step = None;
-            return self.deliver(found?);
+            self.deliver(found?);
+            return Ok(());
         }
 
         self.sync_caught_up();
@@ -480,8 +438,8 @@ impl Session {
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final { None } else { self.executor.as_ref() };
         let Some(executor) = executor else {
-            let found = step.read()?;
-            return self.deliver(found);
+            self.deliver(step.read()?);
+            return Ok(());
         };
 
         let result = PendingResult::default();
@@ -524,7 +482,7 @@ impl Session {
     }
 
     /// Delivers the result of a step.
-    fn deliver(&mut self, found: CatchUpResult) -> Result<()> {
+    fn deliver(&mut self, found: CatchUpResult) {
         let CatchUpResult { watches_behind, nexts, histories, position, whole } = found;
         // A compaction may have run during the step, in which case the result may lack events.
         let compacted = self.store.revisions().1;
@@ -552,7 +510,7 @@ impl Session {
             let unsent: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
             delivered += unsent.len();
             for batches in unsent.chunks(self.hub.limits.response_revisions) {
-                self.answer(id, batches.to_vec(), if whole && history.cut.is_none() { upto } else { 0 })?;
+                self.answer(id, batches.to_vec(), if whole && history.cut.is_none() { upto } else { 0 });
             }
             positions.push((id, next.max(upto + 1)));
         }
@@ -571,16 +529,5 @@ impl Session {
         self.watches_behind = Some(watches_behind);
         self.last_step_revisions = if whole { None } else { nexts.iter().min().map(|from| position + 1 - from) };
         self.delivered_events = histories;
-        Ok(())
     }
-}
-
-/// Encodes a response: `head`, which holds every field except the events, followed by the already encoded events.
-pub(crate) fn encode_answer(head: &WatchResponse, bodies: &[Bytes], out: &mut impl BufMut) -> Result<()> {
-    head.encode(out)
-        .map_err(|err| Error::Failed(format!("a watch response of {} bytes does not fit its buffer: {err}", head.encoded_len())))?;
-    for body in bodies {
-        out.put_slice(body);
-    }
-    Ok(())
 }

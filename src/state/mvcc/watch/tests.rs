@@ -62,6 +62,69 @@ fn previous_pairs_are_bounded() {
     assert_eq!((has_prev(0), has_prev(150), has_prev(1000)), (vec![false; 3], vec![true, true, false], vec![true; 3]));
 }
 
+/// Puts a key with a value of each size, and then deletes each key in a revision of its own. Returns the first of those revisions.
+fn put_and_delete(store: &Store, hub: &WatchHub, sizes: &[usize]) -> i64 {
+    let keys: Vec<String> = (0..sizes.len()).map(|number| format!("k{number:03}")).collect();
+    for (key, &size) in keys.iter().zip(sizes) {
+        put(store, hub, [key.clone()], &Bytes::from(vec![b'x'; size]));
+    }
+
+    let first = store.revision() + 1;
+    for key in keys {
+        let mut writer = store.begin();
+        writer.delete(&key.into());
+        hub.publish(&writer.finish().unwrap());
+        store.history().commit(Bytes::new());
+    }
+    first
+}
+
+#[test]
+fn previous_pairs_count_towards_the_size_of_a_response() {
+    const LIMIT: usize = 10_000;
+    let sizes = [[1000; 25].as_slice(), &[3 * LIMIT], &[1000; 25]].concat();
+    for (is_live, fragment) in [(true, false), (true, true), (false, false), (false, true)] {
+        let (_, store, hub) = furnished(WatchLimits { response_bytes: LIMIT, ..LIMITS });
+        let request = WatchCreateRequest { prev_kv: true, fragment, ..from(sizes.len() as i64 + 2, watch("k".to_owned(), "l")) };
+        let mut session = Session::new(hub.clone(), store.clone());
+        if is_live {
+            session.create(&request);
+        }
+        let first = put_and_delete(&store, &hub, &sizes);
+        if !is_live {
+            session.create(&request);
+        }
+        assert!(poll(&mut session).unwrap().created);
+
+        let mut revisions = Vec::new();
+        let mut total = 0;
+        while let Some(answer) = poll(&mut session) {
+            let bytes: usize = answer.bodies(&store).unwrap().iter().map(Bytes::len).sum();
+            assert!(bytes < LIMIT + 1100 || answer.batches.len() == 1, "{} revisions have {bytes} bytes", answer.batches.len());
+            revisions.extend(answer.batches.iter().map(|batch| batch.revision));
+            assert_eq!(Some(&answer.revision), revisions.last());
+            total += bytes;
+        }
+        assert_eq!(revisions, Vec::from_iter(first..=store.revision()));
+        assert!(total > sizes.iter().sum::<usize>(), "previous pairs are missing");
+    }
+}
+
+#[test]
+fn step_reads_few_previous_pairs() {
+    const RANGES: usize = 10;
+    let (_, store, hub) = furnished(WatchLimits { response_bytes: 5000, queue_bytes: 12_000, ..LIMITS });
+    let first = put_and_delete(&store, &hub, &[1000; 100]);
+    let mut session = Session::new(hub.clone(), store.clone());
+    for number in 0..RANGES {
+        session.create(&WatchCreateRequest { prev_kv: true, ..from(first, watch("k".to_owned(), &format!("l{number}"))) });
+    }
+
+    let found = session.next_step().unwrap().read().unwrap();
+    assert_eq!(found.histories.iter().map(|history| history.batches.len()).collect::<Vec<_>>(), [5, 5, 5, 0, 0, 0, 0, 0, 0, 0]);
+    assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, 100)).collect());
+}
+
 /// Polls the session until it is idle, and returns the number of events that each watch received.
 fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
     let mut counts = BTreeMap::new();

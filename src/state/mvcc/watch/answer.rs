@@ -1,0 +1,123 @@
+//! A [`WatchAnswer`] is one response of a session. Just before it is sent, it is cut to size: first between revisions, and then into
+//! fragments if its watch allows them.
+
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use prost::Message;
+
+use super::WatchLimits;
+use super::events::{BATCH_OVERHEAD, Batch};
+use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::WatchResponse;
+use crate::state::mvcc::Store;
+
+/// One response to a watching client, before it is encoded.
+#[derive(Debug, Default)]
+pub(crate) struct WatchAnswer {
+    /// Revision for the header.
+    pub revision: i64,
+    pub watch_id: i64,
+    pub created: bool,
+    pub canceled: bool,
+    pub compact_revision: i64,
+    pub cancel_reason: String,
+    /// Whether another fragment of the same response follows.
+    pub fragment: bool,
+    /// The events, in order; the in-process client takes them from here without encoding.
+    pub batches: Vec<Arc<Batch>>,
+    /// Whether the watch requested previous key-values.
+    pub prev_kv: bool,
+    /// Whether the watch requested fragments.
+    pub(super) allows_fragments: bool,
+    /// Part of the encoded events, if this is one of several fragments.
+    pub(super) part: Option<Bytes>,
+}
+
+impl WatchAnswer {
+    /// Whether [`bodies`](Self::bodies) is expensive enough to belong on a thread that may block.
+    pub fn is_long(&self) -> bool {
+        self.prev_kv && self.part.is_none() && self.batches.iter().any(|batch| batch.is_long())
+    }
+
+    /// The encoded events, each with the tag of `WatchResponse.events`.
+    pub fn bodies(&self, store: &Store) -> Result<Vec<Bytes>> {
+        match &self.part {
+            Some(part) => Ok(vec![part.clone()]),
+            None => self.batches.iter().map(|batch| Ok(batch.body(self.prev_kv, store)?.bytes.clone())).collect(),
+        }
+    }
+
+    /// Keeps the revisions that fit into one response, and returns the others. The size of previous pairs is known only once they are read,
+    /// so this encodes the revisions that it keeps, and at most one more.
+    pub(super) fn split_off_excess(&mut self, limits: &WatchLimits, store: &Store) -> Result<Option<WatchAnswer>> {
+        if self.batches.len() < 2 {
+            return Ok(None);
+        }
+
+        let mut bytes = 0;
+        let mut kept = 0;
+        for batch in &self.batches {
+            let size = match self.prev_kv {
+                // Another thread has to encode it, so it counts as a revision that needs a response of its own.
+                true if batch.is_long() => limits.response_bytes + 1,
+                true => batch.body(true, store)?.bytes.len(),
+                false => batch.cost() - BATCH_OVERHEAD,
+            };
+            if !limits.has_room(bytes, size) {
+                break;
+            }
+            bytes += size;
+            kept += 1;
+        }
+        if kept == self.batches.len() {
+            return Ok(None);
+        }
+
+        let excess = WatchAnswer { batches: self.batches.split_off(kept), allows_fragments: self.allows_fragments, ..self.head() };
+        // The header must not claim a revision whose events are still to come.
+        self.revision = self.batches.last().map_or(0, |batch| batch.revision);
+        Ok(Some(excess))
+    }
+
+    /// The fragments to send in the place of this response; none if it is sent whole.
+    pub(super) fn fragments(&self, limits: &WatchLimits, store: &Store) -> Result<Vec<WatchAnswer>> {
+        if !self.allows_fragments {
+            return Ok(Vec::new());
+        }
+
+        let mut fragments = Vec::new();
+        let mut part = BytesMut::new();
+        for batch in &self.batches {
+            let body = batch.body(self.prev_kv, store)?;
+            let mut from = 0;
+            for &end in &body.ends {
+                if !part.is_empty() && part.len() + (end - from) > limits.fragment_bytes {
+                    fragments.push(WatchAnswer { part: Some(part.split().freeze()), fragment: true, ..self.head() });
+                }
+                part.put_slice(&body.bytes[from..end]);
+                from = end;
+            }
+        }
+
+        if !fragments.is_empty() {
+            fragments.push(WatchAnswer { part: Some(part.freeze()), ..self.head() });
+        }
+        Ok(fragments)
+    }
+
+    /// A response for the same watch and revision, without events.
+    fn head(&self) -> WatchAnswer {
+        WatchAnswer { revision: self.revision, watch_id: self.watch_id, prev_kv: self.prev_kv, ..WatchAnswer::default() }
+    }
+}
+
+/// Encodes a response: `head`, which holds every field except the events, followed by the already encoded events.
+pub(crate) fn encode_answer(head: &WatchResponse, bodies: &[Bytes], out: &mut impl BufMut) -> Result<()> {
+    head.encode(out)
+        .map_err(|err| Error::Failed(format!("a watch response of {} bytes does not fit its buffer: {err}", head.encoded_len())))?;
+    for body in bodies {
+        out.put_slice(body);
+    }
+    Ok(())
+}
