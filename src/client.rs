@@ -107,7 +107,7 @@ mod watch;
 
 use backend::{ClientBackend, Target};
 use events::decode;
-use in_process::{Identity, InProcess};
+use in_process::{Identity, InProcess, RemoteCaller};
 use namespace::Namespace;
 use resume::{Cursor, SeenHistory};
 
@@ -202,7 +202,7 @@ impl Client {
 
     /// An in-process client with the permissions that the member grants to these credentials.
     pub(crate) fn local_for(credentials: Credentials, member: Arc<member::Member>, api: Api) -> Self {
-        Self::local_as(Identity::Client(Arc::new(credentials)), member, api)
+        Self::local_as(Identity::Client(Arc::new(RemoteCaller::new(credentials, &member))), member, api)
     }
 
     fn local_as(identity: Identity, member: Arc<member::Member>, api: Api) -> Self {

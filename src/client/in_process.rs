@@ -11,15 +11,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
+pub(super) use self::remote_caller::RemoteCaller;
 use self::sampling::HostCall;
 use super::events::{WatchMessage, confirm_creation, message_of};
 use super::runtime::Task;
 use super::{LeaseTime, Result};
+use crate::api::Api;
 use crate::api::kv::collect;
 use crate::api::maintenance::Backup;
 use crate::api::methods;
 use crate::api::request_keys::RequestKeys;
-use crate::api::{Api, Credentials};
 use crate::error::{ApplyError, Error};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{
@@ -31,6 +32,7 @@ use crate::proto::internal::auth_change::Change;
 use crate::state::auth::Caller;
 use crate::state::mvcc::watch::{Session, WatchAnswer};
 
+mod remote_caller;
 mod sampling;
 
 #[derive(Clone)]
@@ -48,7 +50,7 @@ pub(super) enum Identity {
     /// A user, without any credentials.
     User(String),
     /// A remote caller of a member's service that is implemented on top of this client.
-    Client(Arc<Credentials>),
+    Client(Arc<RemoteCaller>),
 }
 
 impl InProcess {
@@ -56,7 +58,19 @@ impl InProcess {
         match &self.identity {
             Identity::Host => Caller::host(),
             Identity::User(name) => Caller::user(name, self.member.auth().revision()),
-            Identity::Client(credentials) => credentials.caller(&self.member).unwrap_or_else(|_| Caller::invalid()),
+            Identity::Client(remote) => remote.current(&self.member),
+        }
+    }
+
+    /// Checks that the caller may delete a key, by this member's current users and roles.
+    pub fn check_delete(&self, key: &[u8]) -> Result<()> {
+        let request = DeleteRangeRequest::key(key);
+        loop {
+            let caller = self.caller();
+            let outcome = self.member.auth().check_delete(&caller, &request);
+            if outcome != Err(ApplyError::AuthOldRevision) || self.caller() == caller {
+                return Ok(outcome?);
+            }
         }
     }
 

@@ -16,7 +16,7 @@
 //!
 //! # Invariants
 //! - Entering is a single idempotent transaction, so it may be retried if its response is lost.
-//! - After waiting, the session reads its own key again, because the key may have been deleted with its lease.
+//! - A waiter also watches its own key, which may be deleted with its lease, and reads it again before it counts as first.
 //! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the
 //!   session does not enter the same queue again ([`KeyLocks`](super::key_locks) ensure that).
 //! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. The
@@ -231,27 +231,30 @@ impl QueueEntry {
     /// Waits until the entry is first, and returns the revision at which that was observed.
     ///
     /// # Errors
-    /// `SessionLost` if the key was deleted meanwhile, with its lease or by another client; else as [`Client::range`] and
-    /// [`Client::watch`].
+    /// `SessionLost` as soon as the key is deleted, with its lease or by another client; else as [`Client::range`] and [`Client::watch`].
     async fn wait(&self) -> Result<i64> {
         let QueueKey { session, key, revision } = &self.own;
         let client = session.client();
         // The predecessor: the newest key that is older than ours.
         let previous = RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: revision - 1, ..first_in(&self.prefix) };
-        loop {
-            let response = session.retry(|| client.range(previous.clone())).await?;
-            let Some(previous) = response.kvs.first().map(decode).transpose()? else { break };
-            session.unless_lost(wait_deleted(client, &previous, revision_of(&response.header))).await??;
-        }
-
-        // Having no predecessor is not enough: our own key may have been deleted meanwhile.
         let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let response = session.retry(|| client.range(own.clone())).await?;
-        let own = response.kvs.first().map(decode).transpose()?;
-        if own.is_none_or(|own| own.create_revision != *revision) || session.is_lost() {
-            return Err(Error::SessionLost);
+
+        loop {
+            // Our own key is read last: if it still exists after no predecessor was found, it is the first.
+            let (previous, previous_at) = read_first(session, &previous).await?;
+            let (own, own_at) = read_first(session, &own).await?;
+            let own = own.filter(|own| own.create_revision == *revision && !session.is_lost()).ok_or(Error::SessionLost)?;
+            let Some(previous) = previous else { return Ok(own_at) };
+
+            let either_deleted = async {
+                tokio::select! {
+                    biased;
+                    outcome = wait_deleted(client, &previous, previous_at) => outcome,
+                    outcome = wait_deleted(client, &own, own_at) => outcome,
+                }
+            };
+            session.unless_lost(either_deleted).await??;
         }
-        Ok(revision_of(&response.header))
     }
 
     /// Leaves the queue.
@@ -313,10 +316,18 @@ impl Client {
     /// expires. Sets the key's value unless `value` is `None`. Dropping the future leaves the queue in the background.
     ///
     /// # Errors
-    /// `SessionLost` if the key was deleted during the wait; otherwise as [`txn`](Self::txn).
+    /// `SessionLost` if the key was deleted during the wait; `PermissionDenied` if the caller may no longer read the queue or write its
+    /// key; otherwise as [`txn`](Self::txn).
     pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
         let session = Session::of_foreign_lease(self.clone(), lease, calls.0.clone());
         let mut entry = SessionQueue::new(&session, name).lead(value).await?;
+
+        // Waiting needs only the permission to read. Its last read has brought this member's users and roles up to date.
+        if entry.first_at > entry.entered_at
+            && let ClientBackend::InProcess(member) = &self.backend
+        {
+            member.check_delete(&entry.own.key)?;
+        }
         entry.guard = None;
         Ok(FirstKey { own: entry.own.clone(), entered_at: entry.entered_at, first_at: entry.first_at })
     }
@@ -347,6 +358,12 @@ impl Client {
             () = member.api.stop.cancelled() => Err(Error::Stopped),
         }
     }
+}
+
+/// The first key that a request finds, and the revision of the store.
+async fn read_first(session: &Session, request: &RangeRequest) -> Result<(Option<KeyValue>, i64)> {
+    let response = session.retry(|| session.client().range(request.clone())).await?;
+    Ok((response.kvs.first().map(decode).transpose()?, revision_of(&response.header)))
 }
 
 /// Waits until a key that was read at `revision` is deleted, or has to be read again.

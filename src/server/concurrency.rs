@@ -7,6 +7,9 @@ use crate::api::{Api, CallInfo, Router};
 use crate::client::{Client, QueueCalls};
 use crate::proto::etcdserverpb::ResponseHeader;
 
+#[cfg(all(test, feature = "testing"))]
+mod tests;
+
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 

@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //! - Cancelling a waiting candidate removes its key from the queue. Leadership lasts until it is resigned or its lease expires.
-//! - A candidate whose lease expires while it waits gets an error. etcd instead reports that candidate as the leader.
+//! - A candidate whose lease expires while it waits gets an error at once. etcd instead reports that candidate as the leader.
 
 use futures_util::StreamExt;
 use futures_util::stream::try_unfold;

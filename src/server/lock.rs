@@ -10,6 +10,7 @@
 //!
 //! # Invariants
 //! - Cancelling a waiting call removes its key from the queue. A granted lock is held until it is unlocked or its lease expires.
+//! - A waiting call fails as soon as its lease expires. It outlasts its token, but not its user's password or permissions.
 
 use tonic::Code;
 

@@ -17,7 +17,7 @@ impl InProcess {
         match &self.identity {
             Identity::Host => ClientId::default(),
             Identity::User(name) => ClientId::new(ClientAddress::Host, name, None),
-            Identity::Client(credentials) => credentials.client(&self.caller()),
+            Identity::Client(remote) => remote.credentials.client(&self.caller()),
         }
     }
 }

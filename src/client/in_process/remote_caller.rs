@@ -1,0 +1,60 @@
+//! The caller of a Lock or Election call, which may wait for longer than its token is valid.
+//!
+//! A token has to be valid when its call begins. From then on the call acts as that user, with the user's current permissions, for as long
+//! as the password stays the same. So it outlasts the expiry of its token, but not a change that is meant to lock its owner out.
+
+use bytes::Bytes;
+
+use crate::api::Credentials;
+use crate::member::Member;
+use crate::state::auth::Caller;
+
+pub(in crate::client) struct RemoteCaller {
+    pub credentials: Credentials,
+    /// `None` if the credentials identified no user when the call began.
+    login: Option<Login>,
+}
+
+struct Login {
+    user: String,
+    /// It is salted, so it also differs if the user is deleted and added again.
+    password_hash: Bytes,
+}
+
+impl RemoteCaller {
+    pub fn new(credentials: Credentials, member: &Member) -> RemoteCaller {
+        RemoteCaller { login: Login::of(&credentials, member), credentials }
+    }
+
+    /// The caller of the call's next request.
+    pub fn current(&self, member: &Member) -> Caller {
+        let presented = self.credentials.caller(member);
+        let auth = member.auth();
+        let is_unchanged = |login: &&Login| auth.user(&login.user).is_some_and(|user| user.password == login.password_hash);
+
+        match (presented, self.login.as_ref().filter(is_unchanged)) {
+            // A signed token may be ahead of this member.
+            (Ok(caller), _) if caller.revision >= auth.revision() => caller,
+            (_, Some(login)) => Caller::user(&login.user, auth.revision()),
+            (presented, None) => presented.unwrap_or_else(|_| Caller::invalid()),
+        }
+    }
+}
+
+impl Login {
+    fn of(credentials: &Credentials, member: &Member) -> Option<Login> {
+        let mut outdated = None;
+        loop {
+            let caller = credentials.caller(member).ok()?;
+            let auth = member.auth();
+            if caller.revision >= auth.revision() {
+                return auth.user(&caller.user).map(|user| Login { password_hash: user.password.clone(), user: caller.user });
+            }
+
+            // The users may have changed between the two lookups. If the revision stays, the token itself predates a change.
+            if outdated.replace(caller.revision) == Some(caller.revision) {
+                return None;
+            }
+        }
+    }
+}
