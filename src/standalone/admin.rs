@@ -15,17 +15,16 @@ use crate::net::channel::ChannelConnector;
 use crate::net::tls::Tls;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Request, Seat, Shrink};
+use crate::proto::standalone::{Request, Running, Seat, Shrink};
 
 mod recover;
+mod stall;
 
 pub use self::recover::RecoveryPlan;
+use self::stall::StallTimer;
 pub use crate::recovery::report::Outline;
 
 const POLL: Duration = Duration::from_millis(200);
-
-/// How long a command waits without progress.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a shrink tries to reach a member, if it is allowed to find none.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -99,6 +98,8 @@ impl ClusterAdmin {
     async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Seat>) -> Result<String, String> {
         let order = |remove| Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove }));
         let began = Instant::now();
+        let mut stall = StallTimer::start();
+        let mut obstacle: Option<String> = None;
         let mut has_found_unlisted = false;
         loop {
             let answers = self.survey(None).await;
@@ -113,10 +114,20 @@ impl ClusterAdmin {
                 let running = answers.iter().filter_map(Answer::running);
                 running.filter(|member| !member.seats.is_empty() && current.is_none_or(|id| id == member.cluster_id))
             };
+            let newest = members().max_by_key(|member| (member.last_term, member.last_index));
+
+            // The timeout is checked after a survey, which shows the effect of the last step.
+            if let Some(newest) = newest {
+                stall.record(remaining_steps(newest, &self.listed));
+            }
+            if stall.is_stalled() {
+                return Err(format!("cannot shrink the cluster: {}", obstacle.as_deref().unwrap_or("it makes no progress")));
+            }
+
             // A silent member that is about to be stopped may have the only data.
             let allows_silence = allows_unreachable && !has_found_unlisted && answers.len() == self.listed.len();
 
-            let obstacle = if let Some(newest) = members().max_by_key(|member| (member.last_term, member.last_index)) {
+            obstacle = if let Some(newest) = newest {
                 self.check_urls(&newest.seats)?;
                 let has_unlisted = newest.seats.iter().any(|seat| !seat.is_among(&self.listed));
                 has_found_unlisted |= has_unlisted;
@@ -152,13 +163,16 @@ impl ClusterAdmin {
             } else {
                 Some(format!("no member of a cluster answers{}", failures(&answers)))
             };
-
-            if began.elapsed() >= STALL_TIMEOUT {
-                return Err(format!("cannot shrink the cluster: {}", obstacle.as_deref().unwrap_or("it takes too long")));
-            }
             sleep(POLL).await;
         }
     }
+}
+
+/// The steps that a shrink has yet to take, as a member sees them: to find a listed leader, and to begin and to commit each removal.
+fn remaining_steps(member: &Running, listed: &[Seat]) -> usize {
+    let has_listed_leader = member.seats.iter().any(|seat| seat.id == member.leader && seat.is_among(listed));
+    let unlisted = member.seats.iter().filter(|seat| !seat.is_among(listed)).count();
+    usize::from(!has_listed_leader) + 2 * unlisted + usize::from(!member.is_membership_committed)
 }
 
 /// Fails if a member has refused the command's token. That member must not be taken for a lost one.
@@ -179,4 +193,39 @@ fn names(seats: &[Seat]) -> String {
 /// The reasons why members have not answered, to be appended to a message.
 fn failures(answers: &[Answer]) -> String {
     answers.iter().filter_map(|answer| Some(format!("; {} does not answer ({})", answer.seat.name, answer.state.as_ref().err()?))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::stall::STALL_TIMEOUT;
+    use super::*;
+
+    /// Whether a shrink to the first member stalls. Each state has the number of members, the leader, and whether the membership is
+    /// committed, and lasts for most of the timeout.
+    async fn stalls(states: &[(u64, u64, bool)]) -> bool {
+        let seats = |count| (1..=count).map(|id| Seat { id, peer_urls: vec![format!("http://m{id}")], ..Seat::default() }).collect();
+        let listed: Vec<Seat> = seats(1);
+
+        let mut stall = StallTimer::start();
+        for &(members, leader, is_membership_committed) in states {
+            let member = Running { seats: seats(members), leader, is_membership_committed, ..Running::default() };
+            stall.record(remaining_steps(&member, &listed));
+            sleep(STALL_TIMEOUT * 3 / 4).await;
+            if stall.is_stalled() {
+                return true;
+            }
+        }
+        false
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_shrink_does_not_stall() {
+        assert!(!stalls(&[(3, 3, true), (3, 1, true), (2, 1, false), (2, 1, true), (1, 1, false), (1, 1, true)]).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shrink_without_progress_stalls() {
+        assert!(stalls(&[(3, 1, true), (3, 1, true)]).await);
+        assert!(stalls(&[(3, 1, true), (3, 3, true)]).await, "a lost leadership is no progress");
+    }
 }

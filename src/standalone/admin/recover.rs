@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{ClusterAdmin, POLL, STALL_TIMEOUT, failures, names};
+use super::stall::StallTimer;
+use super::{ClusterAdmin, POLL, failures, names};
 use crate::proto::recovery::{LogEnd, Source, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
@@ -168,11 +169,10 @@ impl ClusterAdmin {
 
     /// Waits until the member at `seat` serves a cluster that is not among the `former` ones, and the `present` ones have joined it.
     async fn follow(&self, seat: &Seat, former: &[u64], present: &[Seat], action: Action) -> Result<String, String> {
-        let mut progress_at = Instant::now();
+        let mut stall = StallTimer::start();
         let mut undivided_at = Instant::now();
         loop {
             sleep(POLL).await;
-            let is_stalled = progress_at.elapsed() >= STALL_TIMEOUT;
             let answer = self.caller.ask(seat, None).await;
             let failure = answer.running().map_or(&answer.details.recovery_failure, |member| &member.recovery_failure);
             if action == Action::Rebuild && !failure.is_empty() {
@@ -181,8 +181,8 @@ impl ClusterAdmin {
 
             match answer.state {
                 Ok(State::Starting(Starting { is_held: false })) => {
-                    progress_at = Instant::now();
-                    undivided_at = progress_at;
+                    stall = StallTimer::start();
+                    undivided_at = Instant::now();
                 }
                 Ok(State::Running(mut new)) if !former.contains(&new.cluster_id) && new.leader != 0 => {
                     new.seats.retain(|seat| seat.votes);
@@ -192,19 +192,21 @@ impl ClusterAdmin {
                         // A member closes its port while it changes its cluster.
                         None => answer.state.is_err() && !answer.seat.is_among(present),
                     };
+                    let unsettled = answers.iter().filter(|answer| !is_settled(answer)).count();
+                    stall.record(unsettled);
 
                     // A verdict that is being lifted disappears within a poll.
                     let mut standings = answers.iter().filter_map(Answer::standing).filter(|it| it.cluster_id == new.cluster_id);
                     match standings.find_map(|standing| standing.divergence()) {
                         Some(divergence) if undivided_at.elapsed() >= VERDICT_TIMEOUT => return Err(diverged_again(&divergence)),
                         Some(_) => {}
-                        None if is_stalled || answers.iter().all(is_settled) => {
+                        None if unsettled == 0 || stall.is_stalled() => {
                             return Ok(format!("recovered: the cluster accepts writes; its members so far are {}", names(&new.seats)));
                         }
                         None => undivided_at = Instant::now(),
                     }
                 }
-                _ if is_stalled => return Err("it does not report a new cluster; see its log".into()),
+                _ if stall.is_stalled() => return Err("it does not report a new cluster; see its log".into()),
                 _ => {}
             }
         }
