@@ -142,6 +142,8 @@ mod store;
 mod supervisor;
 mod survey;
 mod takeover;
+#[cfg(test)]
+mod tests;
 
 pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub use crate::util::progress::Progress;

@@ -231,4 +231,13 @@ mod tests {
         }
         assert!(!disputed(&[&BackupSetup::default(), &setup(&[1], None)]));
     }
+
+    #[test]
+    fn rotated_keys_and_a_pending_lookup_are_no_disagreement() {
+        let leader = setup(&[1, 2], None);
+        for other in [setup(&[2, 1], Some(true)), setup(&[1, 2], None)] {
+            assert_eq!(difference(("a", &leader), ("b", &other)), None);
+            assert!(!is_disputed(&leader, &[("b".into(), other)]));
+        }
+    }
 }

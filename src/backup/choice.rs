@@ -1,4 +1,4 @@
-//! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only the explanation of a refusal reads the store.
+//! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only warnings and explanations read the store.
 //!
 //! # Invariants
 //! - The latest state lacks no entry that the store knows of. A gap is refused, and the operator accepts the loss by naming a revision.
@@ -13,6 +13,7 @@ use super::keys::{FORGOTTEN_KEY, as_damage};
 use super::lineage::{self, Doubt, readable};
 use super::segment::TimelineKey;
 use super::store::{BackupInfo, BackupStore, is_trusted};
+use crate::error::Error;
 use crate::proto::internal::TimelinePoint;
 use crate::telemetry::status::format::{time, unix_ms};
 
@@ -141,8 +142,18 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
     Some(before.unwrap_or_else(|| catalog.chain(exact)))
 }
 
-/// A warning for a running cluster, if it seems to lack its key, or if its store could not be restored without an operator.
-pub(super) fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
+/// Lists the chains that a restore would choose from, and returns the catalog with a warning for the running cluster, if there is one.
+pub(super) fn review(ends: Catalog, store: &dyn BackupStore) -> Result<(Catalog, Option<String>), Error> {
+    let read = |mut catalog: Catalog| {
+        catalog.list_open_chains(store)?;
+        let warning = warning(&catalog, store);
+        Ok((catalog, warning))
+    };
+    ends.conclude(store, read, |(_, warning)| warning.is_some())
+}
+
+/// A warning if a cluster seems to lack its key, or if its store could not be restored without an operator.
+fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
     if !store.keys().encrypts() && catalog.backups.iter().any(BackupInfo::is_encrypted) {
         return Some(FORGOTTEN_KEY.into());
     }

@@ -34,8 +34,15 @@ pub(crate) struct StoreContent {
 
 impl StoreContent {
     /// Reads a store, without the backups that are named in `damaged`.
-    fn read(store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
-        let catalog = Catalog::read(store)?;
+    pub(super) fn read(store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
+        let is_fault = |content: &StoreContent| {
+            content.warning.is_some() || content.ends.is_empty() || content.ends.iter().any(|(source, _)| !source.gap.is_empty())
+        };
+        Catalog::read_ends(store)?.conclude(store, |catalog| StoreContent::of(catalog, store, damaged), is_fault)
+    }
+
+    fn of(mut catalog: Catalog, store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
+        catalog.list_open_chains(store)?;
         let has_key = store.keys().encrypts();
         let warning = match choice::latest(&catalog, has_key) {
             Err(refusal @ (Refusal::Unreadable(_) | Refusal::NoBase(_) | Refusal::Plain(_))) => Some(refusal.explain_in_one_line(store)),

@@ -8,7 +8,7 @@ use super::catalog::{Catalog, StoredSegment, folder};
 use super::keys::as_damage;
 use super::replay::{check_link, link_of, read_ahead};
 use super::segment::TimelineKey;
-use super::store::{BackupInfo, BackupStore, LastTry, Soundness, is_archived};
+use super::store::{BackupInfo, BackupStore, LastTry, Soundness, is_archived, is_missing};
 use super::{choice, format, location};
 use crate::config::{BackupConfig, StoreOptions};
 use crate::error::{Error, Result};
@@ -57,8 +57,7 @@ impl Listing {
     /// # Errors
     /// `Io`; `Config` for an invalid URL, option or key file.
     pub fn read(config: &BackupConfig) -> Result<Listing> {
-        let store = location::existing_store(config, &CancellationToken::new())?;
-        Ok(Listing::of(&Catalog::read_all(&*store)?, &*store))
+        Listing::of_store(&*location::existing_store(config, &CancellationToken::new())?, false)
     }
 
     /// Like [`read`](Self::read), but reads and verifies each backup and log in full, and reports the result in its
@@ -67,45 +66,60 @@ impl Listing {
     /// # Errors
     /// As [`read`](Self::read).
     pub fn verified(config: &BackupConfig) -> Result<Listing> {
-        let store = location::existing_store(config, &CancellationToken::new())?;
-        let catalog = Catalog::read_all(&*store)?;
-        let mut listing = Listing::of(&catalog, &*store);
-        let needed = choice::latest(&catalog, store.keys().encrypts()).ok();
+        Listing::of_store(&*location::existing_store(config, &CancellationToken::new())?, true)
+    }
 
-        for backup in &mut listing.backups {
-            backup.soundness = match store.open(&backup.name).and_then(|source| format::verify(source, &backup.path)) {
+    pub(super) fn of_store(store: &dyn BackupStore, verifies: bool) -> Result<Listing> {
+        let read = |mut catalog: Catalog| {
+            catalog.list_all(store)?;
+            let mut listing = Listing::of(&catalog, store);
+            if verifies {
+                listing.verify(&catalog, store);
+            }
+            Ok(listing)
+        };
+        let is_damaged = |log: &LogInfo| matches!(log.soundness, Soundness::Damaged(_));
+        Catalog::read_ends(store)?.conclude(store, read, |listing| listing.restorable.is_err() || listing.logs.iter().any(is_damaged))
+    }
+
+    /// Reads each backup and log in full. Backups that have been pruned since the listing are left out.
+    fn verify(&mut self, catalog: &Catalog, store: &dyn BackupStore) {
+        let needed = choice::latest(catalog, store.keys().encrypts()).ok();
+
+        self.backups.retain_mut(|backup| {
+            let verified = store.open(&backup.name).and_then(|source| format::verify(source, &backup.path));
+            let is_pruned = verified.as_ref().is_err_and(is_missing) && matches!(store.exists(&backup.name), Ok(false));
+            backup.soundness = match verified {
                 Ok((_, content)) if content.header.revision == backup.revision => Soundness::Verified,
                 Ok((_, content)) => {
                     Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
                 }
                 Err(Error::Format { what, .. }) if backup.is_encrypted() => Soundness::Unreadable(what),
-                Err(err) if is_archived(&err) => Soundness::Archived,
-                Err(err) => Soundness::Damaged(as_damage(err).to_string()),
+                Err(error) => soundness_after(error),
             };
 
             if backup.soundness != Soundness::Verified && needed.as_ref().is_some_and(|chain| chain.base.name == backup.name) {
-                listing.restorable = Err(format!("{} is damaged or unreadable", backup.path.display()));
+                self.restorable = Err(format!("{} is damaged or unreadable", backup.path.display()));
             }
-        }
+            !is_pruned
+        });
 
-        for log in listing.logs.iter_mut().filter(|log| log.soundness == Soundness::WhenWritten) {
+        for log in self.logs.iter_mut().filter(|log| log.soundness == Soundness::WhenWritten) {
             let timeline = (log.cluster_id, log.timeline);
-            log.soundness = match verify_log(&*store, catalog.segments(timeline)) {
+            log.soundness = match verify_log(store, catalog.segments(timeline)) {
                 Ok(()) => Soundness::Verified,
-                Err(error) if is_archived(&error) => Soundness::Archived,
                 Err(error @ Error::Format { .. }) => Soundness::Unreadable(error.to_string()),
-                Err(error) => Soundness::Damaged(error.to_string()),
+                Err(error) => soundness_after(error),
             };
 
             // The defect may lie in an earlier chain, which a restore of the latest state does not read.
             if log.soundness != Soundness::Verified
                 && let Some(chain) = needed.as_ref().filter(|chain| chain.end.key() == timeline)
-                && let Err(error) = verify_log(&*store, &chain.segments)
+                && let Err(error) = verify_log(store, &chain.segments)
             {
-                listing.restorable = Err(error.to_string());
+                self.restorable = Err(error.to_string());
             }
         }
-        Ok(listing)
     }
 
     fn of(catalog: &Catalog, store: &dyn BackupStore) -> Listing {
@@ -120,9 +134,30 @@ impl Listing {
     }
 }
 
+/// The soundness of an object that could not be verified. A store that fails to deliver an object says nothing about its content.
+fn soundness_after(error: Error) -> Soundness {
+    match as_damage(error) {
+        error if is_archived(&error) => Soundness::Archived,
+        error @ Error::Io { .. } if !is_missing(&error) => Soundness::Unreadable(error.to_string()),
+        error => Soundness::Damaged(error.to_string()),
+    }
+}
+
+/// Verifies segments of one timeline, except for those that have expired and are gone.
 fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()> {
     let mut last = None;
+    let mut last_expired = 0;
     read_ahead(store, segments, |stored, fetched| {
+        if fetched.as_ref().is_err_and(is_missing) {
+            // A base that was made after the listing lets further segments expire.
+            if stored.span.last > last_expired {
+                last_expired = Catalog { backups: store.list()?, ..Catalog::default() }.last_expired(stored.timeline);
+            }
+            if stored.span.last <= last_expired {
+                return Ok(true);
+            }
+        }
+
         let (segment, _) = fetched?;
         check_link(store, stored, &segment, last)?;
         last = last.max(link_of(&segment));
@@ -204,6 +239,10 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
 /// As [`Listing::read`]. `Config` if the store is empty or the choice is in doubt; the message then names the candidates.
 pub fn latest(config: &BackupConfig) -> Result<BackupInfo> {
     let store = location::existing_store(config, &CancellationToken::new())?;
-    let chosen = choice::latest(&Catalog::read(&*store)?, store.keys().encrypts());
-    chosen.map(|chain| chain.base).map_err(|refusal| Error::Config(refusal.explain(&*store)))
+    let choose = |mut catalog: Catalog| {
+        catalog.list_open_chains(&*store)?;
+        let chosen = choice::latest(&catalog, store.keys().encrypts());
+        chosen.map(|chain| chain.base).map_err(|refusal| Error::Config(refusal.explain(&*store)))
+    };
+    Catalog::read_ends(&*store)?.conclude(&*store, choose, |_| false)
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::location;
@@ -87,11 +87,14 @@ impl<T: Send + 'static> StoreReader<T> {
 
         let deadline = Instant::now() + CALL_TIMEOUT;
         while Instant::now() < deadline {
-            if let Ok(outcome) = timeout(POLL_INTERVAL, &mut read.job).await {
+            let wake_at = Instant::now() + POLL_INTERVAL;
+            if let Ok(outcome) = timeout_at(wake_at, &mut read.job).await {
                 self.read = None;
                 return outcome.map_err(join_error).flatten().map(Some);
             }
 
+            // A late timer means that this process was paused, and so was the read.
+            read.progress_at += wake_at.elapsed();
             read.polled_at = Instant::now();
             if std::mem::replace(&mut read.responses, read.open.store.responses()) != read.responses {
                 read.progress_at = Instant::now();
@@ -101,5 +104,61 @@ impl<T: Send + 'static> StoreReader<T> {
             }
         }
         Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::mpsc;
+
+    use futures_util::FutureExt;
+    use tokio::time::advance;
+
+    use super::*;
+
+    /// Reads for twice the stall timeout, while the clock advances in these steps. The store answers before each step if `is_answering`.
+    async fn read_slowly(step: Duration, is_answering: bool) -> Result<()> {
+        let dir = tempfile::tempdir().unwrap();
+        let open = OpenStore::new(&BackupConfig::new(dir.path())).unwrap();
+        let (finish, finished) = mpsc::channel::<()>();
+        let mut finished = Some(finished);
+        let mut read = pin!(async {
+            let mut reader = StoreReader::default();
+            loop {
+                let finished = finished.take();
+                let work = move |_: &dyn BackupStore| Ok(finished.map(|finished| finished.recv()));
+                if reader.poll(&Handle::current(), || Ok(open.clone()), work).await?.is_some() {
+                    return Ok(());
+                }
+            }
+        });
+
+        let end = Instant::now() + 2 * STALL_TIMEOUT;
+        loop {
+            if let Some(outcome) = (&mut read).now_or_never() {
+                return outcome;
+            }
+            if Instant::now() >= end {
+                drop(finish);
+                return read.await;
+            }
+            if is_answering {
+                assert!(open.store.open_raw("absent").is_err());
+            }
+            advance(step).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_store_counts_as_hung() {
+        let error = read_slowly(POLL_INTERVAL, false).await.unwrap_err();
+        assert!(error.to_string().contains("has not answered"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_store_or_paused_process_does_not_count_as_hung() {
+        read_slowly(POLL_INTERVAL, true).await.unwrap();
+        read_slowly(2 * STALL_TIMEOUT, false).await.unwrap();
     }
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use super::keys::as_damage;
 use super::lineage::readable;
 use super::offline::scratch_dir;
 use super::replay::RestorePlan;
@@ -42,20 +41,21 @@ pub fn rehearse(config: &BackupConfig, scratch: impl AsRef<Path>) -> Result<Rehe
     let mut options = RestoreOptions { latest: true, progress: config.progress.clone(), ..RestoreOptions::new(dir.path()) };
     options.set_credentials(config);
 
-    let plan = RestorePlan::new(&config.dir, &options).map_err(as_damage)?;
-    let usable = readable(&plan.catalog.backups).map(|(backup, _)| backup).find(|backup| is_trusted(backup, config.key_file.is_some()));
-    let oldest = usable.unwrap_or(&plan.chain.base).clone();
-    let current_at = plan.catalog.saved_at(&plan.chain);
+    RestorePlan::run(&config.dir, &options, |plan| {
+        let usable = readable(&plan.catalog.backups).map(|(backup, _)| backup).find(|backup| is_trusted(backup, config.key_file.is_some()));
+        let oldest = usable.unwrap_or(&plan.chain.base).clone();
+        let current_at = plan.catalog.saved_at(&plan.chain);
 
-    let destination = Destination { data_dir: dir.path(), is_embedded: false };
-    let takeover = Takeover::manual(dir.path(), None, false);
-    let restored = restore_planned(&config.dir, Some(plan), &options, destination, &takeover, &Owner::of(dir.path())).map_err(as_damage)?;
-    Ok(Rehearsal {
-        revision: restored.backup_revision,
-        saved: restored.created,
-        current_at: current_at.max(restored.created),
-        keys: restored.keys,
-        oldest,
-        duration: began.elapsed(),
+        let destination = Destination { data_dir: dir.path(), is_embedded: false };
+        let takeover = Takeover::manual(dir.path(), None, false);
+        let restored = restore_planned(&config.dir, Some(plan), &options, destination, &takeover, &Owner::of(dir.path()))?;
+        Ok(Rehearsal {
+            revision: restored.backup_revision,
+            saved: restored.created,
+            current_at: current_at.max(restored.created),
+            keys: restored.keys,
+            oldest,
+            duration: began.elapsed(),
+        })
     })
 }

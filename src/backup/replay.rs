@@ -34,21 +34,35 @@ pub(super) struct RestorePlan {
 }
 
 impl RestorePlan {
-    /// Makes the choice that the options ask for. `source` is a store, or a backup in one.
+    /// Makes the choice that the options ask for, and passes it to `restore`. `source` is a store, or a backup in one. If the choice is
+    /// pruned before it has been read, `restore` is called again with a new one.
     ///
     /// # Errors
-    /// `Config` if the choice is in doubt, or the log has a gap; `Io`.
-    pub fn new(source: &Path, options: &RestoreOptions) -> Result<RestorePlan> {
+    /// `Config` if the choice is in doubt, or the log has a gap; `Io`; those of `restore`.
+    pub fn run<T>(source: &Path, options: &RestoreOptions, restore: impl FnMut(RestorePlan) -> Result<T>) -> Result<T> {
         let parent = location::store_of(source).map(|(store, _)| store);
         if parent.is_none() && source.is_file() {
             let what =
                 format!("--latest, --to-revision and --to-time need a store, or a backup in one ({PREFIX}...), not {}", source.display());
             return Err(Error::Config(what));
         }
-        let store = location::store_to_restore(parent.as_deref().unwrap_or(source), options)?;
-        let mut catalog = Catalog::read_ends(&*store)?;
+        RestorePlan::run_in(&location::store_to_restore(parent.as_deref().unwrap_or(source), options)?, source, options, restore)
+    }
+
+    /// As [`run`](Self::run), with the store of `source`.
+    pub fn run_in<T>(
+        store: &Arc<dyn BackupStore>,
+        source: &Path,
+        options: &RestoreOptions,
+        mut restore: impl FnMut(RestorePlan) -> Result<T>,
+    ) -> Result<T> {
+        let attempt = |catalog| restore(RestorePlan::new(store.clone(), catalog, source, options)?);
+        Catalog::read_ends(&**store)?.conclude(&**store, attempt, |_| false)
+    }
+
+    fn new(store: Arc<dyn BackupStore>, mut catalog: Catalog, source: &Path, options: &RestoreOptions) -> Result<RestorePlan> {
         let named = catalog.backups.iter().find(|backup| source.ends_with(&backup.name)).cloned();
-        if named.is_none() && parent.is_some() {
+        if named.is_none() && location::store_of(source).is_some() {
             return Err(Error::io("open", source, std::io::ErrorKind::NotFound.into()));
         }
         if let Some(time) = options.to_time {

@@ -138,8 +138,12 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
     let owner = if member.is_symlink() { Owner::of(&member) } else { Owner::of(&member).or(&parent) };
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
-    let plan = (options.chooses_state() || options.planned_index.is_some()).then(|| RestorePlan::new(file, options)).transpose();
-    let restored = plan.and_then(|plan| restore_planned(file, plan, options, destination, takeover, &owner)).map_err(as_damage);
+    let restore = |plan| restore_planned(file, plan, options, destination, takeover, &owner);
+    let restored = if options.chooses_state() || options.planned_index.is_some() {
+        RestorePlan::run(file, options, |plan| restore(Some(plan)))
+    } else {
+        restore(None).map_err(as_damage)
+    };
 
     // Even a failed restore may have created the lock file.
     owner.give(&member.join("LOCK"));

@@ -40,7 +40,7 @@ pub(super) const LOG_FOLDER: &str = "continuous";
 pub(super) const AFTER_DIGITS: &str = ":";
 
 /// Maximum objects in one listing of the log: two months of them at an interval of 5 s, if none is ever removed. Beyond it, listing fails.
-pub(super) const LOG_OBJECTS_MAX: usize = 1_000_000;
+pub(super) const LOG_OBJECTS_MAX: usize = if cfg!(test) { 500 } else { 1_000_000 };
 
 /// The reason for a backup. Each kind is retained by itself, so that frequent bases never displace the scheduled backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -326,7 +326,7 @@ pub enum Soundness {
     Verified,
     /// The backup has just been read and is damaged. The string describes the defect.
     Damaged(String),
-    /// The backup is encrypted, and could not be read with the given keys. The string says why.
+    /// The backup could not be read: none of the given keys decrypts it, or the store has failed. The string says why.
     Unreadable(String),
     /// The backup is in an archive tier of its store, and cannot be read until it is retrieved from there.
     Archived,

@@ -162,8 +162,7 @@ impl Supervisor {
             if !checks_content {
                 return Ok((Catalog { backups: store.list()?, ..Catalog::default() }, store.read_last_try(), None));
             }
-            let catalog = Catalog::read(store)?;
-            let warning = choice::warning(&catalog, store);
+            let (catalog, warning) = choice::review(Catalog::read_ends(store)?, store)?;
             Ok((catalog, None, warning))
         };
 

@@ -146,7 +146,7 @@ impl StoreSurvey {
         let outcome = loop {
             let last = self.last.clone();
             let open = self.open.clone();
-            let polled = self.reader.poll(&Handle::current(), || Ok(open), |store| examine(store, last)).await;
+            let polled = self.reader.poll(&Handle::current(), || Ok(open), move |store| examine(store, last.as_ref())).await;
             if let Some(outcome) = polled.transpose() {
                 break outcome;
             }
@@ -208,22 +208,27 @@ impl StoreSurvey {
 }
 
 /// Returns the ends of the logs, and their finding. The chain to restore is listed only if they differ from the `last` ones.
-fn examine(store: &dyn BackupStore, last: Option<(Catalog, RestorePoint)>) -> Result<(Catalog, Finding)> {
-    // A reservation may be the caller's own, and is no sign of a running cluster.
-    let ends = Catalog { reserved: 0, ..Catalog::read_ends(store)? };
-    if let Some((_, point)) = last.filter(|(earlier, _)| *earlier == ends) {
-        return Ok((ends, Finding::Restore(point)));
-    }
+pub(super) fn examine(store: &dyn BackupStore, last: Option<&(Catalog, RestorePoint)>) -> Result<(Catalog, Finding)> {
+    let read = |ends: Catalog| {
+        // A reservation may be the caller's own, and is no sign of a running cluster.
+        let ends = Catalog { reserved: 0, ..ends };
+        let finding = match last {
+            Some((earlier, point)) if *earlier == ends => Finding::Restore(point.clone()),
+            _ => finding_of(ends.clone(), store)?,
+        };
+        Ok((ends, finding))
+    };
+    Catalog::read_ends(store)?.conclude(store, read, |(_, finding)| !matches!(finding, Finding::Restore(_)))
+}
 
-    let mut catalog = ends.clone();
+fn finding_of(mut catalog: Catalog, store: &dyn BackupStore) -> Result<Finding> {
     catalog.list_open_chains(store)?;
-    let finding = match choice::latest(&catalog, store.keys().encrypts()) {
+    Ok(match choice::latest(&catalog, store.keys().encrypts()) {
         Ok(chain) => {
             let (header, _) = format::timeline(store.open(&chain.base.name)?, &chain.base.path).map_err(as_damage)?;
             Finding::Restore(RestorePoint::of(chain, &catalog, &header))
         }
         Err(Refusal::Empty) => Finding::Empty,
         Err(refusal) => Finding::Wait(refusal.explain_in_one_line(store)),
-    };
-    Ok((ends, finding))
+    })
 }

@@ -8,14 +8,24 @@
 //!                           <-- list_after(base) ------>
 //! ```
 //!
+//! # A store that changes
+//! A listing is no snapshot. A directory lists in any order, and may or may not show a file that is created meanwhile, so a listing can have
+//! a segment and lack the one before it. A listed backup may be pruned before it is read. Neither is damage:
+//!
+//! | finding | believed if |
+//! |---|---|
+//! | a gap in a log | a second listing has it too. Segments are uploaded in order, so those before a listed one exist by then |
+//! | any other reason against a restore | a [second listing](Catalog::conclude) has the same backups |
+//!
 //! # Invariants
-//! - Each log is listed from some entry to its end, and no part twice. So the end of every timeline is always known.
+//! - Each log is listed from some entry to its end, and no part twice unless there is a gap. So the end of every timeline is always known.
 //! - A chain is complete only after [`Catalog::list_after`] for its base, or for an earlier backup.
 
 use std::io::Read;
 
 use super::{Catalog, StoredLog, StoredSegment, folder, heartbeat_name, timeline_of};
 use crate::backup::heartbeat::{self, Heartbeat};
+use crate::backup::keys::as_damage;
 use crate::backup::lineage::{self, readable};
 use crate::backup::segment::TimelineKey;
 use crate::backup::store::{AFTER_DIGITS, BackupStore, is_archived, is_missing, is_trusted, is_withheld};
@@ -27,6 +37,9 @@ const INDEX_END: u64 = 10_u64.pow(16);
 
 /// The search for the segment that holds an entry looks back this many times as far in each step.
 const LOOK_BACK_FACTOR: u64 = 8;
+
+/// How often a reader starts on a store whose backups keep changing. The last attempt's verdict stands.
+const ATTEMPTS_MAX: usize = 3;
 
 impl Catalog {
     /// Lists the backups, and the end of each log. The store may be written meanwhile.
@@ -69,18 +82,41 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// As [`read_ends`](Self::read_ends), with the chains among which the latest state is chosen.
-    pub fn read(store: &dyn BackupStore) -> Result<Catalog> {
-        let mut catalog = Catalog::read_ends(store)?;
-        catalog.list_open_chains(store)?;
-        Ok(catalog)
+    /// Passes this listing to `read`. If that finds fault with the store, and a second listing has other backups, starts over with the new
+    /// ends. A fault is an error that an absent or unfinished object could cause, or a result for which `is_fault` holds.
+    pub fn conclude<T>(
+        mut self,
+        store: &dyn BackupStore,
+        mut read: impl FnMut(Catalog) -> Result<T>,
+        is_fault: impl Fn(&T) -> bool,
+    ) -> Result<T> {
+        for _ in 1..ATTEMPTS_MAX {
+            let backups = self.backups.clone();
+            let outcome = read(self).map_err(as_damage);
+            let needs_confirmation = match &outcome {
+                Ok(found) => is_fault(found),
+                Err(error) => is_missing(error) || matches!(error, Error::Config(_) | Error::Corrupt { .. } | Error::Format { .. }),
+            };
+            if !needs_confirmation {
+                return outcome;
+            }
+
+            match store.list() {
+                Ok(again) if again == backups => return outcome,
+                Ok(_) => self = Catalog::read_ends(store)?,
+                Err(error) => return outcome.and(Err(error)),
+            }
+        }
+        read(self).map_err(as_damage)
     }
 
     /// Lists every object.
-    pub fn read_all(store: &dyn BackupStore) -> Result<Catalog> {
-        let mut catalog = Catalog::read_ends(store)?;
-        catalog.logs.iter_mut().try_for_each(|(timeline, log)| log.list_from(store, *timeline, 0))?;
-        Ok(catalog)
+    pub fn list_all(&mut self, store: &dyn BackupStore) -> Result<()> {
+        self.logs.iter_mut().try_for_each(|(timeline, log)| log.list_from(store, *timeline, 0))?;
+        for timeline in Vec::from_iter(self.logs.keys().copied()) {
+            self.confirm_gaps(store, timeline, self.last_expired(timeline))?;
+        }
+        Ok(())
     }
 
     /// Lists the last chain of each timeline that no other has replaced.
@@ -110,6 +146,23 @@ impl Catalog {
             log.list_from(store, timeline, next.saturating_sub(distance))?;
             distance = distance.max(1).saturating_mul(LOOK_BACK_FACTOR);
         }
+        self.confirm_gaps(store, timeline, index)
+    }
+
+    /// Lists a log again if it lacks an entry between `index` and the end of its timeline, and adds the segments that were missed.
+    fn confirm_gaps(&mut self, store: &dyn BackupStore, timeline: TimelineKey, index: u64) -> Result<()> {
+        let end = self.end(timeline).index;
+        let Some(log) = self.logs.get_mut(&timeline) else { return Ok(()) };
+        let spans = log.segments.iter().map(|segment| segment.span);
+        let reached = spans.fold(index, |reached, span| if span.first - 1 <= reached { reached.max(span.last) } else { reached });
+        if reached >= end {
+            return Ok(());
+        }
+
+        // Segments beyond the known end are left out, because this listing may miss one of them in turn.
+        log.segments.extend(list_segments(store, timeline, log.listed_from, end.saturating_add(1))?);
+        log.segments.sort_by_key(|segment| (segment.span, segment.is_encrypted));
+        log.segments.dedup_by_key(|segment| (segment.span, segment.is_encrypted));
         Ok(())
     }
 
@@ -178,8 +231,9 @@ mod tests {
         let beat = Heartbeat { index: last - 2, ..Heartbeat::default() };
         store.put(&heartbeat_name(TIMELINE), beat.encode().into()).unwrap();
 
-        let all = Catalog::read_all(&store).unwrap();
         let ends = Catalog::read_ends(&store).unwrap();
+        let mut all = ends.clone();
+        all.list_all(&store).unwrap();
         assert_eq!((all.segments(TIMELINE).len(), ends.segments(TIMELINE).len()), (100, 1));
         assert_eq!(ends.pulses(), all.pulses());
 

@@ -265,3 +265,16 @@ fn plain_segment_does_not_continue_an_encrypted_base() {
     world.ship(0, 3, 0);
     assert!(matches!(latest(&world.catalog, true), Err(Refusal::Gap(..))));
 }
+
+#[test]
+fn encrypted_log_leads_past_a_plain_backup() {
+    let mut world = World::new();
+    let mut plain = world.catalog.backups[0].clone();
+    world.catalog.backups[0].name += ".age";
+    world.ship(0, 3, 0);
+    world.catalog.logs.values_mut().flat_map(|log| &mut log.segments).for_each(|segment| segment.is_encrypted = true);
+
+    plain.lineage.as_mut().unwrap().point.index += 1;
+    world.catalog.backups.push(plain);
+    assert_eq!(latest(&world.catalog, true).unwrap().base, world.catalog.backups[0]);
+}

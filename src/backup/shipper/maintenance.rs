@@ -128,8 +128,7 @@ impl Shipper {
                 store.remove(&segment.name())?;
             }
 
-            catalog.list_open_chains(&*store)?;
-            Ok(choice::warning(&catalog, &*store))
+            Ok(choice::review(catalog, &*store)?.1)
         };
         let warning = self.maker.blocking(finish).await?;
         Ok(warning.or_else(|| lock(&self.heartbeat_failure).clone()).or_else(|| self.maker.activity().pruning_failure.clone()))

@@ -140,7 +140,10 @@ impl Shipper {
 }
 
 fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
-    let mut catalog = Catalog::read_ends(store)?;
+    Catalog::read_ends(store)?.conclude(store, |catalog| stored_in(catalog, store, timeline), |stored| stored.chain.is_none())
+}
+
+fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
     let base = catalog.current_base(timeline, store.keys().encrypts()).cloned();
     catalog.list_after_index(store, timeline, base.as_ref().map_or_else(|| catalog.end(timeline), BackupInfo::point).index)?;
 
@@ -184,4 +187,31 @@ fn if_usable<T>(read: Result<T>) -> Result<Option<T>> {
 /// Whether another timeline has taken the place of all that the store has of this one.
 fn is_replaced(catalog: &Catalog, timeline: TimelineKey) -> bool {
     !catalog.backups_of(timeline).is_empty() && lineage::latest(&catalog.states()).is_ok_and(|latest| latest.point().key() != timeline)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::tests::fixture::{Fixture, TIMELINE};
+
+    #[test]
+    fn chain_is_continued_although_a_listing_misses_a_part_of_it() {
+        let fixture = Fixture::new();
+        for store in fixture.with_incomplete_listings() {
+            assert_eq!(read(&*store, TIMELINE).unwrap().chain.map(|chain| chain.end.index), Some(Fixture::END));
+        }
+    }
+
+    #[test]
+    fn chain_with_a_lost_or_damaged_segment_is_not_continued() {
+        let fixture = Fixture::new();
+        fixture.store.remove(&fixture.segment(5)).unwrap();
+        assert!(read(&*fixture.store, TIMELINE).unwrap().chain.is_none());
+
+        let fixture = Fixture::new();
+        fixture.store.put(&fixture.segment(Fixture::END), "damaged".into()).unwrap();
+        let stored = read(&*fixture.store, TIMELINE).unwrap();
+        assert!(stored.chain.is_none());
+        assert!(stored.is_damaged);
+    }
 }

@@ -238,4 +238,14 @@ mod tests {
         again.begin(at(1000), Some(at(900)));
         assert_eq!(again.age(at(1001)), 101);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn write_that_waits_for_a_long_interval_is_not_late() {
+        let interval = Duration::from_secs(600);
+        let shipping = Shipping { unsaved_since: Some(Instant::now()), ..Shipping::new(interval) };
+        tokio::time::sleep(2 * interval).await;
+        assert!(!shipping.is_late());
+        tokio::time::sleep(2 * SHIPPING_GRACE).await;
+        assert!(shipping.is_late());
+    }
 }
