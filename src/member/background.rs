@@ -75,6 +75,8 @@ struct Control {
     rewriting: AtomicBool,
     /// Incremented before and after each turn, so it is odd during a turn.
     turns: AtomicU64,
+    /// The number of tasks that the turns have completed.
+    tasks: AtomicU64,
     /// Skip the final write when stopping.
     skip_last_write: AtomicBool,
     compacted: watch::Sender<i64>,
@@ -133,6 +135,7 @@ impl BackgroundWriter {
             is_busy: AtomicBool::new(false),
             rewriting: AtomicBool::new(false),
             turns: AtomicU64::new(0),
+            tasks: AtomicU64::new(0),
             compactions: MillisecondLatency::of_compactions(),
             compaction_steps: MillisecondLatency::of_compaction_steps(),
             skip_last_write: AtomicBool::new(false),
@@ -235,10 +238,17 @@ impl BackgroundWriter {
     }
 
     /// The number of the current turn (one iteration of the thread's loop), or `None` between turns. Turns are bounded, so a long turn
-    /// indicates a stalled disk.
+    /// indicates a slow disk.
     pub fn works_at(&self) -> Option<u64> {
         let turns = self.shared.turns.load(Ordering::Relaxed);
         if turns % 2 == 1 { Some(turns) } else { None }
+    }
+
+    /// Like [`works_at`](Self::works_at), but the number also grows with each task and each written batch of a turn. If it stops growing,
+    /// the disk has stalled.
+    pub fn progress(&self) -> Option<u64> {
+        let turn = self.works_at()?;
+        Some(turn + self.shared.tasks.load(Ordering::Relaxed) + self.shared.current.get().history().written_bytes())
     }
 
     /// Whether the storage is being rewritten.

@@ -67,7 +67,10 @@ pub(crate) struct Fitness {
 #[derive(Clone, Copy, Default)]
 struct Disks {
     log: StallDetector,
+    /// Times the background writer's whole turns, so that members can compare their speed.
     state: StallDetector,
+    /// Times the steps within a turn. After a large delete, or on a slow disk, a long turn still makes progress.
+    state_steps: StallDetector,
 }
 
 impl Fitness {
@@ -112,7 +115,7 @@ impl Fitness {
 
     /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
     pub fn problem(&self) -> Problem {
-        let Disks { log, state } = *lock(&self.disks);
+        let Disks { log, state, .. } = *lock(&self.disks);
         let timeout = self.ctx.options.election_timeout;
         let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
         // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
@@ -133,16 +136,16 @@ impl Fitness {
 
     /// Returns this member's problem if it prevents serving right now. A disk that is slow but makes progress does not count.
     pub fn serious_problem(&self) -> Option<Problem> {
-        let Disks { log, state } = *lock(&self.disks);
+        let Disks { log, state_steps, .. } = *lock(&self.disks);
         let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
 
         // `problem` also reports stalls that have ended, and they hide the problems after them. Only a stall in progress counts here.
         match self.problem() {
             Problem::Rebuilding => Some(Problem::Rebuilding),
-            _ if self.is_damaged() && log.current().max(state.current()) < limit => Some(Problem::Damaged),
+            _ if self.is_damaged() && log.current().max(state_steps.current()) < limit => Some(Problem::Damaged),
             problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
             _ if log.current() >= limit => Some(Problem::LogStalled),
-            _ if state.current() >= limit => Some(Problem::StateStalled),
+            _ if state_steps.current() >= limit => Some(Problem::StateStalled),
             Problem::ApplyBacklog => Some(Problem::ApplyBacklog),
             _ => self
                 .problem_of(self.ctx.id())
@@ -153,7 +156,7 @@ impl Fitness {
 
     /// Whether this member is unfit only because a stall is still remembered.
     pub(super) fn is_recovering(&self) -> bool {
-        let Disks { log, state } = *lock(&self.disks);
+        let Disks { log, state, .. } = *lock(&self.disks);
         matches!(self.problem(), Problem::LogStalled | Problem::StateStalled)
             && log.current().max(state.current()) < self.ctx.options.election_timeout
     }
@@ -195,7 +198,7 @@ impl Fitness {
 
     fn condition(&self) -> Condition {
         let problem = self.problem();
-        let Disks { log, state } = *lock(&self.disks);
+        let Disks { log, state, .. } = *lock(&self.disks);
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
             // Such a link is too slow for leading, or the member cannot forward its clients' requests over it.
             Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) || link.is_interrupted() => false,
@@ -266,10 +269,12 @@ impl Fitness {
 
             let log_at = self.ctx.wal.waits_at();
             let state_at = self.background.works_at();
+            let state_progress = self.background.progress();
             {
                 let mut disks = lock(&self.disks);
                 disks.log.poll(log_at, period, timeout);
                 disks.state.poll(state_at, period, timeout);
+                disks.state_steps.poll(state_progress, period, timeout);
             }
             let is_waiting = self.service.poll(self.findings(), period);
             self.publish(self.find_problems(period));

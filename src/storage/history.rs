@@ -404,6 +404,11 @@ impl History {
         self.appended_bytes.load(Ordering::Relaxed)
     }
 
+    /// As [`HistoryStats::written_bytes`], without taking a lock.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
+    }
+
     /// The size of the tail, excluding dead-record marks.
     pub(crate) fn unwritten_bytes(&self) -> u64 {
         lock(&self.tail).bytes_without_dead_records() as u64

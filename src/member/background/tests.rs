@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::sync::atomic::AtomicU64;
+use std::sync::mpsc;
 use std::time::Instant;
 
 use super::worker::{POLL_INTERVAL, REWRITE_BYTES_MIN, REWRITE_PAUSE, SYNC_BYTES};
@@ -302,4 +303,54 @@ fn blocking_read_is_revoked_on_a_full_disk_without_further_writes() {
 
     let _background = start(&store, &ReportedFailure::default(), real_clock());
     wait_for("the revocation", || pin.validate(Ok(())).is_err());
+}
+
+/// Holds the writer up in a turn: after its sync, and again at its end. Each time it sends on `held`, and waits for `resume`.
+struct Holdups {
+    held: mpsc::Sender<()>,
+    resume: mpsc::Receiver<()>,
+}
+
+impl WriterEvents for Holdups {
+    fn durable(&self, _: Bytes) {
+        self.compacted();
+    }
+    fn compacted(&self) {
+        let _ = self.held.send(());
+        let _ = self.resume.recv();
+    }
+    fn full(&self) {}
+    fn failed(&self, _: Error) {}
+}
+
+#[test]
+fn long_turn_shows_its_progress() {
+    let store = open(&Arc::new(Mem::new()));
+    write(&store, 10);
+    compact(&store);
+
+    // The clock jumps after its first reading, so the first turn syncs.
+    let has_started = AtomicBool::new(false);
+    let clock = Arc::new(move || if has_started.swap(true, Ordering::Relaxed) { TIMEOUT } else { Duration::ZERO });
+    let (held, is_held) = mpsc::channel();
+    let (resumer, resume) = mpsc::channel();
+    let current = Arc::new(Current::new(store.clone()));
+    let background = BackgroundWriter::start(current, Holdups { held, resume }, "test", None, clock, Arc::default()).unwrap();
+    // Moved here to be dropped first, because dropping the writer waits for its thread.
+    let resumer = Box::new(resumer);
+
+    is_held.recv_timeout(TIMEOUT).unwrap();
+    let turn = background.works_at().unwrap();
+    let at_sync = background.progress().unwrap();
+    assert_eq!(background.progress(), Some(at_sync));
+
+    write(&store, 1);
+    store.history().write_out().unwrap();
+    let after_batch = background.progress().unwrap();
+    assert!(after_batch > at_sync);
+
+    resumer.send(()).unwrap();
+    is_held.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(background.works_at(), Some(turn));
+    assert!(background.progress() > Some(after_batch));
 }

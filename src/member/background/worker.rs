@@ -265,6 +265,7 @@ impl Worker {
     /// Runs a task unless the storage has failed. Returns whether the task has more to do at once.
     fn attempt(&mut self, task: impl FnOnce(&mut Worker) -> Result<bool>) -> bool {
         let more = if self.failed { Err(Error::Stopped) } else { task(self) };
+        self.shared.tasks.fetch_add(1, Ordering::Relaxed);
         more.unwrap_or_else(|err| {
             self.handle_failure(err);
             false

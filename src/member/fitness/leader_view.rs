@@ -33,7 +33,7 @@ impl Fitness {
         let id = self.ctx.id();
         let membership = now.membership_config.membership();
         let Quorums { has_quorum, can_commit } = self.quorums(&now, tenure);
-        let Disks { log, state } = *lock(&self.disks);
+        let Disks { log, state, .. } = *lock(&self.disks);
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_default();
             Follower { id: voter, matched: self.known_log(&now, voter), condition }
