@@ -15,6 +15,7 @@
 //! - A change of leader takes less than [`PATIENCE`], so it causes `Degraded` but never `ReadOnly`.
 //! - A flapping network leaves the state unchanged: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
 //!   `ReadWrite`.
+//! - Time without probes, as while the process is paused, is no outage. So one bad probe after a pause causes only `Degraded`.
 //! - Latency below the probe's timeout changes nothing; slow servers are logged.
 
 use std::time::{Duration, SystemTime};
@@ -31,6 +32,9 @@ pub const RECOVERED: u32 = 3;
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The most that the time between two updates of the [`Tracker`] adds to an outage. Nothing is known about a longer gap.
+const GAP_MAX: Duration = PROBE_TIMEOUT;
 
 /// The 99th-percentile latency above which a server counts as slow.
 pub const SLOW: Duration = Duration::from_millis(10);
@@ -163,23 +167,33 @@ pub(crate) struct Tracker {
     pub reason: String,
     /// The number of good probes in a row.
     good: u32,
-    /// The time of the last good probe; initially, the start of tracking.
-    last_good: Duration,
-    /// The time of the last probe with a definite answer, whether success or refusal.
-    last_certain: Duration,
+    /// The time of the last update.
+    updated: Duration,
+    /// The observed time since the last good probe; initially, since the start of tracking.
+    since_good: Duration,
+    /// The observed time since the last probe with a definite answer, whether success or refusal.
+    since_certain: Duration,
     /// Whether the last probe had no definite answer.
     has_failed: bool,
 }
 
 impl Tracker {
     pub fn new(now: Duration) -> Tracker {
-        Tracker { access: Access::Starting, reason: NOT_PROBED.into(), good: 0, last_good: now, last_certain: now, has_failed: true }
+        Tracker {
+            access: Access::Starting,
+            reason: NOT_PROBED.into(),
+            good: 0,
+            updated: now,
+            since_good: Duration::ZERO,
+            since_certain: Duration::ZERO,
+            has_failed: true,
+        }
     }
 
     /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`: a full store still accepts deletes and
     /// rejects other writes itself, and a store that has just responded may accept writes before it counts as [recovered](RECOVERED).
-    pub fn is_lost(&self, now: Duration) -> bool {
-        self.access == Access::ReadOnly && now.saturating_sub(self.last_certain) >= PATIENCE
+    pub fn is_lost(&self) -> bool {
+        self.access == Access::ReadOnly && self.since_certain >= PATIENCE
     }
 
     /// Whether linearizable reads need not be tried: the store is read-only, and the last probe found no quorum.
@@ -188,15 +202,16 @@ impl Tracker {
     }
 
     pub fn probed(&mut self, now: Duration, probe: Probe) {
+        self.advance(now);
         self.has_failed = matches!(probe, Probe::Bad(_));
         if !self.has_failed {
-            self.last_certain = now;
+            self.since_certain = Duration::ZERO;
         }
 
         match probe {
             Probe::Good => {
                 self.good = self.good.saturating_add(1);
-                self.last_good = now;
+                self.since_good = Duration::ZERO;
                 if self.access == Access::Starting || self.good >= RECOVERED {
                     self.access = Access::ReadWrite;
                     self.reason.clear();
@@ -215,19 +230,24 @@ impl Tracker {
                 self.access = Access::ReadOnly;
             }
         }
-        self.passed(now);
-    }
-
-    /// Resumes after a pause in which the store was assumed to be healthy, so that the pause does not count as an outage.
-    pub fn resume(&mut self, now: Duration) {
-        let assumed = now.saturating_sub(PROBE_INTERVAL);
-        self.last_good = self.last_good.max(assumed);
-        self.last_certain = self.last_certain.max(assumed);
+        self.check_outage();
     }
 
     /// Advances the time without a probe.
     pub fn passed(&mut self, now: Duration) {
-        if matches!(self.access, Access::Starting | Access::Degraded) && now.saturating_sub(self.last_good) >= PATIENCE {
+        self.advance(now);
+        self.check_outage();
+    }
+
+    fn advance(&mut self, now: Duration) {
+        let gap = now.saturating_sub(self.updated).min(GAP_MAX);
+        self.updated = now;
+        self.since_good += gap;
+        self.since_certain += gap;
+    }
+
+    fn check_outage(&mut self) {
+        if matches!(self.access, Access::Starting | Access::Degraded) && self.since_good >= PATIENCE {
             self.access = Access::ReadOnly;
         }
     }
@@ -276,10 +296,25 @@ mod tests {
         assert_eq!(seen[5], Access::ReadWrite);
         // The state also changes while a probe hangs.
         tracker.probed(Duration::from_millis(now + 500), bad());
+        (1..=4).for_each(|second| tracker.passed(Duration::from_millis(now + 1_000 * second)));
         tracker.passed(Duration::from_millis(now + 4_999));
         assert_eq!(tracker.access, Access::Degraded);
         tracker.passed(Duration::from_millis(now + 5_000));
         assert_eq!(tracker.access, Access::ReadOnly);
+    }
+
+    #[test]
+    fn own_pause_is_no_outage() {
+        for before in [vec![Probe::Good], vec![Probe::Good, bad()]] {
+            let mut tracker = Tracker::new(Duration::ZERO);
+            let mut now = 0;
+            run(&mut tracker, &mut now, before);
+            now += 60_000;
+            // The connections have timed out meanwhile.
+            assert_eq!(run(&mut tracker, &mut now, [bad(), bad()]), [Access::Degraded; 2]);
+            assert!(!tracker.is_lost());
+            assert_eq!(run(&mut tracker, &mut now, (0..7).map(|_| bad())).pop(), Some(Access::ReadOnly));
+        }
     }
 
     #[test]
@@ -304,22 +339,21 @@ mod tests {
     fn writes_fail_fast_only_while_no_server_responds() {
         let mut tracker = Tracker::new(Duration::ZERO);
         let mut now = 0;
-        let is_lost = |tracker: &Tracker, now: u64| tracker.is_lost(Duration::from_millis(now));
         run(&mut tracker, &mut now, [Probe::Good, bad()]);
-        assert!(!is_lost(&tracker, now));
+        assert!(!tracker.is_lost());
         run(&mut tracker, &mut now, (0..9).map(|_| bad()));
-        assert!(tracker.access == Access::ReadOnly && is_lost(&tracker, now));
+        assert!(tracker.access == Access::ReadOnly && tracker.is_lost());
         // The first good answer is enough, long before the store counts as recovered.
         run(&mut tracker, &mut now, [Probe::Good]);
-        assert!(tracker.access == Access::ReadOnly && !is_lost(&tracker, now));
+        assert!(tracker.access == Access::ReadOnly && !tracker.is_lost());
         // A store without space accepts deletes, even if a probe or two get lost.
         run(&mut tracker, &mut now, [Probe::Refused("no space".into()), bad()]);
-        assert!(tracker.access == Access::ReadOnly && !is_lost(&tracker, now));
+        assert!(tracker.access == Access::ReadOnly && !tracker.is_lost());
         // A store that has never responded.
         let mut tracker = Tracker::new(Duration::ZERO);
         let mut now = 0;
         run(&mut tracker, &mut now, (0..10).map(|_| bad()));
-        assert!(is_lost(&tracker, now));
+        assert!(tracker.is_lost());
     }
 
     #[test]

@@ -188,10 +188,6 @@ impl StoreProber {
                     }
                     let is_due = slowdown.is_none_or(|slowdown| tick - probed_at + UPDATE_INTERVAL >= slowdown.probe_interval());
                     if is_due {
-                        let has_skipped_ticks = tick - probed_at > 2 * PROBE_INTERVAL - UPDATE_INTERVAL;
-                        if tracker.access == Access::ReadWrite && has_skipped_ticks {
-                            tracker.resume(began.elapsed());
-                        }
                         probed_at = tick;
                         probe.set(self.probe(slowdown).fuse());
                     }
@@ -242,7 +238,7 @@ impl StoreProber {
                 }
                 () = tokio::time::sleep(UPDATE_INTERVAL), if !probe.is_terminated() => tracker.passed(began.elapsed()),
             }
-            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(began.elapsed()), tracker.is_unreadable());
+            publisher.set(tracker.access, &tracker.reason, *kv, *kv_write, tracker.is_lost(), tracker.is_unreadable());
         }
     }
 
