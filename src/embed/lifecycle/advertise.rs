@@ -84,24 +84,34 @@ pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
 /// to another interface. So it also moves, without losing its address, when no route to another node uses that address.
 pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
     let Some(detected) = detected else { return std::future::pending().await };
+    until_confirmed(|| replacement(detected, has_moved, node)).await
+}
+
+/// Waits until two checks in a row find the same address. A network manager may take an address away for a moment, to renew it.
+async fn until_confirmed(mut check: impl FnMut() -> Option<IpAddr>) -> IpAddr {
+    let mut previous = None;
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let is_lost = !is_local((detected, INTERNET.port()).into());
-        if !is_lost && !has_moved {
-            continue;
-        }
-
-        let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
-        let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
-        let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
-        let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
-
-        if !sources.contains(&detected)
-            && let Some(ip) = sources.iter().find(|ip| !ip.is_loopback())
-        {
-            return *ip;
+        match check() {
+            Some(ip) if previous == Some(ip) => return ip,
+            found => previous = found,
         }
     }
+}
+
+/// The address that the node should use in place of the `detected` one, if any.
+fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<IpAddr> {
+    let is_lost = !is_local((detected, INTERNET.port()).into());
+    if !is_lost && !has_moved {
+        return None;
+    }
+
+    let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
+    let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
+    let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
+    let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
+
+    if sources.contains(&detected) { None } else { sources.into_iter().find(|ip| !ip.is_loopback()) }
 }
 
 /// Returns the source address for reaching the first usable name. `before` is the node's previous address.
@@ -183,5 +193,13 @@ mod tests {
         config.plaintext = true;
         detect(&mut config, &state, NodeId(1), &CancellationToken::new()).await.unwrap();
         assert_eq!(config.advertise_ip, Some([10, 0, 0, 1].into()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn address_that_returns_at_once_is_kept() {
+        let fallback = IpAddr::from([10, 1, 0, 1]);
+        let renumbered = IpAddr::from([10, 0, 0, 2]);
+        let mut checks = [Some(fallback), None, Some(fallback), Some(renumbered), Some(renumbered)].into_iter();
+        assert_eq!(until_confirmed(|| checks.next().unwrap()).await, renumbered);
     }
 }
