@@ -44,6 +44,8 @@ use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::{Check, NotesSource, Readiness, StatusSource};
 use crate::util::sync::lock;
 
+use recovery::Cancellation;
+
 pub(crate) use bootstrap::{BOOTSTRAPPED, IdScheme, Promotion, bootstrap_identity, initial_members};
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
@@ -137,6 +139,8 @@ pub(crate) struct NodeHooks {
     /// Whether the client port is also the node's local endpoint, which refuses web pages.
     pub is_local_endpoint: bool,
     pub interceptor: Option<Arc<dyn TestHooks>>,
+    /// Ends a transfer of the state during the start. The start's own token then ends only the waits for other members.
+    pub abort: CancellationToken,
 }
 
 /// The hooks that the binary adds to a standalone member's server.
@@ -375,7 +379,10 @@ async fn run(
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Arc<Running>>>>,
 ) -> Result<Shutdown> {
-    let given_up = || cancel.is_cancelled() || started.as_ref().is_none_or(oneshot::Sender::is_closed);
+    let is_abandoned = || started.as_ref().is_none_or(oneshot::Sender::is_closed);
+    let given_up = || cancel.is_cancelled() || is_abandoned();
+    let is_aborted = || node.as_ref().map_or(cancel, |node| &node.abort).is_cancelled() || is_abandoned();
+
     // The settings most useful for interpreting later log lines, under their flag names.
     tracing::info!(
         "name" = config.name,
@@ -393,7 +400,13 @@ async fn run(
         tracing::warn!("{warning}");
     }
 
-    let opened = OpenMember::open(&config, node.as_ref().and_then(|node| node.tls.clone()), origin, &given_up).await;
+    let opened = OpenMember::open(
+        &config,
+        node.as_ref().and_then(|node| node.tls.clone()),
+        origin,
+        Cancellation { given_up: &given_up, is_aborted: &is_aborted },
+    )
+    .await;
     if let Some(waiting) = standalone.as_mut().and_then(|hooks| hooks.waiting.take()) {
         waiting.stop().await;
     }

@@ -545,7 +545,7 @@ impl Supervisor<'_> {
     }
 
     /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or when a departure is
-    /// recorded.
+    /// recorded. The timeout ends a transfer of the state only while the host waits for the node's start.
     async fn start_server(&mut self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
             let is_restored = parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record));
@@ -559,16 +559,24 @@ impl Supervisor<'_> {
             self.close_endpoint().await;
         }
 
-        let cancel = self.late.child_token();
+        let abort = self.late.child_token();
+        let cancel = abort.child_token();
+        let is_host_waiting = self.started.is_some();
         let mut departure = parts.node.departure.subscribe();
         let timer = async {
             let _ = timeout(self.config.start_timeout, departure.wait_for(Option::is_some)).await;
             cancel.cancel();
+
+            // A transfer starts over with each attempt, so a state that takes longer than the timeout would never arrive.
+            if !is_host_waiting {
+                let _ = departure.wait_for(Option::is_some).await;
+            }
+            abort.cancel();
             pending::<Infallible>().await
         };
         tokio::select! {
             biased;
-            started = parts.start_server(&self.config, &self.outputs.report, &cancel) => started,
+            started = parts.start_server(&self.config, &self.outputs.report, &cancel, abort.clone()) => started,
             never = timer => match never {},
         }
     }

@@ -88,13 +88,13 @@ pub(crate) struct OpenMember {
 }
 
 impl OpenMember {
-    /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until `given_up` returns
-    /// true. `node_tls` replaces the configured certificates.
+    /// Opens a member's data. A new member first joins or bootstraps its cluster. May wait for other members, until the start is
+    /// cancelled. `node_tls` replaces the configured certificates.
     pub(super) async fn open(
         config: &Config,
         node_tls: Option<Tls>,
         origin: &Origin,
-        given_up: &(dyn Fn() -> bool + Sync),
+        cancellation: recovery::Cancellation<'_>,
     ) -> Result<OpenMember> {
         #[cfg(feature = "testing")]
         if let Origin::Memory(memory) = origin {
@@ -106,6 +106,7 @@ impl OpenMember {
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
 
+        let given_up = cancellation.given_up;
         let path = config.effective_data_dir();
         finish_interrupted(&path)?;
         check_not_interrupted(&path)?;
@@ -172,7 +173,7 @@ impl OpenMember {
         let machine = match opener.open().await {
             Ok(machine) => machine,
             Err(err) => {
-                recovery::replace_state(err, had_state, &dir, &identity, &peers, &opener, given_up).await?;
+                recovery::replace_state(err, had_state, &dir, &identity, &peers, &opener, cancellation).await?;
                 opener.open().await.map_err(OpenError::into_error)?
             }
         };

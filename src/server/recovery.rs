@@ -103,6 +103,15 @@ pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
     Ok(())
 }
 
+/// Tells whether a start was cancelled.
+#[derive(Clone, Copy)]
+pub(super) struct Cancellation<'a> {
+    /// Whether to stop waiting for other members.
+    pub given_up: &'a (dyn Fn() -> bool + Sync),
+    /// Whether to end even a transfer that makes progress.
+    pub is_aborted: &'a (dyn Fn() -> bool + Sync),
+}
+
 /// Replaces a state that could not be opened. The caller then opens the new state.
 ///
 /// # Errors
@@ -115,7 +124,7 @@ pub(super) async fn replace_state(
     identity: &Identity,
     peers: &[String],
     opener: &StateOpener<'_>,
-    given_up: &(dyn Fn() -> bool + Sync),
+    cancellation: Cancellation<'_>,
 ) -> Result<()> {
     let explain = |err| explain_lost_log(err, opener.config, opener.is_embedded, peers, identity);
     let err = match err {
@@ -145,7 +154,7 @@ pub(super) async fn replace_state(
         tracing::info!("the log is complete: rebuilding the state from it alone");
         return set_aside(dir, had_state);
     };
-    fetch(dir, had_state, identity, peers, opener, purged.index, given_up).await
+    fetch(dir, had_state, identity, peers, opener, purged.index, cancellation).await
 }
 
 /// The remedy for a damaged state that no peer can replace.
@@ -170,7 +179,7 @@ async fn fetch(
     peers: &[String],
     opener: &StateOpener<'_>,
     purged: u64,
-    given_up: &(dyn Fn() -> bool + Sync),
+    Cancellation { given_up, is_aborted }: Cancellation<'_>,
 ) -> Result<()> {
     let transport = Transport::without_streams(identity.clone(), opener.counters.clone(), opener.connector.clone());
     let network = Network::new(transport, None, Duration::from_millis(opener.config.election_timeout_ms));
@@ -179,7 +188,7 @@ async fn fetch(
         let mut failures = Vec::new();
         for (id, member) in members(peers, identity, opener, &mut failures).await {
             let client = network.client(id, &member);
-            match fetch_from(&client, dir, &mut has_old_state, identity, opener, purged, given_up).await {
+            match fetch_from(&client, dir, &mut has_old_state, identity, opener, purged, is_aborted).await {
                 Ok(()) => return Ok(()),
                 Err(FetchError::Local(err)) => return Err(err),
                 Err(FetchError::Remote(why)) if why == REMOVED => {

@@ -299,9 +299,17 @@ impl NodeParts {
 
     /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
     ///
+    /// A transfer of the state that makes progress ends only once `abort` is cancelled.
+    ///
     /// # Errors
     /// `Removed` if the node is no longer a member; `Unavailable` after the cancellation; any error of a server's start.
-    pub async fn start_server(&mut self, config: &EmbedConfig, report: &Arc<Report>, cancel: &CancellationToken) -> Result<()> {
+    pub async fn start_server(
+        &mut self,
+        config: &EmbedConfig,
+        report: &Arc<Report>,
+        cancel: &CancellationToken,
+        abort: CancellationToken,
+    ) -> Result<()> {
         let (member, origin) = self.server_settings(config)?;
         let late = |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout));
         if !self.wait_for_certificate(config, cancel).await {
@@ -312,8 +320,14 @@ impl NodeParts {
         let tls = self.node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?;
         let notes = Arc::new(move || report.upgrade().map(|report| report.server_notes()).unwrap_or_default());
         let is_local_endpoint = !config.mirror.is_empty() && super::endpoint::is_taken_by_server(config);
-        let hooks =
-            NodeHooks { handler: peer_port::handler(&self.node), tls, notes, is_local_endpoint, interceptor: config.interceptor.clone() };
+        let hooks = NodeHooks {
+            handler: peer_port::handler(&self.node),
+            tls,
+            notes,
+            is_local_endpoint,
+            interceptor: config.interceptor.clone(),
+            abort,
+        };
 
         // The server opens the peer port itself.
         if let Some(port) = self.bootstrap_port.take() {

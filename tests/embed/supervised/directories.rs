@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use harness::nodes::{get, put, stop_all};
 use harness::{eventually, until};
 use quorate::embed::{Node, Role};
+use quorate::storage::wal;
 
 use crate::supervised::loopback::{TIMEOUT, address, configs, supervise, until_servers};
 
@@ -88,5 +90,29 @@ async fn outdated_server_stops_at_once_and_keeps_its_data_until_there_is_a_quoru
     until("n0 is a server again", async || nodes[0].health_json()["route"] == "local").await;
     until_servers(&configs[0], &["n0", "n1", "n2"]).await;
     assert_eq!(get(nodes[0].client(), "key").await.as_deref(), Some("grown"));
+    stop_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn state_is_fetched_although_that_outlasts_the_start_timeout() {
+    let (_site, mut configs) = configs(3, 3).await;
+    configs.iter_mut().for_each(|config| config.server.snapshot_catchup_entries = 5);
+    let mut nodes = supervise(&configs).await;
+
+    // Once a part of the log is purged, only a peer can supply the state.
+    let member = configs[2].data_dir.join("server/member");
+    until("the log is purged", async || {
+        put(nodes[0].client(), "key", "value").await;
+        wal::dump(member.join("wal")).is_ok_and(|(log, _)| log.state.purged.is_some())
+    })
+    .await;
+    nodes.pop().unwrap().shutdown().await.unwrap();
+    fs::remove_dir_all(member.join("state")).unwrap();
+
+    configs[2].start_timeout = Duration::from_millis(1);
+    nodes.extend(supervise(&configs[2..]).await);
+    until("the server runs", async || nodes[2].health_json()["route"] == "local").await;
+    assert_eq!(get(nodes[2].client(), "key").await.as_deref(), Some("value"));
     stop_all(nodes).await;
 }
