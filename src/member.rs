@@ -124,6 +124,8 @@ mod requests;
 mod scrubber;
 mod snapshot_receiver;
 mod snapshot_server;
+#[cfg(test)]
+mod tests;
 mod timeline;
 mod transfer;
 mod users;

@@ -13,6 +13,8 @@
 //!   rarely split.
 //! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
 //!   late are still counted.
+//! - A member whose own process was paused measures the silence anew, because the leader may have been paused with it, and its messages may
+//!   be unread. It does so once for each silence, so a starved member still stands.
 //! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be
 //!   the only member that can win.
 //!   The causes `behind`, `requests_failing` and `not_replicating` do not delay it, because the leader may be at fault.
@@ -68,8 +70,19 @@ struct State {
     voted: Option<Instant>,
     /// This member does not stand until this time, so that a candidate with its pre-vote, or any successor, can go first.
     yields_until: Option<Instant>,
+    /// When this process resumed after the first pause since it heard a leader.
+    resumed: Option<Instant>,
     /// This member's latest round of pre-votes.
     round: Option<Arc<PreVotes>>,
+}
+
+impl State {
+    /// Records that this process has just resumed, unless it has already done so since it `heard` a leader.
+    fn record_pause(&mut self, heard: Option<Instant>) {
+        if self.resumed < heard {
+            self.resumed = Some(Instant::now());
+        }
+    }
 }
 
 /// A candidate's last log id and member id. Of two simultaneous candidates, the greater proceeds.
@@ -130,6 +143,7 @@ impl Election {
 
             // Recheck periodically, because the wait may shorten when this member's condition improves, and a learner may be promoted.
             // As long as heartbeats arrive, the tick fires before the due time, and shares its wake-up with the fitness monitor.
+            let slept = Instant::now();
             tokio::select! {
                 biased;
                 _ = roles.changed() => {}
@@ -137,6 +151,12 @@ impl Election {
                 _ = is_hurried.changed() => {}
                 () = self.ctx.next_tick(timeout / IDLE_POLLS) => {}
                 () = sleep_until(due.unwrap_or(started)), if due.is_some() => {}
+            }
+
+            // A pause that is too short for this check is also too short to make an election due.
+            if slept.elapsed() > timeout / IDLE_POLLS + timeout / 4 {
+                let heard = self.ctx.leadership.heard();
+                lock(&self.state).record_pause(heard);
             }
         }
     }
@@ -158,9 +178,9 @@ impl Election {
             return None;
         }
 
-        let (voted, yields_until) = {
+        let (voted, resumed, yields_until) = {
             let state = lock(&self.state);
-            (state.voted, state.yields_until)
+            (state.voted, state.resumed, state.yields_until)
         };
         let heard = self.ctx.leadership.heard();
         let wait = self.fitness.election_timeout() + spread;
@@ -169,7 +189,7 @@ impl Election {
             None if is_alone => voted.map_or(started, |voted| voted + wait),
             None if heard.max(voted).is_none() && *self.is_hurried.borrow() => started,
             // Use a shorter wait after startup, because the cluster may have no leader yet.
-            None => heard.max(voted).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
+            None => heard.max(voted).max(resumed).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };
 
         let penalty = match problem {
@@ -371,5 +391,26 @@ impl Election {
             state.yields_until = state.yields_until.max(Some(Instant::now() + timeout / 4 + jitter(timeout / 4)));
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_pause_restarts_a_silence() {
+        let mut state = State::default();
+        let mut pause = async |heard| {
+            tokio::time::sleep(Duration::from_secs(5)).await;
+            state.record_pause(heard);
+            state.resumed == Some(Instant::now())
+        };
+        assert!(!pause(None).await);
+
+        let heard = Some(Instant::now());
+        assert!(pause(heard).await);
+        assert!(!pause(heard).await);
+        assert!(pause(Some(Instant::now())).await);
     }
 }

@@ -24,13 +24,46 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::stream::Problem;
 use crate::raft::voters::is_voter;
 
-/// The number of consecutive polls for which most verdicts must hold before the leader acts. The delay gives replies time to arrive after
-/// this process was paused.
+/// The number of consecutive polls for which most verdicts must hold before the leader acts.
 const CONFIRMING_POLLS: u32 = 3;
+
+/// The number of polls after a pause of this process in which the followers' silence proves nothing. They were sent no heartbeat to
+/// answer, and may have been paused too.
+const RESUMING_POLLS: u32 = POLLS;
 
 /// The number of consecutive polls for a [`Reason::FewerReached`] verdict. It is higher because members notice a failed link at different
 /// times.
 const FEWER_REACHED_POLLS: u32 = 2 * POLLS;
+
+/// Counts the consecutive polls with a verdict, so that the leader does not act on a passing state.
+#[derive(Default)]
+struct Confirmation {
+    polls: u32,
+    /// How many of the [`RESUMING_POLLS`] are left.
+    resuming: u32,
+}
+
+impl Confirmation {
+    /// Records a pause of this process. The count goes on, so that a starved leader without a quorum still steps down.
+    fn record_pause(&mut self) {
+        self.resuming = RESUMING_POLLS;
+    }
+
+    /// Records a poll with the `reason` of its verdict, if it has one. Returns whether the leader should act.
+    fn poll(&mut self, reason: Option<Reason>, is_disk_measured_full: bool) -> bool {
+        let required = match reason {
+            // A pause cannot cause this verdict, and no put succeeds until the handover.
+            Some(Reason::Unfit(Problem::DiskFull)) if is_disk_measured_full => 1,
+            Some(Reason::FewerReached) => FEWER_REACHED_POLLS,
+            Some(Reason::NoQuorum | Reason::NoCommit) if self.resuming > 0 => RESUMING_POLLS,
+            _ => CONFIRMING_POLLS,
+        };
+
+        self.resuming = self.resuming.saturating_sub(1);
+        self.polls = if reason.is_some() { self.polls + 1 } else { 0 };
+        self.polls >= required
+    }
+}
 
 /// Transfers leadership on request, and makes an unfit leader hand over or step down.
 pub(crate) struct LeadershipTransfer {
@@ -53,10 +86,15 @@ impl LeadershipTransfer {
     async fn supervise(&self, term: u64) {
         let leadership = &self.ctx.leadership;
         let began = Instant::now();
-        let mut polls = 0;
+        let timeout = self.ctx.options.election_timeout;
+        let mut confirmation = Confirmation::default();
         let mut transfer_began = None;
         loop {
-            self.ctx.next_tick(self.ctx.options.election_timeout / POLLS).await;
+            let slept = Instant::now();
+            self.ctx.next_tick(timeout / POLLS).await;
+            if slept.elapsed() >= timeout / 2 {
+                confirmation.record_pause();
+            }
             if !leadership.is_leading_peers() || leadership.term() != term {
                 return;
             }
@@ -71,23 +109,12 @@ impl LeadershipTransfer {
             }
 
             let view = self.fitness.leader_view(began.elapsed());
-            let is_stalling = view.state_wait >= self.ctx.options.election_timeout / 2;
+            let is_stalling = view.state_wait >= timeout / 2;
             self.queue.set_handover_expected(is_stalling && view.has_successor_for_state_stall());
 
-            let Some(Verdict { reason, successor }) = view.verdict() else {
-                polls = 0;
-                continue;
-            };
-            polls += 1;
-            let required_polls = match reason {
-                // A pause cannot cause this verdict, and no put succeeds until the handover.
-                Reason::Unfit(Problem::DiskFull) if self.fitness.is_disk_measured_full() => 1,
-                Reason::FewerReached => FEWER_REACHED_POLLS,
-                _ => CONFIRMING_POLLS,
-            };
-            if polls < required_polls {
-                continue;
-            }
+            let verdict = view.verdict();
+            let is_confirmed = confirmation.poll(verdict.map(|verdict| verdict.reason), self.fitness.is_disk_measured_full());
+            let Some(Verdict { reason, successor }) = verdict.filter(|_| is_confirmed) else { continue };
 
             // This member looks healthy to itself in these cases, and would otherwise win the next election.
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {
@@ -198,5 +225,52 @@ impl LeadershipTransfer {
             return Err(ApplyError::TimeoutLeaderTransfer.into());
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Polls with a lasting verdict, and returns the number of the poll at which the leader acts.
+    fn acts_at(confirmation: &mut Confirmation, reason: Reason) -> Option<u32> {
+        (1..100).find(|_| confirmation.poll(Some(reason), false))
+    }
+
+    #[test]
+    fn lasting_verdict_is_confirmed() {
+        assert_eq!(acts_at(&mut Confirmation::default(), Reason::NoQuorum), Some(CONFIRMING_POLLS));
+        assert_eq!(acts_at(&mut Confirmation::default(), Reason::FewerReached), Some(FEWER_REACHED_POLLS));
+        assert!(Confirmation::default().poll(Some(Reason::Unfit(Problem::DiskFull)), true));
+    }
+
+    /// A member that restarts is reached by one peer before the other.
+    #[test]
+    fn passing_difference_in_reach_is_not_confirmed() {
+        let mut confirmation = Confirmation::default();
+        for _ in 0..3 {
+            assert!((1..FEWER_REACHED_POLLS).all(|_| !confirmation.poll(Some(Reason::FewerReached), false)));
+            assert!(!confirmation.poll(None, false));
+        }
+    }
+
+    #[test]
+    fn pause_extends_only_the_next_wait_for_a_quorum() {
+        let mut confirmation = Confirmation::default();
+        confirmation.record_pause();
+        assert_eq!(acts_at(&mut confirmation, Reason::NoQuorum), Some(RESUMING_POLLS));
+
+        confirmation.poll(None, false);
+        assert_eq!(acts_at(&mut confirmation, Reason::NoQuorum), Some(CONFIRMING_POLLS));
+    }
+
+    #[test]
+    fn starved_leader_without_a_quorum_steps_down() {
+        let mut confirmation = Confirmation::default();
+        let acts = |_: &u32| {
+            confirmation.record_pause();
+            confirmation.poll(Some(Reason::NoQuorum), false)
+        };
+        assert_eq!((1..100).find(acts), Some(RESUMING_POLLS));
     }
 }

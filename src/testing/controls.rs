@@ -315,7 +315,7 @@ impl Controls {
     }
 
     /// The running members that no partition has isolated.
-    pub(super) fn running(&self) -> Vec<Arc<Member>> {
+    pub(crate) fn running(&self) -> Vec<Arc<Member>> {
         let mut members = self.all_running();
         members.retain(|member| !lock(&self.state).isolated.contains(&member.identity.name));
         members

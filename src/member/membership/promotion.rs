@@ -82,6 +82,9 @@ const NODE_BYTES: usize = 16;
 /// How often the leader polls for learners to promote.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The most that the time between two polls adds to a stall. A longer gap means that the leader was paused, and sent nothing meanwhile.
+const POLL_GAP_MAX: Duration = Duration::from_secs(1);
+
 /// Stable, machine-readable reasons for rejecting a change of the servers.
 pub(crate) mod reason {
     pub const BUSY: &str = "Busy";
@@ -270,29 +273,26 @@ impl MembershipView {
     }
 }
 
-/// For each server that is catching up, a number that grows with its progress, and the time at which it last grew.
+/// Measures how long the servers that are catching up have made no progress.
 #[derive(Default)]
-pub(super) struct StallTimers(BTreeMap<u64, (u64, Instant)>);
+pub(super) struct StallTimers {
+    /// For each server, a number that grows with its progress, and the time since it last grew.
+    servers: BTreeMap<u64, (u64, Duration)>,
+    polled: Option<Instant>,
+}
 
 impl StallTimers {
     /// Returns the servers that have made no progress for `limit`. Each item of `all` is a server's id, its progress, and whether it
     /// counts as progressing anyway, because it is up and has the whole log.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
-        let mut seen = BTreeMap::new();
-        let mut stalled = Vec::new();
-        for (id, progress, is_in_sync) in all {
-            let since = match self.0.get(&id) {
-                Some(&(before, since)) if progress <= before && !is_in_sync => since,
-                _ => now,
-            };
-            if now.duration_since(since) >= limit {
-                stalled.push(id);
-            }
-            seen.insert(id, (progress, since));
-        }
+        let gap = self.polled.replace(now).map_or(Duration::ZERO, |polled| (now - polled).min(POLL_GAP_MAX));
+        let timers = all.into_iter().map(|(id, progress, is_in_sync)| match self.servers.get(&id) {
+            Some(&(before, waited)) if progress <= before && !is_in_sync => (id, (progress, waited + gap)),
+            _ => (id, (progress, Duration::ZERO)),
+        });
+        self.servers = timers.collect();
 
-        self.0 = seen;
-        stalled
+        self.servers.iter().filter(|(_, (_, waited))| *waited >= limit).map(|(id, _)| *id).collect()
     }
 }
 
@@ -602,18 +602,35 @@ mod tests {
 
     #[test]
     fn learners_without_progress_are_reported() {
-        let start = Instant::now();
-        let limit = Duration::from_secs(300);
+        let mut now = Instant::now();
         let mut learners = StallTimers::default();
-        let mut find_stalled =
-            |after: u64, all: &[(u64, u64, bool)]| learners.find_stalled(start + Duration::from_secs(after), limit, all.iter().copied());
-        assert!(find_stalled(0, &[(1, 0, false), (2, 0, false), (3, 7, true)]).is_empty());
+        // Polls once a second, and returns the result of the last poll.
+        let mut poll_for = |seconds: u64, all: &[(u64, u64, bool)]| {
+            let mut stalled = Vec::new();
+            for _ in 0..seconds {
+                now += Duration::from_secs(1);
+                stalled = learners.find_stalled(now, Duration::from_secs(300), all.iter().copied());
+            }
+            stalled
+        };
+        assert!(poll_for(299, &[(1, 0, false), (2, 0, false), (3, 7, true)]).is_empty());
         // 1 receives entries, 2 is in sync for a moment, 3 has the whole log; then each stalls.
-        assert!(find_stalled(299, &[(1, 5, false), (2, 0, true), (3, 7, true)]).is_empty());
-        assert!(find_stalled(598, &[(1, 5, false), (2, 0, false), (3, 7, true)]).is_empty());
-        assert_eq!(find_stalled(599, &[(1, 5, false), (2, 0, false), (3, 7, false)]), [1, 2]);
+        assert!(poll_for(1, &[(1, 5, false), (2, 0, true), (3, 7, true)]).is_empty());
+        assert!(poll_for(299, &[(1, 5, false), (2, 0, false), (3, 7, true)]).is_empty());
+        assert_eq!(poll_for(1, &[(1, 5, false), (2, 0, false), (3, 7, false)]), [1, 2]);
         // A learner that is removed and added again starts over.
-        assert_eq!(find_stalled(898, &[(3, 7, false)]), [3]);
-        assert!(find_stalled(900, &[(1, 5, false)]).is_empty());
+        assert_eq!(poll_for(299, &[(3, 7, false)]), [3]);
+        assert!(poll_for(2, &[(1, 5, false)]).is_empty());
+    }
+
+    #[test]
+    fn slow_learner_and_paused_leader_are_no_stall() {
+        let start = Instant::now();
+        let mut learners = StallTimers::default();
+        let mut is_stalled = |second: u64, progress| {
+            !learners.find_stalled(start + Duration::from_secs(second), Duration::from_secs(300), [(1, progress, false)]).is_empty()
+        };
+        assert!((0..3000).all(|second| !is_stalled(second, second / 299)));
+        assert!(!is_stalled(3000 + 3600, 2999 / 299));
     }
 }

@@ -1,0 +1,161 @@
+//! Tests of a member's guards in a running cluster: against pauses, refusals by peers, and lost entries.
+
+use std::sync::mpsc;
+
+use harness::until;
+use tokio::time::sleep;
+
+use super::*;
+use crate::net::peer::DUPLICATE;
+use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::peer::AppendRequest;
+use crate::proto::peer::append_response::Outcome;
+use crate::proto::stream::Problem;
+use crate::raft::{log_id, log_id_to_proto, vote_to_proto};
+use crate::state::auth::Caller;
+use crate::testing::{TestCluster, TestOptions};
+
+/// An election timeout that does not expire, even on a busy machine.
+pub(super) const LONG_TIMEOUT_MS: u64 = 30_000;
+
+/// Starts three members, of which the first leads.
+pub(super) async fn start_cluster(election_timeout_ms: u64) -> (TestCluster, Vec<Arc<Member>>) {
+    let mut options = TestOptions { members: 3, ..TestOptions::default() };
+    options.config.election_timeout_ms = election_timeout_ms;
+    let cluster = TestCluster::start_with(options).await.unwrap();
+    let members = cluster.running();
+    (cluster, members)
+}
+
+pub(super) async fn put(member: &Member) -> Result<()> {
+    member.put(Caller::host(), PutRequest { key: "key".into(), ..PutRequest::default() }).await.map(drop)
+}
+
+/// Blocks a member's thread, as a pause of its process would, until the result is dropped.
+fn pause(member: &Member) -> mpsc::Sender<()> {
+    let (resume, resumed) = mpsc::channel();
+    let (pausing, paused) = mpsc::channel();
+    member.runtime().spawn(async move {
+        pausing.send(()).unwrap();
+        let _ = resumed.recv();
+    });
+    paused.recv().unwrap();
+    resume
+}
+
+/// Pauses all members for longer than an election timeout, and resumes either the leader or its followers first.
+async fn assert_pause_keeps_the_leader(resumes_leader_first: bool) {
+    let (_cluster, members) = start_cluster(3000).await;
+    let term = members[0].leadership.term();
+
+    let (first, last): (Vec<_>, Vec<_>) = members.iter().partition(|member| member.leadership.is_leader() == resumes_leader_first);
+    let last: Vec<_> = last.into_iter().map(|member| pause(member)).collect();
+    let first: Vec<_> = first.into_iter().map(|member| pause(member)).collect();
+    sleep(Duration::from_secs(4)).await;
+    drop(first);
+    sleep(Duration::from_millis(800)).await;
+    drop(last);
+
+    until("a put succeeds", async || put(&members[1]).await.is_ok()).await;
+    for member in &members {
+        assert_eq!(member.leadership.term(), term);
+        assert_eq!(member.fitness.problem(), Problem::None);
+    }
+}
+
+#[tokio::test]
+async fn followers_that_resume_before_their_leader_start_no_election() {
+    assert_pause_keeps_the_leader(false).await;
+}
+
+#[tokio::test]
+async fn leader_that_resumes_before_its_followers_keeps_leading() {
+    assert_pause_keeps_the_leader(true).await;
+}
+
+#[tokio::test]
+async fn leader_that_stays_paused_is_replaced() {
+    let (cluster, mut members) = start_cluster(500).await;
+    let leader = members.remove(cluster.leader().await.unwrap());
+    let _paused = pause(&leader);
+    until("a follower leads", async || members.iter().any(|member| member.leadership.is_leader())).await;
+}
+
+#[tokio::test]
+async fn leader_steps_down_if_its_successor_does_not_take_over() {
+    let (_cluster, members) = start_cluster(3000).await;
+    let term = members[0].leadership.term();
+    let _paused = pause(&members[1]);
+
+    // The third member cannot start a term, because a leader refuses its vote.
+    tokio::select! {
+        biased;
+        moved = members[0].transfer.move_leader(members[1].identity.member_id) => panic!("{moved:?}"),
+        () = until("the term ends", async || members[0].leadership.term() > term) => {}
+    }
+}
+
+#[tokio::test]
+async fn ping_returns_only_while_the_thread_runs() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = crate::Server::start(crate::Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+
+    let paused = pause(server.member());
+    assert!(tokio::time::timeout(Duration::from_millis(100), server.ping()).await.is_err());
+    drop(paused);
+    server.ping().await;
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn refusal_without_proof_stops_no_member() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let id = members[1].identity.member_id;
+    let peer = members[2].identity.member_id;
+    let stranger = id ^ peer;
+
+    assert!(!members[1].handle_refusal(stranger, REMOVED));
+    assert!(!members[1].handle_refusal(peer, &format!("member {id:x} {OTHER_DATA}")));
+    members[1].reads.barrier().await.unwrap();
+}
+
+/// A peer that has restarted may meet the copy before the original.
+#[tokio::test]
+async fn member_with_a_leader_is_no_copy() {
+    let (_cluster, members) = start_cluster(1000).await;
+    let member = &members[1];
+    until("the start is over", async || member.transport().epoch().elapsed() > 2 * member.options.election_timeout).await;
+    until("there is a leader", async || member.reads.barrier().await.is_ok()).await;
+
+    let refusal = format!("member {:x} {DUPLICATE}", member.identity.member_id);
+    assert!(!member.handle_refusal(members[2].identity.member_id, &refusal));
+}
+
+/// Sends the heartbeat of a leader to which the member has acknowledged the entry at `index`. Returns whether it causes a conflict.
+async fn conflicts_at(member: &Member, index: u64) -> bool {
+    let vote = member.ctx.vote().unwrap();
+    let previous = Some(log_id_to_proto(log_id(vote.leader_id.term, index)));
+    let heartbeat = AppendRequest { vote: Some(vote_to_proto(&vote)), previous, ..AppendRequest::default() };
+    matches!(member.raft_service.heartbeat(heartbeat).await.unwrap().outcome, Some(Outcome::Conflict(_)))
+}
+
+#[tokio::test]
+async fn missing_acknowledged_entry_makes_a_member_unfit() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    assert!(conflicts_at(&members[1], members[1].committed() + 100).await);
+    assert_eq!(members[1].fitness.problem(), Problem::LostEntries);
+}
+
+#[tokio::test]
+async fn restart_and_late_heartbeat_are_no_loss_of_entries() {
+    let (cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let acknowledged = members[1].committed();
+    drop(members);
+    cluster.stop_member(1).await.unwrap();
+    put(&cluster.running()[0]).await.unwrap();
+    cluster.start_member(1).await.unwrap();
+
+    let restarted = cluster.running().remove(1);
+    assert!(!conflicts_at(&restarted, acknowledged).await);
+    assert_eq!(restarted.fitness.problem(), Problem::None);
+}
