@@ -324,6 +324,26 @@ mod tests {
         assert_eq!(batcher.push(5, 0, None).err(), Some(ApplyError::TooManyRequests));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn burst_beyond_the_byte_limit_waits_and_is_served() {
+        let batcher = Batcher::<u32, u32>::new(LIMITS);
+        let call = async |request| {
+            let reserved = batcher.reserve(40).await.unwrap();
+            batcher.push(request, 40, Some(reserved)).unwrap().await.unwrap()
+        };
+        let serve_slowly = async {
+            while let Some((batch, _in_flight)) = batcher.next(|| Duration::ZERO).await {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                batch.into_iter().for_each(|(request, caller)| caller.answer(request));
+            }
+        };
+
+        tokio::select! {
+            answers = futures_util::future::join_all((0..20).map(&call)) => assert!(answers.into_iter().eq(0..20)),
+            () = serve_slowly => panic!("the batcher has closed"),
+        }
+    }
+
     #[test]
     fn responses_use_one_task_per_thread() {
         let batcher = Batcher::new(BatchLimits { batch_len: 5, ..LIMITS });

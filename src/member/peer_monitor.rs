@@ -163,9 +163,12 @@ pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
 
 #[cfg(test)]
 mod tests {
+    use harness::until;
     use tokio::time::sleep;
 
     use super::*;
+    use crate::member::Member;
+    use crate::member::tests::{LONG_TIMEOUT_MS, start_cluster};
 
     #[test]
     fn slow_response_is_not_drift() {
@@ -183,5 +186,30 @@ mod tests {
         assert!(!warnings.admit(1, -5000));
         sleep(DRIFT_REMINDER / 2).await;
         assert!(warnings.admit(1, -5000));
+    }
+
+    /// Whether `member` takes the member list of `peer` as proof of its removal.
+    async fn is_removed_by(member: &Member, peer: &Member) -> bool {
+        let url = peer.membership.latest().get_node(&peer.ctx.id()).unwrap().peer_urls[0].clone();
+        is_removed_at(&member.ctx, &url).await
+    }
+
+    #[tokio::test]
+    async fn confirmed_member_list_proves_a_removal() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        assert!(!is_removed_by(&members[2], &members[0]).await);
+
+        members[0].membership.remove(members[2].ctx.id()).await.unwrap();
+        until("the removal is known", async || is_removed_by(&members[2], &members[0]).await).await;
+    }
+
+    /// Such a list may predate the member's addition.
+    #[tokio::test]
+    async fn member_list_without_a_quorum_proves_no_removal() {
+        let (cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        members[0].membership.remove(members[2].ctx.id()).await.unwrap();
+        cluster.stop_member(2).await.unwrap();
+        cluster.stop_member(1).await.unwrap();
+        assert!(!is_removed_by(&members[2], &members[0]).await);
     }
 }

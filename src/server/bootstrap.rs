@@ -346,7 +346,13 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use harness::{ports, until};
+
     use super::*;
+    use crate::config::ClusterState;
+    use crate::server::Server;
 
     fn config(name: &str, cluster: &str) -> Config {
         Config { name: name.into(), initial_cluster: cluster.into(), ..Config::default() }
@@ -389,6 +395,63 @@ mod tests {
             });
             let reply = MembersResponse { members: members.collect(), ..MembersResponse::default() };
             assert_eq!(find_member(&config("b", ""), &configured, &reply).unwrap().member_id, 1, "{hosts:?}");
+        }
+    }
+
+    /// The configurations of three members, each of which lists the first `listed` of them.
+    fn members(dir: &Path, peer_ports: [u16; 3], listed: usize) -> [Config; 3] {
+        let entries: Vec<_> = peer_ports.iter().map(|port| format!("{port}={}", ports::url(*port))).collect();
+        peer_ports.map(|port| {
+            let name = port.to_string();
+            let mut config = config(&name, &entries[..listed].join(",")).with_data_dir(dir.join(&name)).without_listeners();
+            config.listen_peer_urls = vec![ports::url(port).parse().unwrap()];
+            config.initial_advertise_peer_urls = config.listen_peer_urls.clone();
+            config
+        })
+    }
+
+    async fn until_writable(server: &Server) {
+        until("a put succeeds", async || server.client().put("key", "value").await.is_ok()).await;
+    }
+
+    #[tokio::test]
+    async fn initial_member_may_start_after_its_cluster_has_formed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [a, b, late] = members(dir.path(), harness::in_process::ports(), 3);
+        let mut servers = vec![Server::start(a).await.unwrap(), Server::start(b).await.unwrap()];
+        until_writable(&servers[0]).await;
+
+        servers.push(Server::start(late).await.unwrap());
+        until_writable(&servers[2]).await;
+        for server in servers {
+            server.shutdown().await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn joining_member_waits_for_a_leader() {
+        let dir = tempfile::tempdir().unwrap();
+        let peer_ports = harness::in_process::ports();
+        let [a, b, _] = members(dir.path(), peer_ports, 2);
+        let first = Server::start(a).await.unwrap();
+        let second = Server::start(b.clone()).await.unwrap();
+        let membership = &first.member().membership;
+        until("the member is added", async || {
+            let _ = membership.add(&[ports::url(peer_ports[2])], true).await;
+            membership.members().1.len() == 3
+        })
+        .await;
+        second.shutdown().await.unwrap();
+
+        // The wait is measured in the joining member's election timeouts.
+        let [.., c] = members(dir.path(), peer_ports, 3);
+        let c = Config { initial_cluster_state: ClusterState::Existing, election_timeout_ms: 10_000, ..c };
+        let mut joining = Box::pin(Server::start(c));
+        assert!(tokio::time::timeout(Duration::from_secs(2), &mut joining).await.is_err());
+
+        let second = Server::start(b).await.unwrap();
+        for server in [joining.await.unwrap(), second, first] {
+            server.shutdown().await.unwrap();
         }
     }
 }

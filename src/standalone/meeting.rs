@@ -69,3 +69,22 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
     });
     Ok(own_urls.await?.is_none_or(|urls| is_foreign(&urls)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn changed_scheme_or_partly_changed_list_is_no_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let peer_urls = ["http://b:2380".to_owned(), "http://c:2380".to_owned()];
+        for (list, expected) in [
+            ("a=https://a:2380,b=https://b:2380,c=https://c:2380", false),
+            ("a=http://a:2380,b=http://b:2380,d=http://d:2380", false),
+            ("a=http://x:2380,b=http://y:2380,c=http://z:2380", true),
+        ] {
+            let config = Config { name: "a".into(), initial_cluster: list.into(), ..Config::default() }.with_data_dir(dir.path());
+            assert_eq!(is_copy(&config, 1, &peer_urls).await.unwrap(), expected, "{list}");
+        }
+    }
+}

@@ -332,3 +332,38 @@ fn concurrent_drains_leave_the_desired_servers() {
     }
     assert_eq!(leader.next_step(), None);
 }
+
+#[test]
+fn server_that_keeps_returning_is_neither_replaced_nor_removed() {
+    for voters in [3, 5] {
+        let mut leader = Leader::new(voters, &[8]);
+        leader.desired.servers = 3;
+        for second in 0..10 * AFTER {
+            let silence = Duration::from_secs(second % AFTER);
+            leader.observed.servers[2].contact = Contact { recent: silence.is_zero(), ago: Some(silence) };
+            assert_eq!(leader.plan().step, None, "{voters} voters, after {second} s");
+            leader.now += Duration::from_secs(1);
+        }
+    }
+}
+
+/// A node is still listed as a client for a while after it has become a server.
+#[test]
+fn client_that_predates_the_silence_is_no_successor() {
+    let mut leader = Leader::new(3, &[3]).silence(&[3]);
+    for _ in 0..AFTER {
+        assert_eq!(leader.plan().step, None);
+        leader.now += Duration::from_secs(1);
+    }
+}
+
+#[test]
+fn server_that_is_fit_only_for_moments_gets_no_leadership() {
+    let mut leader = Leader::new(3, &[]);
+    leader.observed.servers[1].placement.priority = 2;
+    for second in 0..100 {
+        leader.observed.servers[1].is_fit_to_lead = second % 3 != 0;
+        assert_eq!(leader.plan().step, None);
+        leader.now += Duration::from_secs(1);
+    }
+}

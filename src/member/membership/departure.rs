@@ -80,3 +80,25 @@ impl ClusterMembership {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use harness::until;
+
+    use crate::error::ErrorKind;
+    use crate::member::tests::{LONG_TIMEOUT_MS, put, start_cluster};
+
+    #[tokio::test]
+    async fn notice_of_removal_refuses_new_writes() {
+        let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+        members[1].membership.finish_calls().await.unwrap();
+        assert_eq!(put(&members[1]).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+
+    #[tokio::test]
+    async fn member_serves_again_if_no_removal_follows() {
+        let (_cluster, members) = start_cluster(500).await;
+        members[1].membership.finish_calls().await.unwrap();
+        until("a put succeeds", async || put(&members[1]).await.is_ok()).await;
+    }
+}

@@ -394,4 +394,13 @@ pub(super) mod tests {
         assert_eq!(urls(&["http://b:2", "http://a:1"]).unwrap(), ["http://a:1", "http://b:2"]);
         assert!(urls(&[]).is_err() && urls(&["nowhere"]).is_err());
     }
+
+    #[test]
+    fn new_leader_waits_for_voters_that_have_yet_to_answer() {
+        let is_settling = |status| view(3, &[(3, status)]).is_settling();
+        assert!(is_settling(MemberStatus { matched: 0, ..DOWN }));
+        assert!(is_settling(MemberStatus { started: false, ..UP }));
+        assert!(!is_settling(DOWN));
+        assert!(!is_settling(UP));
+    }
 }

@@ -53,3 +53,20 @@ impl ClusterMembership {
         Err(refusal.into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use harness::until;
+
+    use crate::member::tests::start_cluster;
+
+    #[tokio::test]
+    async fn quorum_counts_as_up_without_its_leader() {
+        let (cluster, members) = start_cluster(500).await;
+        cluster.stop_member(0).await.unwrap();
+        until("the check passes", async || members[1].membership.check_quorum_is_up().await.is_ok()).await;
+
+        cluster.stop_member(2).await.unwrap();
+        assert!(members[1].membership.check_quorum_is_up().await.is_err());
+    }
+}

@@ -83,12 +83,29 @@ fn only_a_successor_wins_over_another_cluster() {
 fn member_starts_over_only_if_blank_and_without_hope_of_a_quorum() {
     assert!(is_stranded(&blank(1), &answers(empty(), empty())));
     assert!(!is_stranded(&member(1), &answers(empty(), empty())));
-    for state in [silent(), Ok(State::Empty(ticket(3))), runs(blank(3)), runs(member(3))] {
-        assert!(!is_stranded(&blank(1), &answers(empty(), state.clone())), "{state:?}");
-    }
 
     let without_log = |id| Running { seats: Vec::new(), ..blank(id) };
     assert!(is_stranded(&without_log(1), &answers(empty(), runs(without_log(3)))));
+}
+
+#[test]
+fn blank_member_waits_for_a_slow_or_silent_peer() {
+    let starting = Ok(State::Starting(Starting::default()));
+    for state in [silent(), starting, Ok(State::Empty(ticket(3))), runs(blank(3)), runs(member(3))] {
+        assert!(!is_stranded(&blank(1), &answers(empty(), state.clone())), "{state:?}");
+    }
+}
+
+#[test]
+fn peer_with_a_leader_proves_a_removal() {
+    assert!(is_removed(CLUSTER, &answers(silent(), runs(Running { leader: 2, is_caller_removed: true, ..member(3) }))));
+}
+
+#[test]
+fn peer_without_a_leader_or_of_another_cluster_proves_no_removal() {
+    let leaderless = Running { is_caller_removed: true, ..member(2) };
+    let stranger = Running { cluster_id: 0xc2, leader: 3, is_caller_removed: true, ..member(3) };
+    assert!(!is_removed(CLUSTER, &answers(runs(leaderless), runs(stranger))));
 }
 
 #[test]

@@ -39,6 +39,21 @@ async fn put_of_1_mb_crosses_links_of_4_mbit() {
 
 #[tokio::test]
 #[ignore = "needs root for network namespaces"]
+async fn large_entry_on_a_slow_link_is_no_stalled_replication() {
+    let cluster = builder().isolated().start().await;
+    let (leader, followers) = cluster.roles().await;
+    let slow = followers[0];
+    // The entry takes eight seconds, and a follower that acknowledges nothing is reported after five.
+    cluster.network().change(leader, slow, |link| link.bits_per_second = Some(1_000_000));
+    cluster[leader].client().put("large", load::megabyte()).await.expect("the large put succeeds");
+
+    let read = async || cluster[slow].client().get_serializable("large").await?.0.ok_or(tonic::Status::not_found("no key"));
+    eventually("the entry arrives", TIMEOUT, read).await;
+    assert!(!cluster[leader].log().contains("not_replicating"), "{}", cluster[leader].log());
+}
+
+#[tokio::test]
+#[ignore = "needs root for network namespaces"]
 async fn follower_that_gets_heartbeats_but_no_entries_is_unhealthy() {
     let cluster = builder().isolated().start().await;
     let (leader, followers) = cluster.roles().await;
