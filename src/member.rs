@@ -191,6 +191,7 @@ impl Member {
         let maintenance = Maintenance {
             ctx: ctx.clone(),
             proposer: proposer.clone(),
+            reads: reads.clone(),
             background: background.clone(),
             fitness: fitness.clone(),
             has_raised_alarm: false.into(),

@@ -9,6 +9,7 @@
 //! # Invariants
 //! - Requests that free space are never rejected for lack of space.
 //! - Data that is compacted but not yet removed does not raise the alarm.
+//! - A member catches up before it raises the alarm, because the others may have freed space that it still counts.
 //! - An alarm raised by a client is disarmed only by a client.
 
 use std::collections::VecDeque;
@@ -23,6 +24,7 @@ use tokio::time::{Instant, sleep};
 use super::context::MemberContext;
 use super::fitness::Fitness;
 use super::proposer::{Proposer, costlier_branch};
+use super::read_index::ReadIndex;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::background::{BackgroundWriter, Quota};
@@ -51,6 +53,7 @@ const PUT_OVERHEAD: u64 = 256;
 pub(super) struct Maintenance {
     pub ctx: Arc<MemberContext>,
     pub proposer: Arc<Proposer>,
+    pub reads: Arc<ReadIndex>,
     pub background: Arc<BackgroundWriter>,
     pub fitness: Arc<Fitness>,
     /// Whether this member has exceeded its quota since it started.
@@ -60,33 +63,42 @@ pub(super) struct Maintenance {
 impl Maintenance {
     // ---- The space quota
 
-    /// Rejects a request that needs space if no space is available. For the first request over the quota, returns a future that raises the
-    /// alarm and then fails.
-    pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<Reply>>>> {
+    /// Rejects a request that needs space if no space is available. If the request seems to exceed the quota, returns a future that has
+    /// to succeed before the request may go on.
+    pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<()>>>> {
+        if self.fits(cost)? { Ok(None) } else { Ok(Some(Box::pin(self.confirm_quota(cost)))) }
+    }
+
+    /// Whether the quota has room for a request in this member's state. Fails if the request is refused without a new alarm.
+    fn fits(&self, cost: u64) -> Result<bool> {
         self.ctx.check_writable()?;
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
             return Err(ApplyError::NoSpace.into());
         }
-
-        let Some(quota) = self.ctx.options.quota_bytes else { return Ok(None) };
-        let in_use = self.ctx.store().history().live_bytes();
-        if in_use + cost <= quota {
-            return Ok(None);
+        if self.ctx.options.quota_bytes.is_none_or(|quota| self.ctx.store().history().live_bytes() + cost <= quota) {
+            return Ok(true);
         }
 
         // The bytes in use may include data that a running compaction is about to remove.
         match self.background.check_quota(cost) {
-            Quota::Available => return Ok(None),
-            Quota::Pending => return Err(ApplyError::TooManyRequests.into()),
-            Quota::Exceeded => {}
+            Quota::Available => Ok(true),
+            Quota::Pending => Err(ApplyError::TooManyRequests.into()),
+            Quota::Exceeded => Ok(false),
+        }
+    }
+
+    /// Checks the quota again in the current state. If the request still exceeds it, raises the alarm and fails.
+    async fn confirm_quota(&self, cost: u64) -> Result<()> {
+        self.reads.barrier().await?;
+        if self.fits(cost)? {
+            return Ok(());
         }
 
-        tracing::warn!(quota, "the space quota is exceeded: raising the NOSPACE alarm");
+        tracing::warn!(quota = self.ctx.options.quota_bytes, "the space quota is exceeded: raising the NOSPACE alarm");
         self.has_raised_alarm.store(true, Ordering::Relaxed);
-        Ok(Some(Box::pin(async move {
-            self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
-            Err(ApplyError::NoSpace.into())
-        })))
+        let in_use = self.ctx.store().history().live_bytes();
+        self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
+        Err(ApplyError::NoSpace.into())
     }
 
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {

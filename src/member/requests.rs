@@ -81,7 +81,10 @@ impl Member {
     fn begin_put(&self, caller: Caller, request: PutRequest) -> Result<Pending<'_>> {
         txn::check_put(&request)?;
         match self.maintenance.check_space(put_cost(&request))? {
-            Some(exceeded) => Ok(Pending::Slow(exceeded)),
+            Some(confirmation) => Ok(Pending::Slow(Box::pin(async move {
+                confirmation.await?;
+                self.proposer.propose_as(caller, Op::Put(request)).await
+            }))),
             None => self.proposer.begin_as(caller, Op::Put(request)),
         }
     }
@@ -110,9 +113,9 @@ impl Member {
 
         let cost = txn_cost(&request);
         if cost > 0
-            && let Some(exceeded) = self.maintenance.check_space(cost)?
+            && let Some(confirmation) = self.maintenance.check_space(cost)?
         {
-            exceeded.await?;
+            confirmation.await?;
         }
 
         response!(self, Txn, self.propose_reading(caller, Op::Txn(request)).await?)
@@ -182,8 +185,8 @@ impl Member {
     }
 
     pub async fn lease_grant(&self, mut request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
-        if let Some(exceeded) = self.maintenance.check_space(0)? {
-            exceeded.await?;
+        if let Some(confirmation) = self.maintenance.check_space(0)? {
+            confirmation.await?;
         }
         self.leases.check_room()?;
 

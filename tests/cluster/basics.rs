@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use harness::in_process::{config, insist, member_config, ports, put, single_member_config, start_all, stop_all};
+use harness::in_process::{config, insist, member_config, ports, put, retry_if, single_member_config, start_all, stop_all};
 use harness::{build, until, until_within};
 use quorate::proto::etcdserverpb::response_op::Response;
 use quorate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -299,6 +299,33 @@ async fn quota_alarm_of_a_stopped_member_clears_if_the_others_have_room() {
 
     until_puts_resume(&servers).await;
     stop_all(servers).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_that_missed_a_compaction_raises_no_quota_alarm() {
+    let (dir, ports) = (tempfile::tempdir().unwrap(), ports());
+    // Only the last member's quota is tight, so that the retries of a put cannot exceed that of another.
+    let config = |at| config_with_quota(dir.path(), &ports, at, if at == 2 { 1 } else { 64 });
+    let mut servers = start_all(config).await;
+    let client = servers[0].client();
+    put(&client, "key", &"x".repeat(1 << 20)).await;
+    get(&servers[2].client(), "key").await.unwrap();
+    stop_all(servers.split_off(2)).await;
+
+    let revision = put(&client, "key", "small").await;
+    until("the compaction", async || matches!(client.compact(revision).await, Ok(_) | Err(Error::Apply(ApplyError::Compacted)))).await;
+    stop_all(servers).await;
+
+    // The put arrives while the member is alone, and so still has the large value.
+    let late = Server::start(config(2)).await.unwrap();
+    let client = late.client();
+    let is_transient = |err: &Error| err.kind() != ErrorKind::NoSpace;
+    let write = retry_if("the put", is_transient, || client.put("other", "small"));
+    let start_other = async { Server::start(config(0)).await.unwrap() };
+    let (_, other) = tokio::join!(biased; write, start_other);
+
+    assert_eq!(insist("the alarms", || client.alarm_list()).await, []);
+    stop_all(vec![late, other]).await;
 }
 
 /// Members that share only a token discover each other through another cluster. A late member is refused because the cluster is full.
