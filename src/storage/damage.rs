@@ -47,6 +47,18 @@ pub(crate) fn retry_read<T>(mut read: impl FnMut() -> Result<T>) -> Result<T> {
     }
 }
 
+/// The length of a file, or `None` if it is missing. A file that this user may not reach is not missing.
+///
+/// # Errors
+/// As [`retry_read`].
+pub(super) fn length_if_existing(path: &Path) -> Result<Option<u64>> {
+    retry_read(|| match path.metadata() {
+        Ok(meta) => Ok(Some(meta.len())),
+        Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
+        Err(err) => Err(Error::io("read the size of", path, err)),
+    })
+}
+
 /// Copies a file, with zeros in place of the pages that cannot be read.
 pub(super) fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
     const PAGE: usize = 4096;
@@ -159,9 +171,13 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lasting_error_of_the_disk_is_damage() {
-        assert!(read_failing(READ_ATTEMPTS - 1, Errno::IO).is_ok());
+    fn lasting_error_of_the_disk_is_damage() {
         assert!(matches!(read_failing(READ_ATTEMPTS, Errno::IO), Err(Error::Corrupt { .. })));
+    }
+
+    #[test]
+    fn passing_error_or_shortage_is_not_damage() {
+        assert!(read_failing(READ_ATTEMPTS - 1, Errno::IO).is_ok());
         assert!(matches!(read_failing(READ_ATTEMPTS, Errno::MFILE), Err(Error::Io { .. })));
     }
 }

@@ -44,8 +44,9 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{OnceLock, mpsc};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
@@ -59,7 +60,7 @@ use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
 use super::retired::Retired;
 use crate::error::{Error, Result};
-use crate::storage::damage::{damaged, retry_read};
+use crate::storage::damage::{damaged, length_if_existing, retry_read};
 use crate::storage::files::{check_in_place, free_bytes, list_with_prefix, make_dir, remove_tree, sync_dir};
 use crate::system;
 use crate::util::throttle::yield_if_throttled;
@@ -97,6 +98,9 @@ const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// The timeout of a flush. When it expires, sled's I/O thread is considered dead, and the handle is leaked with its memory and lock so that
 /// the calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The timeout is counted in this many rounds. A pause of the whole process, which holds up the flush too, then uses up only one.
+const FLUSH_ROUNDS: u32 = 300;
 
 /// The name of the file that marks a generation with a partially applied batch.
 const DAMAGED: &str = "DAMAGED";
@@ -205,9 +209,8 @@ impl Generation {
         }
         // sled creates missing files, and would create an empty database in place of a lost database.
         for file in [path.join("db"), path.join("conf")] {
-            let there = fs::metadata(&file).is_ok_and(|meta| meta.len() > 0);
-            if !there {
-                return Err(Error::Corrupt { path: file, offset: None, what: "the file is missing or empty".to_owned() });
+            if length_if_existing(&file)?.is_none_or(|len| len == 0) {
+                return Err(damaged(&file, "the file is missing or empty"));
             }
         }
         // Recovery overwrites the segments that it finds unused, so the file must be synced before recovery reads it.
@@ -371,7 +374,7 @@ impl Generation {
         };
         let thread = thread::Builder::new().name("state-flush".to_owned()).spawn(flush);
         let thread = thread.map_err(|e| Error::io("start a thread to write to", &self.path, e))?;
-        match receive.recv_timeout(FLUSH_TIMEOUT) {
+        match wait_in_rounds(FLUSH_TIMEOUT, |round| receive.recv_timeout(round)) {
             Ok(result) => {
                 let _ = thread.join();
                 result.map(drop)
@@ -471,6 +474,15 @@ impl Drop for Generation {
             });
         }
     }
+}
+
+/// Repeats `wait` with the length of a round, until it has an outcome or all [`FLUSH_ROUNDS`] have timed out.
+pub(super) fn wait_in_rounds<T>(
+    timeout: Duration,
+    mut wait: impl FnMut(Duration) -> Result<T, RecvTimeoutError>,
+) -> Result<T, RecvTimeoutError> {
+    let mut outcomes = (0..FLUSH_ROUNDS).map(|_| wait(timeout / FLUSH_ROUNDS));
+    outcomes.find(|outcome| !matches!(outcome, Err(RecvTimeoutError::Timeout))).unwrap_or(Err(RecvTimeoutError::Timeout))
 }
 
 /// The files of a generation that sled reads only when it is opened: its settings, and the summaries of its pages.

@@ -31,7 +31,7 @@ use self::ledger::Ledger;
 pub(super) use self::ledger::{Step, StepLimits};
 pub(super) use self::pointer::{POINTER_BYTES, Pointer};
 use crate::error::{Error, Result};
-use crate::storage::damage::retry_read;
+use crate::storage::damage::{length_if_existing, retry_read};
 use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
 use crate::storage::{VALUE_BYTES_MAX, uncached};
 use crate::system;
@@ -69,9 +69,9 @@ impl ValueFiles {
     /// Opens the existing files. No value is live until it is [loaded](Self::load).
     ///
     /// # Errors
-    /// `Io`.
+    /// `Corrupt`, `Io`.
     pub fn open_files(&self) -> Result<()> {
-        let found = if self.dir.exists() { list_with_prefix(&self.dir, "")? } else { Vec::new() };
+        let found = if length_if_existing(&self.dir)?.is_some() { list_with_prefix(&self.dir, "")? } else { Vec::new() };
         let mut numbers: Vec<u32> = found.iter().filter_map(|(name, path)| name.parse().ok().filter(|n| self.path(*n) == *path)).collect();
         numbers.sort_unstable();
         // The previous process may have died before it synced the name of its last file.

@@ -1,8 +1,9 @@
 //! Tests with full disks, damaged files and killed processes.
 
 use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
 
-use super::super::generation::sled_batch;
+use super::super::generation::{sled_batch, wait_in_rounds};
 use super::values::{fill, reclaim};
 use super::*;
 
@@ -294,6 +295,90 @@ fn partially_applied_batch_is_never_accepted() {
     assert!(backend.get(&key(1)).is_err());
     drop(backend);
     assert_corrupt(&open_error(dir.path()), "gen-0000001/DAMAGED");
+}
+
+/// The usual cause is a wrong owner. Root ignores permissions, so a link to itself takes their place here.
+#[test]
+fn inaccessible_files_are_not_damage() {
+    let dir = tempdir();
+    let batch = puts(0..3, 1, 2000);
+    Sled::open(dir.path()).unwrap().apply(&batch).unwrap();
+
+    let aside = dir.path().join("aside");
+    for name in ["gen-0000001", "values-0000001"] {
+        let path = dir.path().join(name);
+        fs::rename(&path, &aside).unwrap();
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        let error = Generation::open(dir.path(), 1, true).map(drop).and_then(|()| Sled::open(dir.path()).map(drop)).unwrap_err();
+        assert!(matches!(error, Error::Io { .. }), "{name}: {error}");
+
+        fs::remove_file(&path).unwrap();
+        fs::rename(&aside, &path).unwrap();
+    }
+    assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), replay([&batch]));
+}
+
+#[test]
+fn flush_that_never_ends_times_out() {
+    let (_flush, done) = mpsc::channel::<()>();
+    assert_eq!(wait_in_rounds(Duration::from_millis(30), |round| done.recv_timeout(round)), Err(RecvTimeoutError::Timeout));
+}
+
+#[test]
+fn flush_outlasts_a_pause_of_the_process() {
+    const TIMEOUT: Duration = Duration::from_millis(30);
+    let (flush, done) = mpsc::channel();
+    // The first wait takes longer than the whole timeout, and the flush ends only after it.
+    let wait = |round| {
+        done.recv_timeout(round).inspect_err(|_| {
+            thread::sleep(2 * TIMEOUT);
+            flush.send(()).unwrap();
+        })
+    };
+    assert_eq!(wait_in_rounds(TIMEOUT, wait), Ok(()));
+}
+
+#[test]
+fn files_that_the_store_replaces_itself_are_not_missed() {
+    let dir = tempdir();
+    let backend = Sled::open(dir.path()).unwrap();
+    fill(&backend, 2);
+    backend.apply(&deletes(0..2 * 64)).unwrap();
+    while backend.reclaim(256 * 1024).unwrap() {
+        backend.check_files().unwrap();
+    }
+
+    backend.start_rewrite().unwrap();
+    while backend.rewrite_step(64 * 1024).unwrap() {
+        backend.check_files().unwrap();
+    }
+    assert!(backend.path().ends_with("gen-0000002/db"));
+    backend.check_files().unwrap();
+}
+
+#[test]
+fn scrub_beside_a_writer_finds_no_damage() {
+    let dir = tempdir();
+    let backend = Sled::open(dir.path()).unwrap();
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for round in 0..60 {
+                // sled holds the small values, and value files hold the large ones.
+                backend.apply(&puts(0..50, round, 1000)).unwrap();
+                backend.apply(&puts(50..55, round, VALUE_BYTES_MAX)).unwrap();
+                reclaim(&backend);
+            }
+        });
+
+        loop {
+            let mut cursor = ScrubCursor::default();
+            while backend.scrub(&mut cursor).unwrap() {}
+            assert!(cursor.suspect.is_none(), "{:?}", cursor.suspect);
+            if writer.is_finished() {
+                break;
+            }
+        }
+    });
 }
 
 /// The number of batches between two syncs when the `victim` process runs without fsync. With fsync, each batch is synced.
