@@ -50,3 +50,27 @@ impl Admission {
         self.check().map(|()| call)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_calls_are_refused_while_any_notice_is_in_force() {
+        let admission = Admission::default();
+        admission.begin_notice();
+        admission.begin_notice();
+        admission.end_notice();
+        assert!(admission.admit().is_err());
+        assert!(!admission.has_calls());
+    }
+
+    #[test]
+    fn calls_are_admitted_again_after_a_notice() {
+        let admission = Admission::default();
+        admission.begin_notice();
+        admission.end_notice();
+        let _call = admission.admit().unwrap();
+        assert!(admission.has_calls());
+    }
+}

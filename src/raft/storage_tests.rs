@@ -1,4 +1,4 @@
-//! openraft's storage test suite, run against the log and the state machine on disk, and their response to a damaged entry.
+//! openraft's storage test suite, run against the log and the state machine on disk, and their response to faults.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +15,8 @@ use tempfile::TempDir;
 use super::apply::{Applier, SnapshotHandle};
 use super::log::{LogStore, read_entries, to_wal};
 use super::transfer::build::tests::{built, open, tempdir, write};
-use super::{LogId, Membership, Proposal, SnapshotMeta, StoredMembership, TypeConfig, encode_payload, log_id};
+use super::{LogId, Membership, Proposal, RaftEntry, SnapshotMeta, StoredMembership, TypeConfig, encode_payload, log_id};
+use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::PutRequest;
 use crate::proto::internal::{Command, Member, command};
 use crate::storage::wal::{LogEntry, Wal, WalOptions};
@@ -118,4 +119,32 @@ async fn damaged_entry_pauses_the_state_and_is_never_skipped() {
     machine.apply_passed(&read_entries(&wal, 1..2, usize::MAX).unwrap()[0]).unwrap();
     assert!(machine.resume());
     assert_eq!(machine.store().keys(), 1);
+}
+
+/// The first entry of a log, with one command.
+fn first_entry(op: Option<command::Op>) -> RaftEntry {
+    RaftEntry { log_id: log_id(1, 0), payload: EntryPayload::Normal(Proposal::new(vec![Command { op, ..Command::default() }])) }
+}
+
+#[test]
+fn fault_that_no_peer_can_repair_stops_the_member() {
+    let dir = tempdir();
+    let machine = open(dir.path());
+    let unknown = first_entry(None);
+    assert!(matches!(machine.apply_passed(&unknown), Err(Error::Failed(_))));
+    assert_eq!(machine.applied_log_id(), None);
+
+    // This member has no other voter.
+    let damage = Error::Corrupt { path: dir.path().into(), offset: None, what: "a wrong checksum".into() };
+    assert!(matches!(machine.halt_at(0, damage), Err(Error::Corrupt { .. })));
+}
+
+#[test]
+fn refused_command_is_an_outcome_and_not_a_fault() {
+    let dir = tempdir();
+    let machine = open(dir.path());
+    let needs_missing_value = PutRequest { key: "missing".into(), ignore_value: true, ..PutRequest::default() };
+    let outcomes = machine.apply_entry(&first_entry(Some(command::Op::Put(needs_missing_value))), true).unwrap();
+    assert!(matches!(outcomes[..], [Err(ApplyError::KeyNotFound)]));
+    assert_eq!(machine.applied_log_id(), Some(log_id(1, 0)));
 }

@@ -278,3 +278,31 @@ fn build(path: &Path, empty: &Arc<StateMachine>, cluster: u64, last: LogId, hist
     prepared.store().history().backend().close();
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::dir::set_peers;
+
+    /// Checks a log without entries, in the directory of a member that has stored these peers.
+    fn check_empty_log(peers: Option<&[(u64, Vec<String>)]>, has_voted: bool) -> Result<()> {
+        let home = tempfile::tempdir().unwrap();
+        let dir = DataDir::open(home.path(), None).unwrap();
+        if let Some(peers) = peers {
+            set_peers(dir.member(), peers).unwrap();
+        }
+        check_log_exists(&dir, &LogState { vote: has_voted.then(|| "vote".into()), ..LogState::default() })
+    }
+
+    #[test]
+    fn empty_log_of_a_member_with_peers_is_refused() {
+        assert!(matches!(check_empty_log(Some(&[(7, Vec::new())]), false), Err(Error::Corrupt { .. })));
+    }
+
+    #[test]
+    fn empty_log_of_an_interrupted_first_start_is_accepted() {
+        check_empty_log(None, false).unwrap();
+        // A member that joins stores its leader's vote before it learns of its peers from the first entries.
+        check_empty_log(Some(&[(7, Vec::new())]), true).unwrap();
+    }
+}

@@ -239,6 +239,30 @@ mod tests {
         }
     }
 
+    /// Checks a state that has applied up to `applied` against a log with the entries from 301 to 310.
+    async fn check_against_purged_log(applied: u64) -> Result<(), OpenError> {
+        let dir = tempfile::tempdir().unwrap();
+        let (wal, _) = Wal::open(dir.path(), WalOptions::default()).unwrap();
+        let id = |index| LogId { term: 2, node: 0, index };
+        durable(|done| wal.save_vote("vote".into(), done).unwrap()).await;
+        durable(|done| wal.append((1..=310).map(|index| LogEntry { id: id(index), payload: "x".into() }).collect(), done).unwrap()).await;
+        durable(|done| wal.purge(id(300), done).unwrap()).await;
+        check_log_matches(&machine(200, applied), &wal).await
+    }
+
+    #[tokio::test]
+    async fn state_behind_the_purged_log_is_replaced() {
+        assert!(matches!(check_against_purged_log(299).await, Err(OpenError::State(Error::Corrupt { .. }))));
+    }
+
+    /// After a crash, the state lacks the entries since its last write.
+    #[tokio::test]
+    async fn state_that_the_log_can_complete_is_accepted() {
+        for applied in [300, 305, 310] {
+            check_against_purged_log(applied).await.map_err(OpenError::into_error).unwrap();
+        }
+    }
+
     /// A state that has advanced beyond its log shows that part of the log was lost, even if it began as a snapshot.
     #[tokio::test]
     async fn state_ahead_of_log_is_refused() {

@@ -645,6 +645,19 @@ mod tests {
     }
 
     #[test]
+    fn leftovers_of_tools_and_crashes_do_not_prevent_a_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = dir.path().join("member");
+        for made_in_advance in ["snap", "wal/lost+found", "state"] {
+            fs::create_dir_all(member.join(made_in_advance)).unwrap();
+        }
+        DataDir::open(dir.path(), None).unwrap().set_identity(sample()).unwrap();
+
+        fs::write(member.join(format!("{IDENTITY}.new")), "quorate 2\nclus").unwrap();
+        assert_eq!(DataDir::open(dir.path(), None).unwrap().identity(), Some(&sample()));
+    }
+
+    #[test]
     fn rejects_foreign_and_newer_directories() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("member/snap")).unwrap();

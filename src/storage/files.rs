@@ -387,4 +387,31 @@ mod tests {
         drop(lock);
         lock_dir(dir.path()).unwrap();
     }
+
+    #[test]
+    fn held_directory_is_missed_once_another_has_its_path() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("member");
+        fs::create_dir(&path).unwrap();
+        let held = HeldDir::open(path.clone());
+
+        fs::rename(&path, root.path().join("hidden")).unwrap();
+        held.checked_path().unwrap_err();
+        fs::create_dir(&path).unwrap();
+        held.checked_path().unwrap_err();
+    }
+
+    #[test]
+    fn held_directory_is_not_missed_after_a_failed_lookup() {
+        let root = tempfile::tempdir().unwrap();
+        let link = root.path().join("link");
+        std::os::unix::fs::symlink(root.path(), &link).unwrap();
+        let held = HeldDir::open(link.clone());
+        held.checked_path().unwrap();
+
+        // A link to itself stands for any error that does not say whether the directory exists.
+        fs::remove_file(&link).unwrap();
+        std::os::unix::fs::symlink(&link, &link).unwrap();
+        held.checked_path().unwrap();
+    }
 }

@@ -148,3 +148,37 @@ pub(crate) fn member_dir(dir: &Path) -> Result<PathBuf> {
     check_access(dir)?;
     Err(refused(dir, what))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn directory_with(files: &[&str]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for path in files.iter().map(|name| dir.path().join(name)) {
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, "").unwrap();
+        }
+        dir
+    }
+
+    #[test]
+    fn directory_of_the_other_mode_is_refused() {
+        for file in [NODE_STATE, "server/member/identity"] {
+            let node = directory_with(&[file]);
+            refuse_node(node.path(), "the remedy").unwrap_err();
+            check_restore_target(node.path()).unwrap_err();
+        }
+        for file in ["member/identity", "member/snap/db"] {
+            check_new_node(directory_with(&[file]).path()).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn unrelated_files_do_not_give_a_directory_a_mode() {
+        let dir = directory_with(&["lost+found/1", "server/settings.toml", "old-1/member/identity"]);
+        refuse_node(dir.path(), "the remedy").unwrap();
+        check_restore_target(dir.path()).unwrap();
+        check_new_node(dir.path()).unwrap();
+    }
+}

@@ -10,7 +10,7 @@ use super::*;
 use crate::state::mvcc::Store;
 use crate::storage::Backend;
 use crate::storage::history::HistoryOptions;
-use crate::storage::mem::Mem;
+use crate::storage::mem::{Fault, Mem};
 
 /// A generous timeout for busy machines.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -173,6 +173,19 @@ fn full_disk_does_not_stop_compaction() {
     assert_eq!(stored_records(&disk), 1);
     background.stop();
     assert!(lock(&failure.0).is_none());
+}
+
+#[test]
+fn failed_write_of_the_state_is_fatal() {
+    let disk = Arc::new(Mem::new());
+    let failure = ReportedFailure::default();
+    let store = open(&disk);
+    disk.fail_next_apply(Fault::broken());
+    write(&store, 1);
+
+    let background = start(&store, &failure, real_clock());
+    wait_for("the failure", || matches!(*lock(&failure.0), Some(Error::Io { .. })));
+    assert!(!background.is_full());
 }
 
 /// A failed rewrite is reported to its caller and only suspends automatic rewrites.

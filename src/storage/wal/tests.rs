@@ -280,6 +280,55 @@ fn entry_in_a_deleted_directory_is_not_acknowledged() {
     assert!(error.to_string().contains("was deleted"), "{error}");
 }
 
+/// Tools that manage volumes replace links, and change the modes of directories.
+#[test]
+fn entries_are_acknowledged_while_the_path_leads_to_the_same_directory() {
+    use std::os::unix::fs::{PermissionsExt, symlink};
+    let dir = tempfile::tempdir().unwrap();
+    let [target, link, new_link] = ["target", "link", "new link"].map(|name| dir.path().join(name));
+    std::fs::create_dir(&target).unwrap();
+    symlink(&target, &link).unwrap();
+    let (wal, _) = Wal::open(&link, options(8192)).unwrap();
+
+    // Each entry begins a segment, whose directory is then checked in full.
+    let answers = Answers::new();
+    for index in 0..3 {
+        append(&wal, &answers, index..index + 1, 5000);
+        symlink(&target, &new_link).unwrap();
+        std::fs::rename(&new_link, &link).unwrap();
+        std::fs::set_permissions(&target, PermissionsExt::from_mode(0o750)).unwrap();
+    }
+    wal.close().unwrap();
+}
+
+/// Segments grow, are purged and are recycled under the reader.
+#[test]
+fn reads_and_scrubs_beside_appends_and_purges_find_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    let (wal, _) = Wal::open(dir.path(), WalOptions { cache_bytes: 0, fsync: false, ..options(8192) }).unwrap();
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            let answers = Answers::new();
+            for index in 0..500 {
+                append(&wal, &answers, index..index + 1, 2000);
+                durable(|done| wal.purge(id(1, index.saturating_sub(6)), done)).unwrap();
+            }
+        });
+
+        loop {
+            let mut cursor = LogCursor::default();
+            while wal.scrub(&mut cursor).unwrap() {}
+            for entry in wal.entries(0..u64::MAX, usize::MAX).unwrap() {
+                assert_eq!(entry.payload, vec![entry.id.index as u8; 2000]);
+            }
+            if writer.is_finished() {
+                break;
+            }
+        }
+    });
+    assert!(!wal.is_damaged());
+}
+
 #[test]
 fn room_counts_only_reserved_space() {
     const SEGMENT: usize = 64 << 10;
