@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use quorate::Error;
 use quorate::backup::{self, BackupConfig, Rehearsal};
+use quorate::{Error, ErrorKind};
 
 use super::super::output::as_columns;
 use super::super::progress::with_progress;
@@ -27,6 +27,10 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     let Rehearsal { revision, saved, current_at, keys, oldest, duration, .. } = match rehearsed {
         Ok(found) => found,
         Err(error) if json => return Ok((format!("{}\n", serde_json::json!({ "ok": false, "error": reason(&error) })), false)),
+        // A check writes only to its temporary directory, so this says nothing about the store.
+        Err(error) if error.kind() == ErrorKind::NoSpace => {
+            return Ok((format!("NOT CHECKED: {}; set TMPDIR to a directory with more space\n", reason(&error)), false));
+        }
         Err(error) => return Ok((verdict(&Err(reason(&error))), false)),
     };
 

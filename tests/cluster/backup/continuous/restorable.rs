@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use harness::bucket::Store;
-use harness::disk::files_below;
+use harness::bucket::{Fault, Store};
+use harness::disk::{files_below, small_disk};
 use harness::in_process::put;
 use harness::{binary, outcome, until, until_some};
 use quorate::backup::{self, RestoreOptions, Soundness, restore};
@@ -48,6 +48,25 @@ async fn unmounted_store_is_reported_and_whole_again_after_its_return() {
         let expected = member.stop().await;
         assert_eq!(site.restored_keys(None).await.unwrap(), expected);
     }
+}
+
+#[tokio::test]
+async fn failing_store_has_not_lost_its_chain() {
+    let bucket = Store::start();
+    let site = Site::new().with_bucket(&bucket);
+    let member = site.start("data").await;
+    let saved = member.save("before").await;
+
+    // After a failed upload, the shipper first looks for its base.
+    bucket.set(Fault::Denied);
+    put(&member.client, "meanwhile", "value").await;
+    until("the base cannot be checked", async || member.status()["backups"]["continuous"]["error"].to_string().contains(".base")).await;
+    assert!(has_saved(&member.server, saved));
+
+    bucket.set(Fault::None);
+    let expected = member.stop().await;
+    assert_eq!(site.listing().backups.len(), 1);
+    assert_eq!(site.restored_keys(None).await.unwrap(), expected);
 }
 
 #[tokio::test]
@@ -189,4 +208,16 @@ async fn check_and_list_fail_whenever_a_restore_would() {
         assert_eq!(code, 1);
         assert!(output.contains("NOT RESTORABLE"), "{output}");
     }
+}
+
+#[tokio::test]
+#[ignore = "needs root for mounting a tmpfs"]
+async fn check_without_space_does_not_blame_the_store() {
+    let site = Site::new();
+    site.start("data").await.stop().await;
+
+    let scratch = small_disk(&site.path("scratch"), 4096).expect("mounting a tmpfs needs root");
+    let (code, output, _) = outcome(Command::new(binary()).args(["backup", "check"]).arg(&site.config.dir).env("TMPDIR", &scratch.path));
+    assert_eq!(code, 1);
+    assert!(output.starts_with("NOT CHECKED"), "{output}");
 }
