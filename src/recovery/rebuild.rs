@@ -256,7 +256,96 @@ fn build(Order { offer, takeover }: &Order, options: RestoreOptions, staging: &d
 
 #[cfg(test)]
 mod tests {
+    use std::io::ErrorKind;
+    use std::sync::mpsc;
+    use std::time::SystemTime;
+
+    use futures_util::FutureExt;
+
     use super::*;
+    use crate::proto::recovery::Source;
+
+    const BASE: &str = "base";
+
+    /// A restore that runs a function, and fails with its result.
+    struct FailingRestore<F>(F);
+
+    impl<F: Fn(RestoreOptions) -> Error + Send + Sync> Staging for FailingRestore<F> {
+        fn begin(&self) -> Result<PathBuf> {
+            Ok(PathBuf::new())
+        }
+
+        fn restore(&self, _: &Path, _: Option<&RestorePoint>, options: RestoreOptions, _: &Takeover) -> Result<ServerDir> {
+            Err(self.0(options))
+        }
+
+        fn discard(&self) {}
+    }
+
+    /// Rebuilds from the backup store. Returns the failure, and whether the backup is marked as damaged.
+    async fn rebuild(restore: impl Fn(RestoreOptions) -> Error + Send + Sync + 'static) -> (String, bool) {
+        let point = RestorePoint {
+            base: BASE.into(),
+            name: BASE.into(),
+            cluster_id: 1,
+            timeline: 1,
+            term: 1,
+            index: 1,
+            revision: 1,
+            created: SystemTime::UNIX_EPOCH,
+            former_clusters: Vec::new(),
+        };
+        let offer = Offer { source: Source { name: BASE.into(), ..Source::default() }, location: Location::Store(point) };
+        let rebuilder = Rebuilder::new(Sources::new(None, Arc::new(|| Ok(Vec::new()))));
+        let built = rebuilder.build(Order { offer, takeover: Takeover::self_restore() }, Arc::new(FailingRestore(restore))).await;
+        (built.err().unwrap().to_string(), rebuilder.sources.is_damaged(BASE))
+    }
+
+    /// Returns the failure of a restore that takes three times the stall timeout, and then times out by itself.
+    async fn rebuild_slowly(makes_progress: bool) -> String {
+        let (step, steps) = mpsc::sync_channel::<()>(0);
+        let steps = Mutex::new(steps);
+        let mut work = pin!(rebuild(move |options| {
+            lock(&steps).iter().for_each(|()| options.progress.as_ref().unwrap().add(1));
+            Error::Timeout
+        }));
+
+        for _ in 0..3 {
+            if let Some((failure, _)) = (&mut work).now_or_never() {
+                return failure;
+            }
+            if makes_progress {
+                // The second step is accepted only once the first has been counted.
+                (0..2).for_each(|_| step.send(()).unwrap());
+            }
+            tokio::time::advance(STALL_TIMEOUT + Duration::from_secs(1)).await;
+        }
+        drop(step);
+        work.await.0
+    }
+
+    #[tokio::test]
+    async fn damaged_backup_is_no_longer_offered() {
+        let (failure, is_damaged) = rebuild(|_| Error::Corrupt { path: BASE.into(), offset: None, what: "checksum mismatch".into() }).await;
+        assert!(is_damaged, "{failure}");
+    }
+
+    #[tokio::test]
+    async fn backup_in_a_failing_store_is_still_offered() {
+        let (failure, is_damaged) = rebuild(|_| Error::io("read", BASE, ErrorKind::ConnectionReset.into())).await;
+        assert!(!is_damaged, "{failure}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rebuild_from_a_hung_store_fails() {
+        let failure = rebuild_slowly(false).await;
+        assert!(failure.contains("the backup store hangs"), "{failure}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn rebuild_waits_for_a_slow_store() {
+        assert_eq!(rebuild_slowly(true).await, Error::Timeout.to_string());
+    }
 
     #[test]
     fn order_cannot_name_a_path() {
