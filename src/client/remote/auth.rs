@@ -3,7 +3,7 @@
 //! ```text
 //! first call              ── Authenticate {name, password} -> token      shared by all calls to all members
 //! each call and watch     ── header token: ...
-//! the token is rejected   ── discard it, Authenticate again, repeat the call
+//! the token is rejected   ── Authenticate again, repeat the call
 //! auth is not enabled     ── continue without a token; once it is enabled, calls are rejected as if their token had expired
 //! ```
 //!
@@ -11,6 +11,7 @@
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
 //! - Concurrent calls to one member share a single token request, so a member that hangs delays no login at another.
 //! - Each call remembers the [`TokenVersion`] that it was made with, so that a late rejection does not discard a newer token.
+//! - A rejected token is sent until it is replaced. A call without one would run as the user in the client's certificate.
 //! - The password and the token never appear in logs or errors.
 
 use std::sync::{Arc, Mutex};
@@ -50,6 +51,7 @@ struct CurrentToken {
     /// Incremented with each new token.
     version: u64,
     token: Option<UserToken>,
+    is_rejected: bool,
 }
 
 #[derive(Clone)]
@@ -79,10 +81,10 @@ impl Credentials {
 }
 
 impl User {
-    /// The version of the current token, if there is one.
+    /// The version of the current token, if there is one that has not been rejected.
     fn version(&self) -> Option<TokenVersion> {
         let current = lock(&self.token);
-        current.token.is_some().then_some(TokenVersion(current.version))
+        (current.token.is_some() && !current.is_rejected).then_some(TokenVersion(current.version))
     }
 
     /// Requests a token, unless another login has just provided one.
@@ -110,12 +112,13 @@ impl User {
         let mut current = lock(&self.token);
         current.version += 1;
         current.token = Some(token);
+        current.is_rejected = false;
         Ok(TokenVersion(current.version))
     }
 }
 
 impl AuthChannel {
-    /// Discards a rejected token, and returns whether the call may succeed with a new token.
+    /// Marks a token as rejected, and returns whether the call may succeed with a new token.
     pub fn invalidate_token(&self, version: TokenVersion, rejection: &Error) -> bool {
         let Some(user) = &self.credentials.0 else { return false };
         let mut current = lock(&user.token);
@@ -128,7 +131,7 @@ impl AuthChannel {
         if matches!(rejection, Error::Apply(ApplyError::PermissionDenied)) && !matches!(current.token, Some(UserToken::NotNeeded)) {
             return false;
         }
-        current.token = None;
+        current.is_rejected = true;
         true
     }
 
@@ -148,5 +151,26 @@ impl AuthChannel {
         }
         let login = self.login.run(runtime, || user.clone().log_in(self.channel.clone())).await;
         login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::channel::AuthConnector;
+    use super::*;
+    use crate::client::RemoteOptions;
+
+    /// Another call may have passed its login, and not yet have been sent.
+    #[tokio::test]
+    async fn rejected_token_is_sent_until_it_is_replaced() {
+        let connector = AuthConnector::new(&RemoteOptions::default().with_user("anna", "secret")).unwrap();
+        let channel = connector.lazy(&"http://127.0.0.1:1".parse().unwrap()).unwrap();
+        let token = HeaderValue::from_static("token");
+        lock(&channel.credentials.0.as_ref().unwrap().token).token = Some(UserToken::Header(token.clone()));
+        assert!(channel.is_authenticated());
+
+        assert!(channel.invalidate_token(TokenVersion(0), &ApplyError::InvalidAuthToken.into()));
+        assert!(!channel.is_authenticated());
+        assert_eq!(channel.credentials.token(), Some(token));
     }
 }
