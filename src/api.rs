@@ -27,7 +27,6 @@ use tonic::{Code, Status};
 
 use crate::error::{ApplyError, BEHIND, Error};
 use crate::member::Member;
-use crate::telemetry::sampler::ClientAddress;
 
 mod auth;
 mod body;
@@ -58,11 +57,23 @@ pub(crate) mod watch;
 #[cfg(feature = "internals")]
 pub(crate) use grpc::frame;
 pub(crate) use grpc::{Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
+use limits::ConnectionUsage;
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
 
-/// Serves one in-process connection, as the gateway makes for each call of the client at the given address.
-pub(crate) type PipeServer = Box<dyn Fn(DuplexStream, Arc<Limits>, ClientAddress) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Serves in-process connections, each until its other end or its future is dropped. The gateway makes one for each call.
+pub(crate) struct PipeServer(Box<dyn Fn(DuplexStream, Arc<ConnectionUsage>) -> BoxFuture<'static, ()> + Send + Sync>);
+
+impl PipeServer {
+    /// Serves a connection of the host program.
+    pub fn serve_host(&self, pipe: DuplexStream, limits: Arc<Limits>) -> BoxFuture<'static, ()> {
+        self.serve(pipe, ConnectionUsage::of_host(limits))
+    }
+
+    fn serve(&self, pipe: DuplexStream, usage: Arc<ConnectionUsage>) -> BoxFuture<'static, ()> {
+        self.0(pipe, usage)
+    }
+}
 
 /// State shared by the services.
 #[derive(Clone)]

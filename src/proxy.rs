@@ -130,9 +130,14 @@ impl Proxy {
         let http_of_clients = Arc::new(http().with_access(access).with_gateway(gateway.transpose()?));
 
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
+        let closed = metrics.closed_connections();
         let ports = [
-            (listeners, Limits::new(options.clone()), App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() }),
-            (monitoring, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http())), ..App::default() }),
+            (
+                listeners,
+                Limits::new(options.clone(), closed.clone()),
+                App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() },
+            ),
+            (monitoring, Limits::for_monitoring(options, closed), App { grpc: None, http: Some(Arc::new(http())), ..App::default() }),
         ];
         let mut serving = Vec::new();
         for (listeners, limits, app) in ports {

@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
+use tokio_util::sync::CancellationToken;
 
 use super::limits::HeldBytes;
 
@@ -18,18 +19,28 @@ pub(super) const PIECE: usize = 64 << 10;
 /// The body of a request, from either version of HTTP.
 pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + Send + Sync>>;
 
+/// An extension of an HTTP/1 request. It is cancelled when the client has disconnected, or has closed its sending side.
+#[derive(Clone, Default)]
+pub(super) struct EndOfInput(pub CancellationToken);
+
 /// The body of a response.
 pub(super) enum ResponseBody {
     /// A complete body. If `held` is set, that guard accounts for the body's memory, and the body is yielded in chunks. Otherwise the code
     /// that sends the body does the accounting.
     Whole { bytes: Bytes, held: Option<HeldBytes> },
+    /// A body whose parts account for their own memory.
     #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
-    Stream(BoxStream<'static, Bytes>),
+    Stream { parts: BoxStream<'static, Bytes>, is_pinned: bool },
 }
 
 impl ResponseBody {
     pub fn whole(bytes: impl Into<Bytes>) -> Self {
         ResponseBody::Whole { bytes: bytes.into(), held: None }
+    }
+
+    /// Whether the body is a read that pins the history until it is sent. Its client [must keep reading](super::grpc::STREAM_STALL).
+    pub fn is_pinned(&self) -> bool {
+        matches!(self, ResponseBody::Stream { is_pinned: true, .. })
     }
 }
 
@@ -44,7 +55,7 @@ impl http_body::Body for ResponseBody {
                 let chunk = bytes.split_to(if held.is_some() { bytes.len().min(PIECE) } else { bytes.len() });
                 Poll::Ready(Some(Ok(Frame::data(chunk))))
             }
-            ResponseBody::Stream(stream) => stream.poll_next_unpin(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
+            ResponseBody::Stream { parts, .. } => parts.poll_next_unpin(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
         }
     }
 
@@ -55,7 +66,7 @@ impl http_body::Body for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             ResponseBody::Whole { bytes, .. } => SizeHint::with_exact(bytes.len() as u64),
-            ResponseBody::Stream(_) => SizeHint::default(),
+            ResponseBody::Stream { .. } => SizeHint::default(),
         }
     }
 }

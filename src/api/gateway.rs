@@ -28,7 +28,8 @@
 //!   ([`requests`]).
 //! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
 //!   blocking thread, so they do not delay other work.
-//! - A call is cancelled when its client disconnects.
+//! - A call is cancelled when its client disconnects. Over HTTP/1, a client may only have closed its sending side, so that applies just to
+//!   [open-ended](Route::is_open_ended) calls. The others end soon anyway, and are answered.
 //!
 //! # Caveats
 //! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is [printed](printer) as it arrives. If the call fails midway, the
@@ -47,12 +48,13 @@ use h2::SendStream;
 use http::header::{CONTENT_TYPE, LOCATION, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use tokio::sync::Semaphore;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::PipeServer;
-use super::body::{PIECE, RequestBody, ResponseBody};
+use super::body::{EndOfInput, PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, send_all};
-use super::limits::{ConnectionUsage, PartialBytes};
+use super::limits::{ConnectionUsage, PartialBytes, Payload};
 use crate::error::Result;
 
 mod call;
@@ -127,6 +129,22 @@ impl Gateway {
         if request.method() != Method::POST {
             return failed(&Status::unimplemented("Method Not Allowed"));
         }
+
+        let Some(EndOfInput(end)) = request.extensions().get::<EndOfInput>().filter(|_| route.is_open_ended()).cloned() else {
+            return self.respond(route, request, usage).await;
+        };
+        match end.run_until_cancelled(self.respond(route, request, usage)).await {
+            Some(response) => response.map(|body| match body {
+                ResponseBody::Stream { parts, is_pinned } => {
+                    ResponseBody::Stream { parts: parts.take_until(end.cancelled_owned()).boxed(), is_pinned }
+                }
+                whole => whole,
+            }),
+            None => failed(&Status::cancelled("context canceled")),
+        }
+    }
+
+    async fn respond(&self, route: &Route, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Response<ResponseBody> {
         let allows_large = request.extensions().get::<WholeMessages>().is_none();
         match self.call(route, request, usage).await.map(|call| call.with_large_messages(allows_large)) {
             Ok(call) if route.returns_stream() => self.stream(route, call, usage).await,
@@ -174,8 +192,8 @@ impl Gateway {
         drop(call);
         let mut held = None;
         if reply.message.len() > CONVERT_INLINE_MAX {
-            usage.room().await;
-            held = Some(usage.hold(reply.message.len() * JSON_EXPANSION));
+            usage.room(Payload::Response).await;
+            held = Some(usage.hold(Payload::Response, reply.message.len() * JSON_EXPANSION));
         }
         let json = print(&self.permits, route, reply).await?;
         let mut response = Response::new(ResponseBody::Whole { bytes: json.into(), held });
@@ -220,6 +238,7 @@ impl Printing {
     /// The call's status, if it fails before the first part of the body is ready.
     async fn respond(mut self) -> Result<Response<ResponseBody>, Status> {
         let Some(first) = self.next().await? else { return Ok(Response::new(ResponseBody::whole(Bytes::new()))) };
+        let is_pinned = !self.route.takes_stream() && !self.route.is_open_ended();
         let rest = stream::unfold(Some(self), |printing| async move {
             let mut printing = printing?;
             match printing.next().await.transpose()? {
@@ -227,7 +246,7 @@ impl Printing {
                 Err(status) => Some((error_line(&status).into(), None)),
             }
         });
-        let mut response = Response::new(ResponseBody::Stream(stream::iter([first]).chain(rest).boxed()));
+        let mut response = Response::new(ResponseBody::Stream { parts: stream::iter([first]).chain(rest).boxed(), is_pinned });
         response.headers_mut().insert(CONTENT_TYPE, JSON);
         response.headers_mut().extend([METADATA]);
         Ok(response)
@@ -256,12 +275,13 @@ impl Printing {
         };
 
         if !self.route.returns_stream() {
-            return Ok(Some(json.into()));
+            return Ok(Some(self.usage.counted(Payload::Message, json.into())));
         }
         // A stream's message is wrapped in a line. Only its first part opens that, and only its last part closes it.
         let before: &[u8] = if is_beginning { b"{\"result\":" } else { b"" };
         let after: &[u8] = if self.large.is_none() { b"}\n" } else { b"" };
-        Ok(Some([before, &escape_html(json), after].concat().into()))
+        let line = [before, &escape_html(json), after].concat();
+        Ok(Some(self.usage.counted_unless_small(Payload::Message, line.into())))
     }
 }
 
@@ -269,7 +289,7 @@ impl Printing {
 async fn forward(permits: Arc<Semaphore>, route: Route, mut requests: Requests, usage: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
     while let Ok(Some(json)) = requests.next(true).await {
         let Ok(message) = encode(&permits, &route, json, &usage).await else { break };
-        if send_all(&mut send, message, None).await.is_err() {
+        if send_all(&mut send, message).await.is_err() {
             return;
         }
     }
@@ -282,13 +302,18 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     if len <= CONVERT_INLINE_MAX {
         return Ok(work());
     }
-    let permit = permits.clone().acquire_owned().await;
-    // The thread holds the permit until it finishes, even if the client disconnects.
-    let done = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
-        work()
-    });
-    done.await.map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
+    // Wait in a task, because a call is not polled while its client does not read, and would then keep the permit from all others.
+    let permit = permits.clone().acquire_owned();
+    let converting = AbortOnDropHandle::new(tokio::spawn(async move {
+        let permit = permit.await;
+        // The thread holds the permit until it finishes, even if the client disconnects.
+        let done = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        done.await
+    }));
+    converting.await.flatten().map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
 }
 
 /// Encodes a request. Its JSON counts against the memory limits until the conversion is done.

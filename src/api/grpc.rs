@@ -64,8 +64,12 @@ mod stream;
 mod tests;
 mod unary;
 
+#[cfg(any(feature = "gateway", test))]
+pub(super) use call::REQUEST_TIMEOUT;
 pub(crate) use call::STREAM_STALL;
-pub(super) use call::{Failure, send_all};
+#[cfg(feature = "gateway")]
+pub(super) use call::send_all;
+pub(super) use call::{Failure, send_unless_stalled};
 use call::{ServerCall, deadline_exceeded};
 #[cfg(feature = "gateway")]
 pub(super) use format::PREFIX;

@@ -199,8 +199,7 @@ impl Http {
         if certificate.is_some_and(|certificate| !certificate.is_certified()) {
             return plain_text(StatusCode::FORBIDDEN, "a certificate from the cluster's CA is required\n").map(ResponseBody::whole);
         }
-        if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request, certificate))
-        {
+        if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request, usage)) {
             return response;
         }
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {

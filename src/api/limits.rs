@@ -7,19 +7,27 @@
 //! |---|---|---|
 //! | [`OpenStream`] | a request or stream | it is refused with REFUSED_STREAM |
 //! | [`PartialBytes`] | the received part of an incomplete message | the request fails with ResourceExhausted |
-//! | [`HeldBytes`] | a response waiting for the peer's window | further requests of the connection wait |
+//! | [`HeldBytes`] | a response that the peer has not read | further responses wait; then see [`unread`] |
 //! | [`HeaderBytes`] | large headers, until their request completes | the request is refused with 431, or the connection is closed |
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::net::tls::ClientCertificate;
+use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::telemetry::sampler::ClientAddress;
+use crate::util::sync::lock;
+
+pub(super) mod unread;
+
+pub(super) use unread::{HeldBytes, Payload};
+use unread::{SERVER_HELD_BYTES_MAX, Unread};
 
 /// Maximum concurrent connections per [`Limits`], unless the open file limit allows fewer. Further connections are closed immediately, so
 /// that their clients try another member.
@@ -35,14 +43,6 @@ const MONITORING_SHARE: usize = 8;
 /// Maximum streams across all connections. Further requests are refused with REFUSED_STREAM, which is safe to retry.
 const SERVER_STREAMS_MAX: usize = 262_144;
 
-/// Maximum bytes per connection of responses waiting for the peer's window. Beyond it, the connection's further requests are not read and
-/// large responses are not encoded.
-pub(super) const HELD_BYTES_MAX: usize = 8 << 20;
-
-/// Maximum bytes of waiting responses across all connections. Beyond it, a connection proceeds only while it has no waiting response. Each
-/// connection therefore still gets its responses one at a time, whatever other connections do.
-const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
-
 /// Maximum bytes of incomplete requests per connection. Beyond it, a request is refused with ResourceExhausted.
 pub(super) const PARTIAL_BYTES_MAX: usize = 64 << 20;
 
@@ -55,15 +55,12 @@ pub(super) const HEADER_BYTES_MAX: usize = 256 << 20;
 const SERVER_HEADER_BYTES_MAX: usize = 512 << 20;
 const HEADER_BYTES_FREE: usize = 4 << 20;
 
-/// A connection is closed if its peer reads none of the pending data for this long.
-pub(super) const WRITE_STALL: Duration = Duration::from_secs(20);
-
 /// The connection settings.
 #[derive(Clone, Debug)]
 pub(crate) struct ServeOptions {
     /// Streams per connection, at most [`STREAMS_MAX`](super::transport).
     pub max_concurrent_streams: u32,
-    /// The ping interval and timeout; `None` pings only once, when the connection opens.
+    /// The ping interval and timeout; `None` sends no pings.
     pub keepalive: Option<(Duration, Option<Duration>)>,
 }
 
@@ -72,35 +69,48 @@ pub(crate) struct Limits {
     pub(super) options: ServeOptions,
     pub(super) connections_max: usize,
     connections: AtomicUsize,
+    /// The connections of clients by their ids, without the pipes of gateway calls.
+    clients: Mutex<BTreeMap<u64, Weak<ConnectionUsage>>>,
+    next_id: AtomicU64,
+    pub(super) closed: Arc<ClosedConnections>,
     streams: AtomicUsize,
     pub(super) partial: AtomicUsize,
     pub(super) held_max: usize,
     pub(super) held: AtomicUsize,
+    /// Notified when `held` reaches its limit.
+    shortage: Notify,
+    /// Locked by the task that [ends shortages](Self::end_shortages).
+    shortage_task: tokio::sync::Mutex<()>,
     pub(super) headers: AtomicUsize,
     /// Large requests are decompressed one at a time, because blocking threads are scarce.
     pub(super) decompression: Arc<Semaphore>,
 }
 
 impl Limits {
-    pub fn new(options: ServeOptions) -> Arc<Self> {
-        Limits::with_share(options, 1)
+    pub fn new(options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
+        Limits::with_share(options, closed, 1)
     }
 
-    pub fn for_monitoring(options: ServeOptions) -> Arc<Self> {
-        Limits::with_share(options, MONITORING_SHARE)
+    pub fn for_monitoring(options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
+        Limits::with_share(options, closed, MONITORING_SHARE)
     }
 
-    fn with_share(options: ServeOptions, share: usize) -> Arc<Self> {
+    fn with_share(options: ServeOptions, closed: Arc<ClosedConnections>, share: usize) -> Arc<Self> {
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
         Arc::new(Limits {
             options,
             connections_max: (CONNECTIONS_MAX.min(files.saturating_sub(FILES_RESERVED)) / share).max(16),
             connections: AtomicUsize::new(0),
+            clients: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            closed,
             streams: AtomicUsize::new(0),
             partial: AtomicUsize::new(0),
             held_max: SERVER_HELD_BYTES_MAX,
             held: AtomicUsize::new(0),
+            shortage: Notify::new(),
+            shortage_task: tokio::sync::Mutex::default(),
             headers: AtomicUsize::new(0),
             decompression: Arc::new(Semaphore::new(1)),
         })
@@ -109,6 +119,10 @@ impl Limits {
     /// Open connections.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
+    }
+
+    fn open_connections(&self) -> Vec<Arc<ConnectionUsage>> {
+        lock(&self.clients).values().filter_map(Weak::upgrade).collect()
     }
 
     /// Open requests and streams, over all connections.
@@ -121,34 +135,71 @@ impl Limits {
 pub(super) struct ConnectionUsage {
     pub limits: Arc<Limits>,
     pub address: ClientAddress,
-    opened: Instant,
-    /// Milliseconds from `opened` to when the socket became full, plus 1; 0 while it is writable.
-    blocked: AtomicU64,
-    held: AtomicUsize,
-    /// Notified whenever `held` falls.
-    released: Notify,
+    id: u64,
+    /// The client's connection, if this is the pipe of a gateway call.
+    parent: Option<Arc<ConnectionUsage>>,
+    /// The connection's task ends when this is cancelled.
+    pub closing: CancellationToken,
+    has_close_reason: AtomicBool,
+    /// Whether the socket is full.
+    is_blocked: AtomicBool,
+    has_progress: AtomicBool,
+    unread: Unread,
     partial: AtomicUsize,
     certificate: OnceLock<Arc<ClientCertificate>>,
 }
 
 impl ConnectionUsage {
-    #[cfg(test)]
-    pub fn new(limits: Arc<Limits>) -> Arc<Self> {
-        ConnectionUsage::of_client(limits, ClientAddress::Host)
+    /// Counts a connection whose task ends when `closing` is cancelled.
+    pub fn of_client(limits: Arc<Limits>, address: ClientAddress, closing: CancellationToken) -> Arc<Self> {
+        let usage = ConnectionUsage::new(limits, address, closing, None);
+        lock(&usage.limits.clients).insert(usage.id, Arc::downgrade(&usage));
+        usage
     }
 
-    pub fn of_client(limits: Arc<Limits>, address: ClientAddress) -> Arc<Self> {
+    /// Counts a connection of the host program.
+    pub fn of_host(limits: Arc<Limits>) -> Arc<Self> {
+        ConnectionUsage::of_client(limits, ClientAddress::Host, CancellationToken::new())
+    }
+
+    /// Counts the pipe of a gateway call that this connection's client makes.
+    #[cfg(any(feature = "gateway", test))]
+    pub fn for_call(self: &Arc<Self>) -> Arc<Self> {
+        ConnectionUsage::new(self.limits.clone(), self.address, self.closing.clone(), Some(self.clone()))
+    }
+
+    fn new(limits: Arc<Limits>, address: ClientAddress, closing: CancellationToken, parent: Option<Arc<Self>>) -> Arc<Self> {
         limits.connections.fetch_add(1, Ordering::Relaxed);
         Arc::new(ConnectionUsage {
+            id: limits.next_id.fetch_add(1, Ordering::Relaxed),
             limits,
             address,
-            opened: Instant::now(),
-            blocked: AtomicU64::new(0),
-            held: AtomicUsize::new(0),
-            released: Notify::new(),
+            parent,
+            closing,
+            has_close_reason: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
+            has_progress: AtomicBool::new(false),
+            unread: Unread::default(),
             partial: AtomicUsize::new(0),
             certificate: OnceLock::new(),
         })
+    }
+
+    /// The connection that leads to the client.
+    fn client(&self) -> &ConnectionUsage {
+        self.parent.as_deref().unwrap_or(self)
+    }
+
+    pub fn is_gateway_call(&self) -> bool {
+        self.parent.is_some()
+    }
+
+    /// Closes the client's connection. Only the first reason is counted and logged.
+    pub fn close(&self, reason: CloseReason) {
+        if !self.client().has_close_reason.swap(true, Ordering::Relaxed) {
+            self.limits.closed.record(reason, self.address);
+        }
+        self.closing.cancel();
     }
 
     /// Records the certificate that the client has presented.
@@ -163,52 +214,35 @@ impl ConnectionUsage {
 
     /// Whether further requests are accepted. Returns `false` while the peer is not reading its responses.
     pub fn may_accept(&self) -> bool {
-        self.blocked.load(Ordering::Relaxed) == 0 && self.has_room()
+        !self.is_blocked() && self.has_room(Payload::Response)
     }
 
-    /// Whether another response may be held. A connection that holds no response may always hold one.
-    pub fn has_room(&self) -> bool {
-        let held = self.held.load(Ordering::Relaxed);
-        held == 0 || (held < HELD_BYTES_MAX && self.limits.held.load(Ordering::Relaxed) < self.limits.held_max)
+    /// Whether the socket is full.
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Ordering::Relaxed)
     }
 
-    /// Waits until another response may be held. The caller must call [`hold`](Self::hold), or finish, within the same poll, because the
-    /// next waiter has already been woken.
-    pub async fn room(&self) {
-        while !self.has_room() {
-            self.released.notified().await;
-        }
-        self.released.notify_one();
+    /// Whether the peer has shown a sign of life since the last call: it has sent bytes, or made room in a full socket.
+    pub fn take_progress(&self) -> bool {
+        self.has_progress.swap(false, Ordering::Relaxed)
     }
 
-    /// When the socket became full; `None` while it is writable.
-    pub fn blocked_since(&self) -> Option<Instant> {
-        let blocked = self.blocked.load(Ordering::Relaxed).checked_sub(1)?;
-        Some(self.opened + Duration::from_millis(blocked))
+    /// Records that the peer has sent bytes.
+    pub fn note_read(&self) {
+        self.has_progress.store(true, Ordering::Relaxed);
     }
 
-    /// Whether the peer has read nothing for [`WRITE_STALL`].
-    pub fn is_stalled(&self) -> bool {
-        self.blocked_since().is_some_and(|since| since.elapsed() >= WRITE_STALL)
-    }
-
-    /// Records that the socket accepted bytes.
+    /// Records that the socket accepted bytes. Unless it was full, it would have done so for a dead peer too.
     pub fn note_written(&self) {
-        self.blocked.store(0, Ordering::Relaxed);
+        if self.is_blocked() {
+            self.is_blocked.store(false, Ordering::Relaxed);
+            self.has_progress.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Records that the socket is full.
     pub fn note_blocked(&self) {
-        if self.blocked.load(Ordering::Relaxed) == 0 {
-            self.blocked.store(self.opened.elapsed().as_millis() as u64 + 1, Ordering::Relaxed);
-        }
-    }
-
-    /// Counts a response that waits for the peer's window.
-    pub fn hold(self: &Arc<Self>, bytes: usize) -> HeldBytes {
-        self.held.fetch_add(bytes, Ordering::Relaxed);
-        self.limits.held.fetch_add(bytes, Ordering::Relaxed);
-        HeldBytes { usage: self.clone(), bytes }
+        self.is_blocked.store(true, Ordering::Relaxed);
     }
 
     /// Counts a stream; `None` if there are too many.
@@ -230,6 +264,9 @@ impl ConnectionUsage {
 
 impl Drop for ConnectionUsage {
     fn drop(&mut self) {
+        if self.parent.is_none() {
+            lock(&self.limits.clients).remove(&self.id);
+        }
         self.limits.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -242,20 +279,6 @@ pub(super) struct OpenStream {
 impl Drop for OpenStream {
     fn drop(&mut self) {
         self.usage.limits.streams.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-/// Counts the bytes of a response until it is dropped.
-pub(super) struct HeldBytes {
-    usage: Arc<ConnectionUsage>,
-    bytes: usize,
-}
-
-impl Drop for HeldBytes {
-    fn drop(&mut self) {
-        self.usage.held.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.usage.limits.held.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.usage.released.notify_one();
     }
 }
 

@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
 use h2::client::SendRequest;
 use http::{HeaderMap, Request};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -22,11 +22,13 @@ use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use crate::proto::etcdserverpb::{
     AlarmMember, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
+    RangeRequest, RangeResponse, SnapshotRequest, SnapshotResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use crate::proto::{EncodedKv, KeyValue};
-use crate::telemetry::metrics::Metrics;
+use crate::telemetry::metrics::{CloseReason, Metrics};
 use crate::telemetry::status::{Leader, LocalHealth};
+
+pub const MIB: usize = 1 << 20;
 
 /// The largest message that the test server accepts.
 pub const LIMIT: usize = 2 << 20;
@@ -167,6 +169,28 @@ async fn endless(state: Arc<State>, _: CallInfo, _: PutRequest) -> Result<Respon
     Ok(responses.boxed())
 }
 
+/// Waits for ever, like a lock that another client holds.
+async fn lock(state: Arc<State>, _: CallInfo, (): ()) -> Result<(), Status> {
+    let _dropped = Dropped(state);
+    std::future::pending().await
+}
+
+/// Responds once, and then stays idle.
+async fn observe(state: Arc<State>, call: CallInfo, (): ()) -> Result<Responses<()>, Error> {
+    let idle = futures_util::stream::once(lock(state, call, ())).map(|_| Ok(()));
+    Ok(futures_util::stream::iter([Ok(())]).chain(idle).boxed())
+}
+
+/// Responds with a snapshot that never ends.
+async fn snapshot(state: Arc<State>, _: CallInfo, _: SnapshotRequest) -> Result<Responses<SnapshotResponse>, Error> {
+    let dropped = Dropped(state);
+    let responses = futures_util::stream::repeat_with(move || {
+        dropped.0.chunks.fetch_add(1, Ordering::Relaxed);
+        Ok(SnapshotResponse { blob: vec![0; 32 << 10].into(), ..Default::default() })
+    });
+    Ok(responses.boxed())
+}
+
 pub const VERSIONS: Versions = Versions { server: "3.7.4", cluster: "3.7.0", storage: "3.7.0" };
 
 /// A server with the methods above.
@@ -187,7 +211,10 @@ pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
         .unary("etcdserverpb.KV", "Txn", state, txn)
         .unary("etcdserverpb.KV", "DeleteRange", state, delete)
         .bidi_stream("etcdserverpb.Lease", "LeaseKeepAlive", state, keep_alive)
+        .unary("v3lockpb.Lock", "Lock", state, lock)
+        .server_stream("v3electionpb.Election", "Observe", None, state, observe)
         .service_stream("etcdserverpb.Watch", "Watch")
+        .server_stream("etcdserverpb.Maintenance", "Snapshot", Some(STREAM_STALL), state, snapshot)
         .server_stream("endless", "Steady", Some(STREAM_STALL), state, endless)
         .server_stream("endless", "Any", None, state, endless)
         .services(tonic::service::Routes::new(WatchServer::new(Echo)));
@@ -195,19 +222,65 @@ pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
     App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), ..App::default() }
 }
 
+pub fn limits() -> Arc<Limits> {
+    Limits::new(ServeOptions { max_concurrent_streams: 1000, keepalive: None }, Arc::default())
+}
+
+/// Pauses the clock, and lets it advance in small steps. It would otherwise jump to the next timeout whenever a task waits for a socket.
+pub fn pause_clock() {
+    tokio::time::pause();
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+}
+
+/// A further listener of a [`TestServer`]. Unlike TCP, a Unix socket has small buffers and no timers, so it suits a paused clock.
+pub struct UnixPort {
+    pub serving: Serving,
+    dir: tempfile::TempDir,
+}
+
+impl UnixPort {
+    pub async fn connect(&self) -> UnixStream {
+        UnixStream::connect(self.dir.path().join("socket")).await.unwrap()
+    }
+}
+
 impl TestServer {
     pub async fn start() -> Self {
-        Self::start_with(ServeOptions { max_concurrent_streams: 1000, keepalive: None }).await
+        Self::serve(limits(), app).await
     }
 
     pub async fn start_with(options: ServeOptions) -> Self {
+        Self::serve(Limits::new(options, Arc::default()), app).await
+    }
+
+    pub async fn start_adjusted(adjust: impl FnOnce(&mut Limits)) -> Self {
+        let mut limits = limits();
+        adjust(Arc::get_mut(&mut limits).unwrap());
+        Self::serve(limits, app).await
+    }
+
+    pub async fn serve(limits: Arc<Limits>, app: impl FnOnce(&Arc<State>, &Arc<Metrics>) -> App) -> Self {
         let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
         let addr = listener.local_addr().unwrap();
         let state = Arc::new(State::default());
         let metrics = Metrics::new("3.7.4", "3.7");
-        let limits = Limits::new(options);
         let serving = Serving::start(listener, limits.clone(), app(&state, &metrics));
         TestServer { addr, state, metrics, limits, serving }
+    }
+
+    pub async fn unix_port(&self, app: App) -> UnixPort {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = Listener::unix(&dir.path().join("socket")).await.unwrap();
+        UnixPort { serving: Serving::start(listener, self.limits.clone(), app), dir }
+    }
+
+    /// The connections that the server has closed, by reason.
+    pub fn closed(&self) -> Vec<(CloseReason, u64)> {
+        self.limits.closed.counts()
     }
 
     pub async fn connect(&self) -> SendRequest<Bytes> {

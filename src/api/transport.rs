@@ -7,7 +7,7 @@
 //! ```text
 //!             accept           sniff         HTTP/2: accept streams -> calls -> flush    (one task)
 //! listener  --------->  task  ------->  {
-//!             limit            deadline      HTTP/1: hyper -> http.rs                    (one task)
+//!             limit            deadline      HTTP/1: http1 -> hyper -> http.rs           (one task)
 //! ```
 //!
 //! On an `https` URL, a connection starts with a TLS handshake, and the protocol is detected from the decrypted stream; see
@@ -18,9 +18,10 @@
 //! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
 //! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
 //!   reaches a limit has to wait, is refused or is disconnected; other peers are unaffected.
-//! - *Live*: a peer that reads nothing is dropped after [`WRITE_STALL`] (the whole connection) or
-//!   [`STREAM_STALL`](super::grpc::STREAM_STALL) (a response for which it opens no window). A new connection that sends nothing is closed
-//!   after [`PREFACE_TIMEOUT`], and an unanswered ping closes the connection after the ping timeout.
+//! - *Patient*: a peer may read slowly or pause. That ends its connection only in a [shortage of memory](super::limits::unread), or if it
+//!   shows no sign of life after a [ping](keepalive). Only a read that pins the history has a timeout,
+//!   [`STREAM_STALL`](super::grpc::STREAM_STALL).
+//! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
 //! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
@@ -30,35 +31,29 @@
 //! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
 //! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
-//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one per connection that holds no other response),
+//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one response and one message per connection),
 //! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection), and
 //! [`SERVER_STREAMS_MAX`](super::limits) streams. A server has three `Limits`, one each for clients, peers and `listen-metrics-urls`.
 //!
-//! A response is counted from when it is encoded until the peer has opened its window for all of it. The limit is checked twice: before a
-//! request is handled and, if the handler had to wait, before a large response is encoded. A connection only has to wait while it has a
-//! response of its own in flight, and proceeds once that is sent or abandoned. No connection waits for another connection's peer.
+//! The limit on responses is checked twice: before a request is handled and, if the handler had to wait, before a large response is
+//! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
 //!
 //! # Caveats
 //! - Results that a handler has not encoded yet are not counted: a request that waited for the log or for a thread returns its pairs as
-//!   slices of data that the store holds or has read. The member limits the results of long reads.
-//! - Responses of up to 64 KiB that fit the window go to h2 at once and are not counted; [`WRITE_STALL`] disconnects peers that do not read
-//!   them.
+//!   slices of data that the store holds or has read. The member limits the results of long reads, and the events queued for a watch stream.
+//! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use http::Request;
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use futures_util::FutureExt;
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 use tokio_util::either::Either;
@@ -68,13 +63,14 @@ use tokio_util::task::TaskTracker;
 use super::PipeServer;
 use super::grpc::Router;
 use super::http::{Checks, Http};
-use super::limits::{ConnectionUsage, Limits, WRITE_STALL};
-use super::upgrade::Session;
+use super::limits::{ConnectionUsage, Limits};
 use crate::error::{Error, Result};
 use crate::net::tls::Acceptor;
+use crate::telemetry::metrics::CloseReason;
 use crate::telemetry::sampler::ClientAddress;
 use crate::util::backoff::Backoff;
 use crate::util::listening::Listening;
+use crate::util::silence::unless_silent;
 use crate::util::sync::lock;
 
 mod authority;
@@ -83,7 +79,9 @@ mod frame;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod headers;
+mod http1;
 mod http2;
+mod keepalive;
 mod socket;
 #[cfg(test)]
 mod tests;
@@ -99,14 +97,6 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first byte of a TLS handshake. No HTTP request starts with this byte.
 const TLS_HANDSHAKE: u8 = 22;
-
-/// Timeout for an HTTP/1 request head and for an idle HTTP/1 connection, as in etcd.
-const HTTP1_HEAD_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Maximum header count and head size of an HTTP/1 request: enough for a long token. Beyond them, the response is 431 and the connection is
-/// closed.
-const HTTP1_HEADERS_MAX: usize = 64;
-const HTTP1_HEAD_MAX: usize = 64 << 10;
 
 /// TCP keepalive: the idle time before the first probe, the interval between probes, and the number of unanswered probes allowed.
 const TCP_PROBE_AFTER: Duration = Duration::from_secs(60);
@@ -163,7 +153,7 @@ impl Security {
             (Security::Tls(tls), _) => Ok(Some(tls)),
             (Security::Either(tls), SocketStream::Tcp(stream)) => {
                 let mut first = [0];
-                tokio::time::timeout(PREFACE_TIMEOUT, stream.peek(&mut first)).await??;
+                unless_silent(PREFACE_TIMEOUT, stream.peek(&mut first)).await.ok_or(io::ErrorKind::TimedOut)??;
                 Ok((first == [TLS_HANDSHAKE]).then_some(tls))
             }
             _ => Ok(None),
@@ -327,6 +317,9 @@ impl Serving {
         if let Security::Tls(tls) | Security::Either(tls) = listener.security() {
             serving.tasks.spawn(serving.stop.clone().run_until_cancelled_owned(async move { tls.enforce_changes().await }));
         }
+        for limits in [Some(limits.clone()), app.uncertified.clone().map(|(limits, _)| limits)].into_iter().flatten() {
+            serving.tasks.spawn(serving.stop.clone().run_until_cancelled_owned(async move { limits.end_shortages().await }));
+        }
         serving.tasks.spawn(accept(listener, limits, app, connections, serving.stop.clone()));
         serving
     }
@@ -371,22 +364,21 @@ struct Connections {
 }
 
 impl Connections {
-    /// Serves a connection on the next thread, until it closes or is aborted.
+    /// Serves a connection on the next thread, until it ends or `closing` is cancelled.
     ///
     /// # Errors
     /// If the socket cannot be moved to the other thread.
     fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         stream: SocketStream,
+        closing: CancellationToken,
         serve: impl FnOnce(SocketStream) -> F + Send + 'static,
     ) -> io::Result<()> {
         let (runtime, counted) = self.threads.next();
-        // Use a child token, so that polling it does not contend for a lock with other threads.
-        let cut = self.cut.child_token();
         let served = |connection: F| async move {
             tokio::select! {
                 biased;
-                () = cut.cancelled() => {}
+                () = closing.cancelled() => {}
                 () = connection => {}
             }
             drop(counted);
@@ -406,7 +398,6 @@ impl Connections {
 
 async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: Connections, stop: CancellationToken) {
     let mut backoff = ACCEPT_BACKOFF;
-    let mut refused = 0u64;
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
@@ -421,24 +412,25 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         };
         backoff.reset();
 
-        // Warn ever more rarely, so that a flood of connections does not flood the log.
         if limits.connections() >= limits.connections_max {
-            refused += 1;
-            if refused.is_power_of_two() {
-                tracing::warn!(limit = limits.connections_max, refused, "too many connections");
-            }
+            limits.closed.record(CloseReason::TooManyConnections, address);
             continue;
         }
 
         let security = listener.security();
-        let usage = ConnectionUsage::of_client(limits.clone(), address);
+        let closing = connections.cut.child_token();
+        let usage = ConnectionUsage::of_client(limits.clone(), address, closing.clone());
         let app = app.clone();
         let stop = stop.child_token();
         let interceptor = app.current().grpc.as_ref().and_then(|router| router.interceptor.clone());
-        let serve = |stream| connection(stream, security, usage, app, stop);
+        let closed = limits.closed.clone();
+        let serve = move |stream| {
+            let served = AssertUnwindSafe(connection(stream, security, usage, app, stop)).catch_unwind();
+            served.map(move |served| served.unwrap_or_else(|_| closed.record(CloseReason::Panic, address)))
+        };
         let spawned = match interceptor {
-            Some(interceptor) => connections.spawn(stream, move |stream| interceptor.track(Box::pin(serve(stream)))),
-            None => connections.spawn(stream, serve),
+            Some(interceptor) => connections.spawn(stream, closing, move |stream| interceptor.track(Box::pin(serve(stream)))),
+            None => connections.spawn(stream, closing, serve),
         };
         if let Err(err) = spawned {
             tracing::warn!(error = %err, "failed to move a connection to its thread; closed it");
@@ -448,7 +440,11 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
 
 /// Serves one connection, from its first byte.
 async fn connection(stream: SocketStream, security: Security, mut usage: Arc<ConnectionUsage>, mut app: App, stop: CancellationToken) {
-    let Some(Ok(tls)) = stop.run_until_cancelled(security.acceptor(&stream)).await else { return };
+    let tls = match stop.run_until_cancelled(security.acceptor(&stream)).await {
+        Some(Ok(tls)) => tls,
+        Some(Err(err)) if err.kind() == io::ErrorKind::TimedOut => return usage.close(CloseReason::NoRequest),
+        _ => return,
+    };
     let stream = match tls {
         Some(tls) => {
             let socket = match stream {
@@ -457,16 +453,17 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
                 SocketStream::Tls(_) | SocketStream::Pipe(_) => return,
             };
             // The handshake's future is boxed, so that it does not enlarge the future of connections without TLS.
-            let Some(stream) = stop.run_until_cancelled(Box::pin(tls.accept(socket))).await.flatten() else { return };
+            let accepted = stop.run_until_cancelled(Box::pin(tls.accept(socket, &usage.limits.closed))).await;
+            let Some(stream) = accepted.flatten() else { return };
             if let Some(certificate) = Acceptor::client_certificate(&stream) {
                 // A caller whose certificate the cluster has not issued gets separate limits, and a router of its own.
                 if let Some((limits, router)) = app.uncertified.take()
                     && !certificate.is_certified()
                 {
                     if limits.connections() >= limits.connections_max {
-                        return tracing::debug!(limit = limits.connections_max, "too many connections without a certificate");
+                        return usage.close(CloseReason::TooManyConnections);
                     }
-                    usage = ConnectionUsage::of_client(limits, usage.address);
+                    usage = ConnectionUsage::of_client(limits, usage.address, usage.closing.clone());
                     app.grpc = Some(router);
                 }
                 usage.set_certificate(certificate);
@@ -477,92 +474,22 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
     };
 
     let mut io = ConnectionIo::new(stream, usage.clone());
-    match stop.run_until_cancelled(tokio::time::timeout(PREFACE_TIMEOUT, io.is_http2())).await {
-        None => {}
-        Some(Ok(Ok(true))) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => {}
-        Some(Ok(Ok(true))) => http2::serve(io, usage, app, stop).await,
-        Some(Ok(Ok(false))) => http1(io, usage, app, stop).await,
-        Some(Ok(Err(err))) => tracing::debug!(error = %err, "a connection closed before its first request"),
-        Some(Err(_)) => tracing::debug!("a connection timed out before its first request"),
+    let Some(is_http2) = stop.run_until_cancelled(unless_silent(PREFACE_TIMEOUT, io.is_http2())).await else { return };
+    match is_http2 {
+        Some(Ok(true)) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => usage.close(CloseReason::Starting),
+        Some(Ok(true)) => http2::serve(io, usage, app, stop).await,
+        Some(Ok(false)) => http1::serve(io, usage, app, stop).await,
+        Some(Err(err)) => tracing::debug!(error = %err, "a connection closed before its first request"),
+        None => usage.close(CloseReason::NoRequest),
     }
 }
 
-/// Returns a function that serves gRPC over an in-process pipe until the other end is dropped. Dropping its future closes the connection.
+/// Returns a server for gRPC over in-process pipes.
 pub(crate) fn pipe_server(router: Arc<Router>) -> PipeServer {
-    Box::new(move |pipe, limits, address| {
-        let app = App { grpc: Some(router.clone()), http: None, ..App::default() };
-        Box::pin(async move {
-            let usage = ConnectionUsage::of_client(limits, address);
-            let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
-            // The connection needs no stop signal, because its calls finish with the gateway requests that made them.
-            http2::serve(io, usage, app, CancellationToken::new()).await;
-        })
-    })
-}
-
-async fn http1(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
-    let Some(first) = app.current().http.clone() else { return };
-    let is_tls = io.is_tls();
-    let used = usage.clone();
-    // The session that takes over the connection after an upgrade.
-    let upgraded: Arc<OnceLock<Session>> = Arc::default();
-    let session = upgraded.clone();
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let http = app.current().http.clone().unwrap_or_else(|| first.clone());
-        let used = used.clone();
-        let session = session.clone();
-        // If a handler ignores the body, hyper skips it or closes the connection.
-        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
-        async move {
-            let mut response = http.serve(request, is_tls, &used).await;
-            if let Some(upgraded) = response.extensions_mut().remove::<Session>() {
-                let _ = session.set(upgraded);
-            }
-            Ok::<_, Infallible>(response)
-        }
-    });
-
-    let mut connection = pin!(
-        hyper::server::conn::http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HTTP1_HEAD_TIMEOUT)
-            .max_headers(HTTP1_HEADERS_MAX)
-            .max_buf_size(HTTP1_HEAD_MAX)
-            .serve_connection(TokioIo::new(io), service)
-            .with_upgrades()
-    );
-
-    let mut stopping = false;
-    loop {
-        tokio::select! {
-            ended = connection.as_mut() => {
-                if let Err(err) = ended {
-                    tracing::debug!(error = %err, "an HTTP/1 connection failed");
-                    return;
-                }
-                break;
-            }
-            () = stop.cancelled(), if !stopping => {
-                stopping = true;
-                connection.as_mut().graceful_shutdown();
-            }
-            () = tokio::time::sleep(WRITE_STALL / 4) => {
-                if usage.is_stalled() {
-                    return;
-                }
-            }
-        }
-    }
-
-    // After an upgrade, the session has the socket. It ends like any connection if the peer stops reading.
-    let Some(session) = upgraded.get().and_then(Session::take) else { return };
-    let stalled = async {
-        while !usage.is_stalled() {
-            tokio::time::sleep(WRITE_STALL / 4).await;
-        }
-    };
-    tokio::select! {
-        () = session => {}
-        () = stalled => {}
-    }
+    PipeServer(Box::new(move |pipe, usage| {
+        let app = App { grpc: Some(router.clone()), ..App::default() };
+        let io = ConnectionIo::new(SocketStream::Pipe(pipe), usage.clone());
+        // The connection needs no stop signal, because its calls finish with the requests that made them.
+        Box::pin(http2::serve(io, usage, app, CancellationToken::new()))
+    }))
 }

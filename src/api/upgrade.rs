@@ -9,8 +9,8 @@ use http::{HeaderValue, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 
 use super::body::ResponseBody;
+use super::limits::ConnectionUsage;
 use crate::net::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
-use crate::net::tls::ClientCertificate;
 use crate::util::sync::lock;
 
 /// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.
@@ -40,19 +40,20 @@ pub(super) fn switching_to(protocol: &'static str) -> Response<ResponseBody> {
 pub(super) fn to_peer_stream<B>(
     transport: &Arc<Transport>,
     request: &mut Request<B>,
-    certificate: Option<&Arc<ClientCertificate>>,
+    usage: &Arc<ConnectionUsage>,
 ) -> Option<Response<ResponseBody>> {
     let protocol = request.headers().get(UPGRADE)?;
     if request.method() != Method::GET || request.uri().path() != UPGRADE_PATH || protocol != UPGRADE_PROTOCOL {
         return None;
     }
     let transport = transport.clone();
-    let certificate = certificate.cloned();
+    let usage = usage.clone();
     let upgraded = hyper::upgrade::on(request);
     let mut response = switching_to(UPGRADE_PROTOCOL);
     response.extensions_mut().insert(Session::new(Box::pin(async move {
-        if let Ok(upgraded) = upgraded.await {
-            transport.accept(Box::new(TokioIo::new(upgraded)), certificate.as_deref()).await;
+        let Ok(upgraded) = upgraded.await else { return };
+        if let Some(reason) = transport.accept(Box::new(TokioIo::new(upgraded)), usage.certificate().map(AsRef::as_ref)).await {
+            usage.close(reason);
         }
     })));
     Some(response)

@@ -98,12 +98,7 @@ impl Api {
             if !requires_leader {
                 return std::future::pending().await;
             }
-            let mut checks = ticks(member.options.election_timeout);
-            let mut without = 0;
-            while without < LEADERLESS_CHECKS {
-                checks.tick().await;
-                without = if member.leadership.has_leader() { 0 } else { without + 1 };
-            }
+            until_leaderless(member.options.election_timeout, || member.leadership.has_leader()).await;
         };
         Box::pin(async move {
             tokio::select! {
@@ -114,6 +109,16 @@ impl Api {
                 error = injected => error,
             }
         })
+    }
+}
+
+/// Completes when [`LEADERLESS_CHECKS`] consecutive checks have found no leader.
+async fn until_leaderless(election_timeout: Duration, has_leader: impl Fn() -> bool) {
+    let mut checks = ticks(election_timeout);
+    let mut without = 0;
+    while without < LEADERLESS_CHECKS {
+        checks.tick().await;
+        without = if has_leader() { 0 } else { without + 1 };
     }
 }
 
@@ -344,5 +349,26 @@ impl Stream for WatchStream {
             return Poll::Ready(Some(Err(status(ApplyError::Corrupt.into()))));
         }
         this.end.poll_unpin(cx).map(|err| Some(Err(status(err))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+    #[tokio::test(start_paused = true)]
+    async fn lasting_lack_of_a_leader_ends_a_stream() {
+        let began = Instant::now();
+        until_leaderless(ELECTION_TIMEOUT, || false).await;
+        assert_eq!(began.elapsed(), LEADERLESS_CHECKS * ELECTION_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn elections_end_no_stream() {
+        let began = Instant::now();
+        let has_leader = || began.elapsed().as_secs() % 5 >= 2;
+        assert!(tokio::time::timeout(100 * ELECTION_TIMEOUT, until_leaderless(ELECTION_TIMEOUT, has_leader)).await.is_err());
     }
 }

@@ -358,7 +358,8 @@ pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) ->
 
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
-    Ok(Some(Serving::start(listener, Limits::for_monitoring(options), App { grpc: None, http: Some(Arc::new(http)), ..App::default() })))
+    let limits = Limits::for_monitoring(options, report.facts().metrics.closed_connections());
+    Ok(Some(Serving::start(listener, limits, App { grpc: None, http: Some(Arc::new(http)), ..App::default() })))
 }
 
 #[cfg(test)]

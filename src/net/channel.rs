@@ -39,9 +39,11 @@ use crate::util::environment;
 use coalesce::CoalescedWrites;
 pub(crate) use greeting::ByteStream;
 use greeting::{Greeting, GreetingCheck};
+use liveness::{HYPER_PING_TIMEOUT, LivenessCheck};
 
 mod coalesce;
 mod greeting;
+mod liveness;
 pub(crate) mod peer;
 pub(crate) mod transport;
 
@@ -71,7 +73,7 @@ pub(crate) struct ChannelConnector {
     pub tcp_timeout: Duration,
     /// Timeout for the whole connection setup. On a busy machine, a TLS handshake takes much longer than TCP.
     pub connect_timeout: Duration,
-    /// The idle time after which the server is pinged while a call is in flight, and the ping timeout.
+    /// The idle time after which the server is pinged while a call is in flight, and the ping timeout: see [`liveness`].
     pub keep_alive: Option<(Duration, Duration)>,
     /// The name of the CA setting, for the error when it is missing.
     pub ca_setting: &'static str,
@@ -161,8 +163,8 @@ impl ChannelConnector {
             .initial_connection_window_size(CONNECTION_WINDOW);
         Ok(match self.keep_alive {
             // etcd closes connections that ping while no call is in flight.
-            Some((interval, timeout)) => {
-                endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(timeout).keep_alive_while_idle(false)
+            Some((interval, _)) => {
+                endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(HYPER_PING_TIMEOUT).keep_alive_while_idle(false)
             }
             None => endpoint,
         })
@@ -193,7 +195,15 @@ impl ChannelConnector {
     fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
         let tcp = self.tcp_connector(GaiResolver::new());
         let tls = self.tls_for(url).cloned();
-        StreamConnector { tcp, tls, url: url.clone(), tls_hint: self.tls_hint, filter: self.filter.clone(), greeted: Arc::new(greeted) }
+        StreamConnector {
+            tcp,
+            tls,
+            url: url.clone(),
+            tls_hint: self.tls_hint,
+            filter: self.filter.clone(),
+            keep_alive: self.keep_alive,
+            greeted: Arc::new(greeted),
+        }
     }
 }
 
@@ -234,11 +244,12 @@ struct StreamConnector {
     url: Url,
     tls_hint: &'static str,
     filter: Option<SocketFilter>,
+    keep_alive: Option<(Duration, Duration)>,
     greeted: Arc<watch::Sender<Greeting>>,
 }
 
 impl Service<Uri> for StreamConnector {
-    type Response = TokioIo<CoalescedWrites<GreetingCheck>>;
+    type Response = TokioIo<CoalescedWrites<LivenessCheck<GreetingCheck>>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -253,13 +264,14 @@ impl Service<Uri> for StreamConnector {
         let hint = if tls.is_some() { None } else { Some(self.tls_hint) };
         let tcp = self.tcp.clone();
         let filter = self.filter.clone();
+        let keep_alive = self.keep_alive;
         async move {
             let stream = connect_socket(tcp, &url, filter.as_ref()).await?;
             let stream: Box<dyn ByteStream> = match tls {
                 Some(tls) => Box::new(tls.shake(url.server_name(), stream).await?),
                 None => Box::new(stream),
             };
-            Ok(TokioIo::new(CoalescedWrites::new(GreetingCheck::new(stream, hint, greeted))))
+            Ok(TokioIo::new(CoalescedWrites::new(LivenessCheck::new(GreetingCheck::new(stream, hint, greeted), keep_alive))))
         }
         .boxed()
     }

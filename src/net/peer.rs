@@ -36,13 +36,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::net::channel::{ByteStream, ChannelConnector};
 use crate::net::tls::ClientCertificate;
 use crate::proto::stream::{Condition, Hello, Lane};
 use crate::storage::dir::Identity;
-use crate::telemetry::metrics::Counters;
+use crate::telemetry::metrics::{CloseReason, ClosedConnections, Counters};
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -115,6 +115,7 @@ struct Local {
     identity: Identity,
     session: u64,
     counters: Arc<Counters>,
+    closed: Arc<ClosedConnections>,
     connector: ChannelConnector,
     /// Pings are due at multiples of the interval since the epoch, so that they share a wake-up.
     ping_interval: Duration,
@@ -160,18 +161,25 @@ pub(crate) struct Transport {
 
 impl Transport {
     /// Creates a transport, which dials only after it is [started](Self::start). Call this on the member's runtime.
-    pub fn new(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector, election_timeout: Duration) -> Arc<Transport> {
-        Transport::build(identity, counters, connector, PING_INTERVAL_MIN.max(election_timeout / 2), true)
+    pub fn new(
+        identity: Identity,
+        counters: Arc<Counters>,
+        closed: Arc<ClosedConnections>,
+        connector: ChannelConnector,
+        election_timeout: Duration,
+    ) -> Arc<Transport> {
+        Transport::build(identity, counters, closed, connector, PING_INTERVAL_MIN.max(election_timeout / 2), true)
     }
 
     /// A transport for a process that calls members but cannot serve them yet.
     pub fn without_streams(identity: Identity, counters: Arc<Counters>, connector: ChannelConnector) -> Arc<Transport> {
-        Transport::build(identity, counters, connector, PING_INTERVAL_MIN, false)
+        Transport::build(identity, counters, Arc::default(), connector, PING_INTERVAL_MIN, false)
     }
 
     fn build(
         identity: Identity,
         counters: Arc<Counters>,
+        closed: Arc<ClosedConnections>,
         mut connector: ChannelConnector,
         ping_interval: Duration,
         has_streams: bool,
@@ -183,6 +191,7 @@ impl Transport {
             identity,
             session: environment::random(),
             counters,
+            closed,
             connector,
             ping_interval,
             epoch: Instant::now(),
@@ -253,8 +262,9 @@ impl Transport {
         links.retain(|_, link| !link.close_if_unused());
     }
 
-    /// Serves a connection that another member has dialed and upgraded, until the connection closes.
-    pub async fn accept(&self, socket: Box<dyn ByteStream>, certificate: Option<&ClientCertificate>) {
+    /// Serves a connection that another member has dialed and upgraded, until the connection closes. Returns the reason if the
+    /// hello is refused or does not arrive, so that the caller can record it with the address.
+    pub async fn accept(&self, socket: Box<dyn ByteStream>, certificate: Option<&ClientCertificate>) -> Option<CloseReason> {
         let serve = async {
             let admit = |hello: Hello| async move {
                 if self.local.draining.is_cancelled() {
@@ -266,12 +276,21 @@ impl Transport {
                 let link = self.caller_link(hello.from)?;
                 link.check_session(&hello).await.map(|()| link)
             };
-            match handshake::accept(socket, &self.local, admit).await {
-                Ok((link, opened)) => link.attach(opened, false).await,
-                Err(status) => tracing::debug!(error = status.message(), "failed to accept a peer stream"),
+            let status = match handshake::accept(socket, &self.local, admit).await {
+                Ok((link, opened)) => return link.attach(opened, false).map(|()| None).await,
+                Err(status) => status,
+            };
+
+            tracing::debug!(error = status.message(), "failed to accept a peer stream");
+            match status.code() {
+                Code::FailedPrecondition | Code::PermissionDenied | Code::ResourceExhausted => Some(CloseReason::PeerRefused),
+                Code::DataLoss | Code::Unimplemented => Some(CloseReason::ProtocolError),
+                Code::DeadlineExceeded => Some(CloseReason::NoRequest),
+                // The caller has disconnected, or one of the two members is starting or stopping.
+                _ => None,
             }
         };
-        self.local.tasks.track_future(self.local.stop.run_until_cancelled(serve)).await;
+        self.local.tasks.track_future(self.local.stop.run_until_cancelled(serve)).await.flatten()
     }
 
     fn caller_link(&self, id: u64) -> Result<Arc<Link>, Status> {

@@ -18,8 +18,7 @@
 //! - If a CA is configured, a client completes the handshake only with a certificate that the CA issued, or a certificate that is itself in
 //!   the CA file. Session resumption is disabled: each connection presents its certificate, and is refused if it has since expired or its
 //!   CA was removed.
-//! - A handshake takes at most [`HANDSHAKE_TIMEOUT`](accept::HANDSHAKE_TIMEOUT). When too many handshakes are in progress, the oldest are
-//!   aborted rather than the newest.
+//! - A handshake is closed only for the time that it [waits for its client](handshakes), never for the time that it waits for this server.
 //! - The server side of a handshake runs on the acceptor's own [threads](workers).
 //! - Startup errors name the setting, its file and the problem. Keys never appear in logs or errors.
 //! - Plaintext connections never use this module.
@@ -49,6 +48,7 @@ mod files;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod generated;
+mod handshakes;
 mod identity;
 pub(crate) mod key;
 mod names;

@@ -16,12 +16,11 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::{Proxy, services};
 use crate::api::transport::pipe_server;
-use crate::api::{Limits, Router, ServeOptions};
+use crate::api::{Limits, PipeServer, ServeOptions};
 use crate::client::Client;
 use crate::config::Config;
 use crate::net::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::telemetry::metrics::Metrics;
-use crate::telemetry::sampler::ClientAddress;
 
 /// The capacity of the pipe in each direction. Beyond it, the writer waits.
 const PIPE_BYTES: usize = 256 << 10;
@@ -30,8 +29,9 @@ const PIPE_BYTES: usize = 256 << 10;
 pub(crate) fn channel(client: Client, config: &Config) -> Channel {
     let proxy = Arc::new(Proxy { is_for_host: true, ..Proxy::new(client, None) });
     let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
-    let connector =
-        PipeConnector { router: Arc::new(services::router(&proxy, config, &Metrics::of_client())), limits: Limits::new(options) };
+    let metrics = Metrics::of_client();
+    let server = pipe_server(Arc::new(services::router(&proxy, config, &metrics)));
+    let connector = PipeConnector { server, limits: Limits::new(options, metrics.closed_connections()) };
 
     Endpoint::from_static("http://localhost")
         .initial_stream_window_size(STREAM_WINDOW)
@@ -41,7 +41,7 @@ pub(crate) fn channel(client: Client, config: &Config) -> Channel {
 
 /// Opens the successive connections of a channel. Each is served until the channel closes it.
 struct PipeConnector {
-    router: Arc<Router>,
+    server: PipeServer,
     limits: Arc<Limits>,
 }
 
@@ -56,7 +56,7 @@ impl Service<Uri> for PipeConnector {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         let (client_end, server_end) = tokio::io::duplex(PIPE_BYTES);
-        tokio::spawn(pipe_server(self.router.clone())(server_end, self.limits.clone(), ClientAddress::Host));
+        tokio::spawn(self.server.serve_host(server_end, self.limits.clone()));
         ready(Ok(TokioIo::new(client_end)))
     }
 }

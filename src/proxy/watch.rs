@@ -26,10 +26,13 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::state::mvcc::watch::{LIMITS, NO_WATCH};
+use crate::util::silence::unless_silent;
 use crate::util::sync::lock;
 
 mod events;
 mod progress;
+#[cfg(test)]
+mod tests;
 
 use progress::{Answer, StreamProgress};
 
@@ -287,7 +290,7 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest) -> 
     let mut watcher = client.watch(request)?;
     // The host has no other endpoint to try, and its client library may not reopen the stream.
     let limit = if proxy.is_for_host { Duration::MAX } else { CREATE_TIMEOUT };
-    let start = tokio::time::timeout(limit, watcher.started()).await.map_err(|_| Error::Timeout)??;
+    let start = unless_silent(limit, watcher.started()).await.ok_or(Error::Timeout)??;
     Ok((watcher, if is_from_now { start - 1 } else { client.revision() }, false))
 }
 

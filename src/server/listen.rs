@@ -116,16 +116,17 @@ impl OpenMember {
         };
 
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
+        let closed = self.metrics.closed_connections();
         let limits = match origin {
             #[cfg(feature = "testing")]
-            Origin::Memory(memory) => memory.client_port.limits(&options),
-            _ => Limits::new(options.clone()),
+            Origin::Memory(memory) => memory.client_port.limits(&options, &closed),
+            _ => Limits::new(options.clone(), closed.clone()),
         };
-        let uncertified_limits = Limits::for_monitoring(options.clone());
+        let uncertified_limits = Limits::for_monitoring(options.clone(), closed.clone());
         // Use separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
-        let peer_limits = Limits::new(options.clone());
-        let metrics_limits = Limits::for_monitoring(options);
+        let peer_limits = Limits::new(options.clone(), closed.clone());
+        let metrics_limits = Limits::for_monitoring(options, closed);
 
         let metrics = self.metrics.clone();
         metrics.set_source(Some(gauges(

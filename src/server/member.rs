@@ -296,7 +296,7 @@ impl OpenMember {
         let election_timeout = Duration::from_millis(config.election_timeout_ms);
         let connector =
             ChannelConnector { filter: peer_filter, ..ChannelConnector::for_peers(tls.connector.clone(), config.member_address()) };
-        let transport = Transport::new(identity.clone(), counters, connector, election_timeout);
+        let transport = Transport::new(identity.clone(), counters, metrics.closed_connections(), connector, election_timeout);
         let network = Network::new(transport.clone(), Some(machine.clone()), election_timeout);
 
         let log_store = LogStore::new(wal.clone(), machine.clone());

@@ -18,7 +18,7 @@ use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::net::tls::Tls;
-use crate::telemetry::metrics::{Gauges, Metrics, WriteGauges};
+use crate::telemetry::metrics::{ClosedConnections, Gauges, Metrics, WriteGauges};
 use crate::telemetry::status::LocalHealth;
 use crate::util::sync::lock;
 use crate::util::tasks::join_few;
@@ -37,6 +37,7 @@ pub(crate) struct Reason {
 pub(crate) struct Waiting {
     reason: Arc<Mutex<Reason>>,
     serving: Vec<Serving>,
+    closed: Arc<ClosedConnections>,
 }
 
 impl Waiting {
@@ -55,7 +56,7 @@ impl Waiting {
             Http::new(reason.clone(), metrics.clone(), versions).with_access(access)
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
-        let mut waiting = Waiting { reason: reason.clone(), serving: Vec::new() };
+        let mut waiting = Waiting { reason: reason.clone(), serving: Vec::new(), closed: metrics.closed_connections() };
         for (urls, app, setting) in [
             (&config.listen_client_urls, App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) }, "listen-client-urls"),
             (&config.listen_client_http_urls, app(http(&config.host_whitelist)), "listen-client-http-urls"),
@@ -79,7 +80,7 @@ impl Waiting {
     }
 
     fn serve(&mut self, listeners: Vec<Listener>, app: &App) {
-        let limits = Limits::for_monitoring(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None });
+        let limits = Limits::for_monitoring(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None }, self.closed.clone());
         self.serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
     }
 

@@ -36,6 +36,7 @@ use crate::util::sync::lock;
 // The hidden items were public in earlier releases. Hosts need none of them.
 #[doc(hidden)]
 pub mod backups;
+mod connections;
 mod grpc;
 mod health;
 mod instruments;
@@ -49,6 +50,7 @@ mod server;
 mod tests;
 mod text;
 
+pub(crate) use connections::{CloseReason, ClosedConnections};
 use grpc::ClientRequests;
 #[doc(hidden)]
 pub use grpc::{InFlight, MethodKind, MethodMetrics};
@@ -89,6 +91,7 @@ struct Catalogue {
     counters: Arc<Counters>,
     health_checks: HealthChecks,
     client_requests: ClientRequests,
+    closed: Arc<ClosedConnections>,
     methods: Mutex<Vec<Arc<MethodMetrics>>>,
     source: Mutex<Option<GaugeSource>>,
     writes: Mutex<Option<WriteGaugeSource>>,
@@ -114,6 +117,7 @@ impl Metrics {
             counters: counters.clone(),
             health_checks: HealthChecks::default(),
             client_requests: ClientRequests::default(),
+            closed: Arc::default(),
             methods: Mutex::default(),
             source: Mutex::default(),
             writes: Mutex::default(),
@@ -146,6 +150,11 @@ impl Metrics {
     /// Counts a client's call. `version` is the value of its header `client-api-version`.
     pub(crate) fn count_client_request(&self, version: Option<&[u8]>, is_stream: bool) {
         self.catalogue.client_requests.count(version, is_stream);
+    }
+
+    /// The connections that this server has closed.
+    pub(crate) fn closed_connections(&self) -> Arc<ClosedConnections> {
+        self.catalogue.closed.clone()
     }
 
     /// The checks of `/livez` and `/readyz`.
@@ -200,7 +209,7 @@ impl Collector for Shared {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
         let current = self.successor.as_ref().and_then(|current| current());
         let catalogue = current.as_ref().map_or(&self.catalogue, |current| &current.catalogue);
-        let Catalogue { versions, counters, health_checks, client_requests, methods, source, writes } = &**catalogue;
+        let Catalogue { versions, counters, health_checks, client_requests, closed, methods, source, writes } = &**catalogue;
 
         let mut page = Page(encoder);
         page.info("quorate_build_info", "The running version of quorate", "version", env!("CARGO_PKG_VERSION"))?;
@@ -222,6 +231,7 @@ impl Collector for Shared {
             peers::encode(&mut page, &counters.peers, gauges.member_id)?;
             health::encode(&mut page, health_checks)?;
         }
+        closed.encode(&mut page)?;
         node::encode(&mut page, &counters.node)?;
         process::encode(&mut page)
     }

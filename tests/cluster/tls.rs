@@ -164,6 +164,12 @@ async fn revoked_clients_are_refused() {
     until_within("its open connection ends", TIMEOUT, async || ended.range(RangeRequest::key("key")).await.is_err_and(is_disconnected))
         .await;
     kept.range(RangeRequest::key("key")).await.unwrap();
+    let metrics = server.metrics().text();
+    for reason in ["revoked", "handshake_failed"] {
+        let count =
+            metrics.lines().find_map(|line| line.strip_prefix(&format!("quorate_connections_closed_total{{reason=\"{reason}\"}} ")));
+        assert_ne!(count.unwrap(), "0", "{reason}");
+    }
     server.shutdown().await.unwrap();
 }
 
@@ -209,7 +215,7 @@ async fn stalled_handshakes_block_no_clients() {
     }
     let good = pki.ca.sign("a client", &[]);
     assert!(TlsClient::new(addr, &pki.ca, Some(&good)).health().await.unwrap().contains("true"));
-    // The oldest connections were closed in favour of the newest.
+    // The stalled connections are closed.
     let ended = tokio::time::timeout(TIMEOUT, idle[0].read(&mut [0])).await.unwrap();
     assert!(matches!(ended, Ok(0) | Err(_)), "{ended:?}");
     server.shutdown().await.unwrap();

@@ -78,7 +78,7 @@ async fn stalled_snapshot_fails_before_a_put_does() {
     while load.written_bytes() < 340 * MIB {
         load.write_and_compact().await;
     }
-    // A client that stalls for long is disconnected anyway, so any error will do.
+    // A client that stalls for long loses its stream anyway, so any error will do.
     while let Ok(message) = snapshot.message().await {
         assert!(message.is_some(), "the snapshot is complete, although its history was removed");
     }

@@ -99,7 +99,7 @@ impl Call {
 
         let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        let served = server(far, usage.limits.clone(), usage.address);
+        let served = server.serve(far, usage.for_call());
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         // The peer is this server, which may fill the window with the smallest messages.

@@ -1,19 +1,16 @@
 //! Reads requests from an HTTP body, which holds consecutive JSON values.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use tokio::time::Instant;
 use tonic::Status;
 
+use super::super::grpc::REQUEST_TIMEOUT;
 use super::super::limits::{ConnectionUsage, PartialBytes};
 use super::RequestBody;
 use super::values::Values;
-
-/// Timeout for receiving a JSON value, from its first byte to its last.
-const VALUE_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::util::silence::unless_silent;
 
 /// Yields the values of a body as they arrive.
 pub(super) struct Requests {
@@ -34,8 +31,8 @@ impl Requests {
     /// # Errors
     /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
-        // Memory accounting and deadline of a partially received value.
-        let mut begun: Option<(PartialBytes, Instant)> = (!may_idle).then(|| (self.usage.partial(), Instant::now() + VALUE_TIMEOUT));
+        // Memory accounting of a partially received value.
+        let mut begun: Option<PartialBytes> = (!may_idle).then(|| self.usage.partial());
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
                 return Ok(Some(value));
@@ -49,21 +46,21 @@ impl Requests {
             if begun.is_none() && incomplete > 0 {
                 let mut partial = self.usage.partial();
                 partial.grow(incomplete)?;
-                begun = Some((partial, Instant::now() + VALUE_TIMEOUT));
+                begun = Some(partial);
             }
 
             let frame = match &begun {
                 None => self.body.frame().await,
-                Some((_, until)) => {
-                    let frame = tokio::time::timeout_at(*until, self.body.frame()).await;
-                    frame.map_err(|_| Status::deadline_exceeded("context deadline exceeded"))?
+                Some(_) => {
+                    let frame = unless_silent(REQUEST_TIMEOUT, self.body.frame()).await;
+                    frame.ok_or_else(|| Status::deadline_exceeded("context deadline exceeded"))?
                 }
             };
             let Some(frame) = frame else { return self.values.last().map_err(Status::invalid_argument) };
             let frame = frame.map_err(|err| Status::invalid_argument(err.to_string()))?;
             // Any other frame holds trailers, which are ignored.
             if let Ok(data) = frame.into_data() {
-                if let Some((partial, _)) = &mut begun {
+                if let Some(partial) = &mut begun {
                     partial.grow(data.len())?;
                 }
                 self.values.push(&data);
@@ -76,12 +73,12 @@ impl Requests {
 mod tests {
     use http_body_util::Full;
 
-    use super::super::super::limits::{Limits, ServeOptions};
+    use super::super::super::testing::limits;
     use super::*;
 
     #[tokio::test]
     async fn oversized_value_is_rejected() {
-        let usage = ConnectionUsage::new(Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None }));
+        let usage = ConnectionUsage::of_host(limits());
         for (body, values) in [("{\"a\":1}{\"b\":2} ", 2), ("{\"a\":1}{\"b\":\"123456789", 1)] {
             let body = Full::new(Bytes::from_static(body.as_bytes())).map_err(Into::into).boxed_unsync();
             let mut requests = Requests::new(body, 10, &usage);

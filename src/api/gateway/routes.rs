@@ -115,6 +115,11 @@ impl Route {
         self.method.is_server_streaming()
     }
 
+    /// Whether a call waits for other clients, so that it may never end by itself.
+    pub fn is_open_ended(&self) -> bool {
+        matches!(self.method.name(), "Watch" | "Observe" | "Lock" | "Campaign")
+    }
+
     /// Encodes a JSON request as a length-prefixed gRPC message.
     ///
     /// # Errors

@@ -3,33 +3,46 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures_util::SinkExt;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Full};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message as SocketMessage;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
+use super::super::App;
 use super::super::http::{Checks, Http};
 use super::super::testing::*;
 use super::super::transport::pipe_server;
-use super::super::{App, Limits, Listener, ServeOptions, Serving};
 use super::*;
 use crate::api::http::Access;
 use crate::telemetry::metrics::Metrics;
 
+mod slow_clients;
+
 /// Starts a server with the gateway in front of the methods of [`testing`](super::super::testing).
 async fn start(access: Access) -> TestServer {
-    let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
-    let addr = listener.local_addr().unwrap();
-    let options = ServeOptions { max_concurrent_streams: 100, keepalive: None };
-    let state = Arc::new(State::default());
-    let metrics = Metrics::new("3.7.4", "3.7");
-    let limits = Limits::new(options);
-    let grpc = app(&state, &metrics).grpc;
+    TestServer::serve(limits(), |state, metrics| app_with_gateway(state, metrics, access)).await
+}
+
+fn app_with_gateway(state: &Arc<State>, metrics: &Arc<Metrics>, access: Access) -> App {
+    let grpc = app(state, metrics).grpc;
     let gateway = Gateway::new(pipe_server(grpc.clone().unwrap()), LIMIT - MESSAGE_OVERHEAD).unwrap();
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS).with_access(access).with_gateway(Some(gateway));
-    let serving = Serving::start(listener, limits.clone(), App { grpc, http: Some(Arc::new(http)), ..App::default() });
-    TestServer { addr, state, metrics, limits, serving }
+    App { grpc, http: Some(Arc::new(http)), ..App::default() }
+}
+
+async fn open_websocket<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, path: &str) -> WebSocketStream<S> {
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    assert!(head.starts_with(b"HTTP/1.1 101"));
+    WebSocketStream::from_raw_socket(stream, Role::Client, None).await
 }
 
 type Headers = BTreeMap<String, String>;
@@ -164,13 +177,21 @@ async fn bidirectional_stream() {
 async fn call_is_cancelled_when_client_disconnects() {
     let server = start(Access::default()).await;
     let hang = "{\"key\":\"aGFuZw==\"}";
-    let mut stream = TcpStream::connect(server.addr).await.unwrap();
-    let request = format!("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{hang}", hang.len());
-    stream.write_all(request.as_bytes()).await.unwrap();
-    server.until(|server| server.limits.streams() == 1).await;
-    assert_eq!(server.limits.connections(), 2, "the client's connection and the pipe");
-    drop(stream);
-    server.until(|server| server.limits.connections() == 0 && server.state.dropped.load(Relaxed) == 1).await;
+    // Over HTTP/1, this applies to calls that wait for other clients: before their response has begun, and after.
+    for (path, code, dropped) in [("/v3/lock/lock", 499, 1), ("/v3/election/observe", 200, 2)] {
+        let mut stream = TcpStream::connect(server.addr).await.unwrap();
+        stream.write_all(format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{{}}").as_bytes()).await.unwrap();
+        server.until(|server| server.limits.streams() == 1).await;
+        assert_eq!(server.limits.connections(), 2, "the client's connection and the pipe");
+        if code == 200 {
+            stream.readable().await.unwrap();
+        }
+        stream.shutdown().await.unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert_eq!(parse(&response).0, code);
+        server.until(|server| server.limits.connections() == 0 && server.state.dropped.load(Relaxed) == dropped).await;
+    }
 
     let client = server.connect().await;
     let (response, mut stream) = client.clone().send_request(Request::post("http://x/v3/kv/put").body(()).unwrap(), false).unwrap();
@@ -178,7 +199,7 @@ async fn call_is_cancelled_when_client_disconnects() {
     server.until(|server| server.limits.streams() == 2).await;
     stream.send_reset(h2::Reason::CANCEL);
     assert!(response.await.is_err());
-    server.until(|server| server.limits.streams() == 0 && server.state.dropped.load(Relaxed) == 2).await;
+    server.until(|server| server.limits.streams() == 0 && server.state.dropped.load(Relaxed) == 3).await;
 }
 
 #[tokio::test]
@@ -218,16 +239,7 @@ async fn large_messages() {
 #[tokio::test]
 async fn large_response_is_rejected_over_websocket() {
     let server = start(Access::default()).await;
-    let mut stream = TcpStream::connect(server.addr).await.unwrap();
-    let request = "GET /v3/kv/range HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-                   Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.unwrap());
-    }
-    assert!(head.starts_with(b"HTTP/1.1 101"));
-    let mut socket = WebSocketStream::from_raw_socket(stream, Role::Client, None).await;
+    let mut socket = open_websocket(TcpStream::connect(server.addr).await.unwrap(), "/v3/kv/range").await;
     socket.send(SocketMessage::text(r#"{"key":"bWli","limit":17}"#)).await.unwrap();
     let answer = socket.next().await.unwrap().unwrap();
     let json: serde_json::Value = serde_json::from_str(answer.to_text().unwrap()).unwrap();
@@ -297,9 +309,9 @@ async fn client_certificate_login_is_rejected() {
     let metrics = Metrics::new("3.7.4", "3.7");
     let gateway = Gateway::new(pipe_server(app(&state, &metrics).grpc.unwrap()), LIMIT).unwrap();
     let http = Http::new(Arc::new(CertificateAuth(state)), metrics, VERSIONS).with_gateway(Some(gateway));
-    let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
+    let limits = limits();
     for (certificate, path, code) in [(None, "/v3/kv/put", 200), (Some("root"), "/v3/kv/put", 400), (Some("root"), "/health", 405)] {
-        let usage = ConnectionUsage::new(limits.clone());
+        let usage = ConnectionUsage::of_host(limits.clone());
         certificate
             .into_iter()
             .for_each(|name| usage.set_certificate(Arc::new(crate::net::tls::ClientCertificate { name: name.into(), node: None })));

@@ -34,9 +34,12 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
+use super::super::grpc::STREAM_STALL;
 use super::super::limits::ConnectionUsage;
 use super::{Gateway, PIECE, ResponseBody, WholeMessages};
 use crate::api::upgrade::{Session, switching_to};
+use crate::telemetry::metrics::CloseReason;
+use crate::util::silence::unless_silent;
 
 /// Maximum size of a client message, which is buffered before it can be counted against the memory limits. Larger requests must use plain
 /// HTTP.
@@ -139,10 +142,10 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
         let Ok(call) = call.body(StreamBody::new(frames).boxed_unsync()) else { return };
         let sent = match gateway.answer(path, call, usage).await.into_body() {
             // `_held` counts the body against the memory limits until it is sent.
-            ResponseBody::Whole { bytes, held: _held } => send_line(&mut sink, bytes).await,
-            ResponseBody::Stream(mut lines) => loop {
+            ResponseBody::Whole { bytes, held: _held } => send_line(&mut sink, bytes, false, usage).await,
+            ResponseBody::Stream { parts: mut lines, is_pinned } => loop {
                 let Some(line) = lines.next().await else { break Ok(()) };
-                if let Err(err) = send_line(&mut sink, line).await {
+                if let Err(err) = send_line(&mut sink, line, is_pinned, usage).await {
                     break Err(err);
                 }
             },
@@ -158,13 +161,20 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
     }
 }
 
-/// Sends a line as one message, in small frames so that little is buffered.
-async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Bytes) -> Result<(), Error> {
+/// Sends a line as one message, in small frames so that little is buffered. Closes the connection if a pinned read stalls.
+async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Bytes, is_pinned: bool, usage: &ConnectionUsage) -> Result<(), Error> {
     line.truncate(line.trim_ascii_end().len());
     let mut kind = Data::Text;
     loop {
         let chunk = line.split_to(line.len().min(PIECE));
-        sink.send(Message::Frame(Frame::message(chunk, OpCode::Data(kind), line.is_empty()))).await?;
+        let sending = sink.send(Message::Frame(Frame::message(chunk, OpCode::Data(kind), line.is_empty())));
+        let sent = if is_pinned { unless_silent(STREAM_STALL, sending).await } else { Some(sending.await) };
+        let Some(sent) = sent else {
+            usage.close(CloseReason::StalledRead);
+            return Err(Error::ConnectionClosed);
+        };
+        sent?;
+
         if line.is_empty() {
             return Ok(());
         }

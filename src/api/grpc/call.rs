@@ -14,18 +14,20 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::super::intercept::{Interceptor, Interference};
-use super::super::limits::{OpenStream, PartialBytes};
+use super::super::limits::{ConnectionUsage, OpenStream, PartialBytes, Payload};
 use super::super::status;
 use super::format::{PREFIX, add_status, refuse, trailers_ok, undecodable};
 use super::request_body::RequestBody;
 use super::{Admitted, CallInfo};
 use crate::error::Error;
-use crate::telemetry::metrics::InFlight;
+use crate::telemetry::metrics::{CloseReason, InFlight};
+use crate::util::silence::unless_silent;
 
-/// Timeout for receiving a request message, from the request's headers to the last byte.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// A request fails if it owes a message or the rest of one, and no byte of that arrives for this long.
+pub(in crate::api) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A response is abandoned if the peer opens no window for it for this long, even if the peer reads other streams.
+/// A response that pins the history is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever,
+/// and keep one of the few places for snapshots and long reads. All other responses wait indefinitely.
 pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
 /// The first byte of a message's prefix: how the message is encoded.
@@ -142,10 +144,8 @@ impl ServerCall {
     /// Receives a message that is compressed or spans several frames. `first` is the data received so far.
     async fn gather(&mut self, first: Bytes) -> Result<Bytes, Failure> {
         self.is_late = true;
-        let late = Instant::now() + REQUEST_TIMEOUT;
-        let until = self.deadline.map_or(late, |deadline| deadline.min(late));
         let mut buf = BytesMut::from(first);
-        match by(Some(until), self.next_message(&mut buf)).await? {
+        match by(self.deadline, self.next_message(&mut buf, false)).await? {
             Some(message) => Ok(message),
             None if buf.len() < PREFIX => Err(Status::unknown("EOF").into()),
             None => Err(Status::unknown("unexpected EOF").into()),
@@ -153,10 +153,10 @@ impl ServerCall {
     }
 
     /// The next request message, decompressed and without its prefix; `None` at the end of the request. `buf` holds data that has been
-    /// received but not yet returned.
-    pub async fn next_message(&mut self, buf: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
-        // Memory accounting and deadline of a partially received message.
-        let mut begun: Option<(PartialBytes, Instant)> = None;
+    /// received but not yet returned. With `may_idle`, the timeout starts only at the message's first byte.
+    pub async fn next_message(&mut self, buf: &mut BytesMut, may_idle: bool) -> Result<Option<Bytes>, Failure> {
+        // Memory accounting of a partially received message.
+        let mut begun: Option<PartialBytes> = None;
         loop {
             if let Some(len) = self.message_len(buf)?
                 && buf.len() >= PREFIX + len
@@ -173,20 +173,20 @@ impl ServerCall {
             if begun.is_none() && !buf.is_empty() {
                 let mut partial = self.open.usage.partial();
                 partial.grow(buf.len())?;
-                begun = Some((partial, Instant::now() + REQUEST_TIMEOUT));
+                begun = Some(partial);
             }
 
             let data = poll_fn(|cx| self.body.poll_data(cx));
             let frame = match &begun {
-                None => data.await,
-                Some((_, until)) => tokio::time::timeout_at(*until, data).await.map_err(|_| deadline_exceeded())?,
+                None if may_idle => data.await,
+                _ => unless_silent(REQUEST_TIMEOUT, data).await.ok_or_else(deadline_exceeded)?,
             };
             let frame = match frame {
                 Some(Ok(frame)) => frame,
                 Some(Err(_)) => return Err(Failure::Reset),
                 None => return Ok(None),
             };
-            if let Some((partial, _)) = &mut begun {
+            if let Some(partial) = &mut begun {
                 partial.grow(frame.len())?;
             }
             buf.extend_from_slice(&frame);
@@ -273,26 +273,64 @@ pub(super) fn unless_reset<T>(
 /// were sent, because h2 grants each claim in full, in arrival order.
 const CLAIM_BYTES: usize = 64 << 10;
 
-/// Sends bytes as the peer opens its window. Resets the stream if the window stays closed for `stall`; `None` waits indefinitely.
-pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: Bytes, stall: Option<Duration>) -> Result<(), Failure> {
+/// Sends bytes as the peer opens its window, however long that takes.
+pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<(), Failure> {
     while !bytes.is_empty() {
-        send.reserve_capacity(bytes.len().min(CLAIM_BYTES));
-        if send.capacity() == 0 {
-            let opened = match stall {
-                None => poll_fn(|cx| send.poll_capacity(cx)).await,
-                Some(stall) => tokio::time::timeout(stall, poll_fn(|cx| send.poll_capacity(cx))).await.unwrap_or(None),
-            };
-            if !matches!(opened, Some(Ok(_))) {
-                send.send_reset(Reason::CANCEL);
-                return Err(Failure::Reset);
-            }
-        }
-        let chunk = bytes.split_to(send.capacity().min(bytes.len()));
-        if !chunk.is_empty() {
-            send.send_data(chunk, false).map_err(|_| Failure::Reset)?;
-        }
+        send_chunk(send, &mut bytes).await?;
     }
     Ok(())
+}
+
+/// Like [`send_all`], but resets the stream if its window stays closed for `stall`.
+pub(in crate::api) async fn send_unless_stalled(
+    send: &mut SendStream<Bytes>,
+    mut bytes: Bytes,
+    stall: Option<Duration>,
+    usage: &ConnectionUsage,
+) -> Result<(), Failure> {
+    // A gateway call is read in bursts, so only its client's own connection shows whether the client has stalled.
+    let Some(stall) = stall.filter(|_| !usage.is_gateway_call()) else { return send_all(send, bytes).await };
+    while !bytes.is_empty() {
+        let sent = unless_silent(stall, send_chunk(send, &mut bytes)).await;
+        sent.ok_or_else(|| abandon(send, usage))??;
+    }
+    Ok(())
+}
+
+/// Waits until a response that pins the history may produce a payload. Resets the stream if the peer shows no progress for `stall`.
+pub(super) async fn wait_for_room(
+    send: &mut SendStream<Bytes>,
+    payload: Payload,
+    stall: Duration,
+    usage: &ConnectionUsage,
+) -> Result<(), Failure> {
+    let mut room = pin!(usage.room(payload));
+    loop {
+        let released = usage.releases(payload);
+        match unless_silent(stall, unless_reset(room.as_mut(), |cx| send.poll_reset(cx))).await {
+            Some(outcome) => return outcome,
+            None if usage.releases(payload) == released => return Err(abandon(send, usage)),
+            None => {}
+        }
+    }
+}
+
+/// Resets the stream of a stalled read.
+fn abandon(send: &mut SendStream<Bytes>, usage: &ConnectionUsage) -> Failure {
+    usage.limits.closed.record(CloseReason::StalledRead, usage.address);
+    send.send_reset(Reason::CANCEL);
+    Failure::Reset
+}
+
+/// Waits for the peer's window, and sends as many of the bytes as fit.
+async fn send_chunk(send: &mut SendStream<Bytes>, bytes: &mut Bytes) -> Result<(), Failure> {
+    send.reserve_capacity(bytes.len().min(CLAIM_BYTES));
+    if send.capacity() == 0 && !matches!(poll_fn(|cx| send.poll_capacity(cx)).await, Some(Ok(_))) {
+        send.send_reset(Reason::CANCEL);
+        return Err(Failure::Reset);
+    }
+    let chunk = bytes.split_to(send.capacity().min(bytes.len()));
+    if chunk.is_empty() { Ok(()) } else { send.send_data(chunk, false).map_err(|_| Failure::Reset) }
 }
 
 /// Finishes a response with its status.

@@ -212,11 +212,11 @@ mod tests {
     use flate2::Compression;
     use flate2::write::GzEncoder;
 
-    use super::super::super::limits::{Limits, ServeOptions};
+    use super::super::super::testing::limits;
     use super::*;
 
     async fn gunzip(compressed: Bytes, limit: usize) -> Result<Bytes, Status> {
-        let usage = ConnectionUsage::new(Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None }));
+        let usage = ConnectionUsage::of_host(limits());
         super::gunzip(compressed, limit, &usage).await
     }
 

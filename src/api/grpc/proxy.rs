@@ -9,13 +9,15 @@
 //! ```
 //!
 //! # Caveats
-//! - There is no stall timeout, because a watch may idle for days. A slow peer holds one frame here, plus whatever the service buffers.
+//! - There is no stall timeout, because a watch may idle for days. A slow peer holds one frame here, which is counted, plus
+//!   whatever the service buffers.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use futures_util::future::Either;
 use futures_util::stream;
 use h2::server::SendResponse;
 use h2::{Reason, SendStream};
@@ -28,7 +30,8 @@ use tonic::codegen::Service as _;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use super::super::limits::{ConnectionUsage, OpenStream};
+use super::super::limits::{ConnectionUsage, OpenStream, Payload};
+use super::super::methods::LEASE_KEEP_ALIVE;
 use super::CallFuture;
 use super::call::{Failure, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, refuse, status_code};
@@ -45,7 +48,10 @@ pub(super) fn serve(
     open: OpenStream,
 ) -> CallFuture {
     let in_flight = Arc::new(in_flight);
+    // Renewals do not wait in a shortage of memory: their responses are tiny, and their leases would expire.
+    let may_wait = request.uri().path() != LEASE_KEEP_ALIVE.path;
     let request = request.map(|body| incoming(body, in_flight.clone(), &open.usage));
+    let usage = open.usage.clone();
     Box::pin(async move {
         let _open = open;
         let response = {
@@ -69,7 +75,7 @@ pub(super) fn serve(
             return in_flight.finish(code.unwrap_or(Code::Unknown));
         }
 
-        match by(deadline, send_body(&mut send, body, &in_flight)).await {
+        match by(deadline, send_body(&mut send, body, may_wait, &usage, &in_flight)).await {
             Ok(trailers) => {
                 let code = status_code(&trailers);
                 if send.send_trailers(trailers).is_ok() {
@@ -82,11 +88,18 @@ pub(super) fn serve(
 }
 
 /// Sends a service's responses under flow control, and returns its trailers.
-async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFlight) -> Result<HeaderMap, Failure> {
+async fn send_body(
+    send: &mut SendStream<Bytes>,
+    body: Body,
+    may_wait: bool,
+    usage: &Arc<ConnectionUsage>,
+    in_flight: &InFlight,
+) -> Result<HeaderMap, Failure> {
     let mut body = pin!(body);
     let mut counter = MessageCounter::default();
     loop {
-        let next = pin!(poll_fn(|cx| body.as_mut().poll_frame(cx)));
+        let next = poll_fn(|cx| body.as_mut().poll_frame(cx));
+        let next = pin!(if may_wait { Either::Left(usage.with_room(next)) } else { Either::Right(next) });
         let Some(frame) = unless_reset(next, |cx| send.poll_reset(cx)).await?.transpose()? else {
             // The body ended without trailers, which means that the service aborted.
             send.send_reset(Reason::INTERNAL_ERROR);
@@ -95,7 +108,7 @@ async fn send_body(send: &mut SendStream<Bytes>, body: Body, in_flight: &InFligh
         match frame.into_data() {
             Ok(data) => {
                 counter.count(&data, |len| in_flight.sent(len));
-                send_all(send, data, None).await?;
+                send_all(send, usage.counted_unless_small(Payload::Message, data)).await?;
             }
             Err(frame) => {
                 if let Ok(trailers) = frame.into_trailers() {

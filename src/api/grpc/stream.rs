@@ -27,10 +27,11 @@ use h2::SendStream;
 use tonic::Status;
 
 use super::CallFuture;
-use super::call::{Failure, RequestHandler, ServerCall, by, finish, send_all, unless_reset};
+use super::call::{Failure, RequestHandler, ServerCall, by, finish, send_unless_stalled, unless_reset, wait_for_room};
 use super::format::{PREFIX, frame, head, undecodable};
 use super::stats::CallStats;
 use crate::api::intercept::RequestTap;
+use crate::api::limits::{ConnectionUsage, Payload};
 use crate::api::request_keys::RequestKeys;
 use crate::error::Error;
 use crate::proto::diagnostics::Load;
@@ -63,12 +64,21 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
         };
 
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
+        let usage = &call.open.usage;
         let sent = async {
             loop {
-                let next = unless_ended(unless_reset(pin!(responses.next()), |cx| send.poll_reset(cx)), &mut end).await?;
+                let next = match stall {
+                    // Once a read has begun a step, it is polled to its end, because it may hold a turn that others wait for.
+                    Some(stall) => {
+                        wait_for_room(&mut send, Payload::Message, stall, usage).await?;
+                        Either::Left(responses.next())
+                    }
+                    None => Either::Right(usage.with_room(responses.next())),
+                };
+                let next = unless_ended(unless_reset(pin!(next), |cx| send.poll_reset(cx)), &mut end).await?;
                 let Some(response) = next.transpose()? else { return Ok(()) };
                 stats.sample(&call, &in_flight, &key, || Load { sent_bytes: response.encoded_len() as u64, ..Load::default() });
-                send_message(&mut send, response, stall, &in_flight).await?;
+                send_message(&mut send, response, stall, usage, &in_flight).await?;
             }
         };
         let sent = by(call.deadline, sent).await;
@@ -106,16 +116,17 @@ where
 
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
         let deadline = call.deadline;
+        let usage = call.open.usage.clone();
         let tap = call.intercepted.take().and_then(|intercepted| intercepted.0.tap(&intercepted.1));
         let served = async {
             let mut buf = BytesMut::new();
             loop {
-                let next = call.next_message(&mut buf);
+                let next = call.next_message(&mut buf, true);
                 let message = match &tap {
                     Some(tap) => match unless_ended(Box::pin(tapped(next, &**tap)), &mut end).await? {
                         Either::Left(message) => message,
                         Either::Right(injected) => {
-                            Box::pin(send_message(&mut send, injected, None, &in_flight)).await?;
+                            Box::pin(send_message(&mut send, injected, None, &usage, &in_flight)).await?;
                             continue;
                         }
                     },
@@ -134,7 +145,7 @@ where
                 }
 
                 let response = response.map_err(Into::into)?;
-                send_message(&mut send, response, None, &in_flight).await?;
+                send_message(&mut send, response, None, &usage, &in_flight).await?;
             }
             if buf.is_empty() { Ok(()) } else { Err(Status::unknown("unexpected EOF").into()) }
         };
@@ -159,13 +170,14 @@ async fn send_message(
     send: &mut SendStream<Bytes>,
     message: impl prost::Message,
     stall: Option<Duration>,
+    usage: &Arc<ConnectionUsage>,
     in_flight: &InFlight,
 ) -> Result<(), Failure> {
     let bytes = frame(&message)?;
     // The peer may be slow: keep only the encoded copy while waiting.
     drop(message);
     let len = bytes.len() - PREFIX;
-    send_all(send, bytes, stall).await?;
+    send_unless_stalled(send, usage.counted_unless_small(Payload::Message, bytes), stall, usage).await?;
     in_flight.sent(len);
     Ok(())
 }

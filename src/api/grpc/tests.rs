@@ -222,4 +222,5 @@ async fn panic_closes_only_its_connection() {
     let other = server.connect().await;
     assert!(post(&one, request("/etcdserverpb.KV/DeleteRange"), vec![Bytes::from_static(b"\0\0\0\0\0")]).await.is_err());
     assert_eq!(post(&other, request(PUT), vec![message(&put("k", ""))]).await.unwrap().status(), (0, ""));
+    assert_eq!(server.closed(), [(crate::telemetry::metrics::CloseReason::Panic, 1)]);
 }

@@ -11,9 +11,9 @@ use futures_util::stream::BoxStream;
 use h2::{Reason, SendStream};
 use tonic::Status;
 
-use super::super::limits::ConnectionUsage;
+use super::super::limits::{ConnectionUsage, Payload};
 use super::CallFuture;
-use super::call::{Failure, RequestHandler, STREAM_STALL, ServerCall, finish, send_all, unless_reset};
+use super::call::{Failure, RequestHandler, STREAM_STALL, ServerCall, finish, send_all, send_unless_stalled, unless_reset, wait_for_room};
 use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
 use crate::telemetry::metrics::InFlight;
@@ -113,9 +113,9 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
 
         let encoded = match outcome {
             // Wait before encoding a large response if other responses have used up the memory budget since the request was accepted.
-            Ok(response) if !call.open.usage.has_room() && response.held_len() > DIRECT_MAX => {
+            Ok(response) if !call.open.usage.has_room(Payload::Response) && response.held_len() > DIRECT_MAX => {
                 let usage = call.open.usage.clone();
-                let room = Box::pin(async { call.until_reset(pin!(usage.room())).await }).await;
+                let room = Box::pin(async { call.until_reset(pin!(usage.room(Payload::Response))).await }).await;
                 room.and_then(|()| Ok(response.into_encoded()?))
             }
             outcome => outcome.and_then(|response| Ok(response.into_encoded()?)),
@@ -140,7 +140,7 @@ fn respond(mut call: ServerCall, encoded: Encoded, in_flight: InFlight) -> Optio
     match encoded {
         Encoded::Whole(bytes) if bytes.len() <= DIRECT_MAX && has_window(&mut send, bytes.len()) => {
             let len = bytes.len() - PREFIX;
-            if send.send_data(bytes, false).is_ok() {
+            if send.send_data(call.open.usage.counted_unless_small(Payload::Response, bytes), false).is_ok() {
                 in_flight.sent(len);
                 finish(&mut send, Ok(()), &in_flight);
             }
@@ -159,10 +159,7 @@ fn has_window(send: &mut SendStream<Bytes>, len: usize) -> bool {
 async fn respond_slowly(call: ServerCall, mut send: SendStream<Bytes>, encoded: Encoded, in_flight: InFlight) {
     let usage = &call.open.usage;
     let (len, sent) = match encoded {
-        Encoded::Whole(bytes) => {
-            let _held = usage.hold(bytes.len());
-            (bytes.len() - PREFIX, send_all(&mut send, bytes, Some(STREAM_STALL)).await)
-        }
+        Encoded::Whole(bytes) => (bytes.len() - PREFIX, send_all(&mut send, usage.counted(Payload::Response, bytes)).await),
         Encoded::Streamed(streamed) => (streamed.len, send_streamed(&mut send, streamed, usage).await),
     };
     if sent.is_ok() {
@@ -173,10 +170,10 @@ async fn respond_slowly(call: ServerCall, mut send: SendStream<Bytes>, encoded: 
 
 async fn send_streamed(send: &mut SendStream<Bytes>, streamed: Streamed, usage: &Arc<ConnectionUsage>) -> Result<(), Failure> {
     let Streamed { len, mut chunks, .. } = streamed;
-    send_all(send, Bytes::copy_from_slice(&prefix(len)?), Some(STREAM_STALL)).await?;
+    send_unless_stalled(send, Bytes::copy_from_slice(&prefix(len)?), Some(STREAM_STALL), usage).await?;
     // The first chunk waits for memory budget like any response. Each later chunk reuses the budget of the previous chunk.
-    if !usage.has_room() {
-        unless_reset(pin!(usage.room()), |cx| send.poll_reset(cx)).await?;
+    if !usage.has_room(Payload::Response) {
+        wait_for_room(send, Payload::Response, STREAM_STALL, usage).await?;
     }
 
     // `None` once the chunks have exceeded the announced length.
@@ -186,8 +183,7 @@ async fn send_streamed(send: &mut SendStream<Bytes>, streamed: Streamed, usage: 
         if left.is_none() {
             break;
         }
-        let _held = usage.hold(chunk.len());
-        send_all(send, chunk, Some(STREAM_STALL)).await?;
+        send_unless_stalled(send, usage.counted(Payload::Response, chunk), Some(STREAM_STALL), usage).await?;
     }
 
     if left != Some(0) {

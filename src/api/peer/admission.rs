@@ -92,6 +92,14 @@ mod tests {
     use super::*;
     use crate::proto::internal::MemberAttributes;
 
+    /// A member that was just added calls before this one has applied the change, or has published its own directory.
+    #[test]
+    fn caller_that_is_not_known_yet_is_admitted() {
+        let ours = Identity { cluster_id: 0xc, member_id: 0xa, name: "ours".into(), joined: false, incarnation: 0x77 };
+        let newcomer = Hello { cluster: 0xc, from: 0xb, to: 0xa, from_incarnation: 0x99, to_incarnation: 0, ..Hello::default() };
+        check(&ours, &newcomer, &Members::default()).unwrap();
+    }
+
     #[test]
     fn calls_with_wrong_ids_are_refused() {
         let ours = Identity { cluster_id: 0xc, member_id: 0xa, name: "ours".into(), joined: false, incarnation: 0x77 };

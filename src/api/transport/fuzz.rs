@@ -34,7 +34,7 @@ pub fn grpc_frames(mut input: &[u8]) {
         frames.push([&(body.len() as u32).to_be_bytes()[1..], &[kind, *flags, 0, 0, 0, stream % 8], &body].concat());
         input = rest;
     }
-    let limits = Limits::new(ServeOptions { max_concurrent_streams: 3, keepalive: None });
+    let limits = Limits::new(ServeOptions { max_concurrent_streams: 3, keepalive: None }, Arc::default());
     let (mut client, server) = tokio::io::duplex(1 << 20);
     let send = async move {
         for frame in frames {
@@ -45,7 +45,7 @@ pub fn grpc_frames(mut input: &[u8]) {
         let _ = client.read_to_end(&mut Vec::new()).await;
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
-    runtime.block_on(async { tokio::join!(send, pipe_server(ROUTER.clone())(server, limits.clone(), Default::default())) });
+    runtime.block_on(async { tokio::join!(send, pipe_server(ROUTER.clone()).serve_host(server, limits.clone())) });
     drop(runtime);
     let bytes = [&limits.partial, &limits.held, &limits.headers].map(|bytes| bytes.load(Ordering::Relaxed));
     assert_eq!((limits.connections(), limits.streams(), bytes), (0, 0, [0; 3]));

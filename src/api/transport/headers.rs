@@ -64,6 +64,8 @@ pub(super) struct HeaderMeter {
     /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
     held: HeaderBytes,
+    /// Whether the header of any frame has arrived.
+    pub has_frames: bool,
     last_stream: u32,
     /// The filter of a connection that drains. It starts at the meter's position in the frames.
     pub drain: Option<DrainFilter>,
@@ -83,6 +85,7 @@ impl HeaderMeter {
             waiting: 0,
             batch: (0, 0),
             held,
+            has_frames: false,
             last_stream: 0,
             drain: None,
         }
@@ -118,6 +121,7 @@ impl HeaderMeter {
     fn begin_frame(&mut self) {
         let [_, _, _, kind, flags, ..] = self.head;
         self.seen = 0;
+        self.has_frames = true;
         self.left = payload_len(&self.head);
         self.is_block = matches!(kind, HEADERS | CONTINUATION);
         self.batch.0 += 1;
@@ -182,13 +186,14 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::Ordering::Relaxed;
 
-    use super::super::super::limits::{ConnectionUsage, HEADER_BYTES_MAX, Limits, ServeOptions};
+    use super::super::super::limits::{ConnectionUsage, HEADER_BYTES_MAX, Limits};
+    use super::super::super::testing::limits;
     use super::super::super::testing::raw::{DATA, frame, hello};
     use super::*;
 
     fn meter() -> (HeaderMeter, Arc<Limits>) {
-        let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
-        (HeaderMeter::new(ConnectionUsage::new(limits.clone()).headers()), limits)
+        let limits = limits();
+        (HeaderMeter::new(ConnectionUsage::of_host(limits.clone()).headers()), limits)
     }
 
     #[test]

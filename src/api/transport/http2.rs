@@ -8,26 +8,31 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{FutureExt, StreamExt};
 use h2::server::SendResponse;
-use h2::{Ping, PingPong, Reason, RecvStream};
+use h2::{Reason, RecvStream};
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::super::grpc::{CallFuture, STREAM_STALL, done, send_all};
+use super::super::body::ResponseBody;
+use super::super::grpc::{CallFuture, STREAM_STALL, done, send_unless_stalled};
 use super::super::http::Http;
-use super::super::limits::{ConnectionUsage, OpenStream, WRITE_STALL};
+use super::super::limits::{ConnectionUsage, OpenStream, Payload};
 use super::frame::{FRAME_MAX, HEADER_LIST_MAX};
+use super::keepalive::Keepalive;
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::{App, PREFACE_TIMEOUT};
+use crate::telemetry::metrics::CloseReason;
+use crate::util::silence::{silence, unless_silent};
 use crate::util::sync::lock;
 
 /// Maximum open streams per connection, unless configured lower. The limit is advertised, so the peer's library queues further requests. A
@@ -77,12 +82,8 @@ const TURNS_MAX: usize = 8;
 /// thread take turns, so any number of busy-polled connections keeps only that one thread awake.
 const LINGER: Duration = Duration::from_micros(200);
 
-/// Timeout for the first ping of an HTTP/2 connection, if keepalive is off. The ping is sent immediately, to distinguish a real client from
-/// a peer that only sent the preface.
-const FIRST_PONG_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The outcome of a connection: a clean close, or the reason for the failure.
-type Ended = Result<(), &'static str>;
+/// The outcome of a connection. The error has the reason if the server closes it, and none if the socket or the peer has failed.
+type Ended = Result<(), Option<CloseReason>>;
 
 struct Http2Connection {
     conn: h2::server::Connection<ConnectionIo, Bytes>,
@@ -98,16 +99,9 @@ struct Http2Connection {
     has_large_headers: bool,
     has_accepted_all: bool,
     is_tls: bool,
-    /// Whether the peer is in this process. Such a peer cannot vanish silently, and the external connection that it serves has its own
-    /// timeouts.
-    is_pipe: bool,
-    pings: Option<PingPong>,
-    /// The deadline for the pong to the outstanding ping.
-    pong_due: Option<Instant>,
-    /// When to ping next.
-    ping_due: Option<Instant>,
-    /// Fires at or before the earliest deadline.
-    timer: Pin<Box<Sleep>>,
+    keepalive: Option<Keepalive>,
+    /// Runs until the first frame, which is the second part of a client's preface.
+    preface_timer: Option<BoxFuture<'static, ()>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     stopping: bool,
     /// When the connection became idle, and whether the last request arrived within [`LINGER`] of becoming idle.
@@ -133,7 +127,8 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .max_send_buffer_size(SEND_BUFFER);
 
     let is_tls = io.is_tls();
-    let is_pipe = io.is_pipe();
+    // A peer in this process cannot vanish silently, and the external connection that it serves has its own timeouts.
+    let is_remote = !io.is_pipe();
     let meter = io.meter(usage.headers());
     let out = io.gather();
     let mut handshake = pin!(builder.handshake(io));
@@ -143,32 +138,26 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         let _ = lock(&out).poll_flush(cx);
         done
     });
-    let mut conn = match tokio::time::timeout(PREFACE_TIMEOUT, handshake).await {
-        Ok(Ok(conn)) => conn,
-        Ok(Err(err)) => return tracing::debug!(error = %err, "an HTTP/2 connection failed before its first request"),
-        Err(_) => return tracing::debug!("an HTTP/2 handshake timed out"),
+    let mut conn = match unless_silent(PREFACE_TIMEOUT, handshake).await {
+        Some(Ok(conn)) => conn,
+        Some(Err(err)) => return tracing::debug!(error = %err, "an HTTP/2 connection failed before its first request"),
+        None => return usage.close(CloseReason::NoRequest),
     };
 
-    let now = Instant::now();
-    let mut pings = if is_pipe { None } else { conn.ping_pong() };
-    let first = pings.as_mut().and_then(|pings| pings.send_ping(Ping::opaque()).ok());
-    let timeout = options.keepalive.and_then(|(_, timeout)| timeout).unwrap_or(FIRST_PONG_TIMEOUT);
+    let keepalive = options.keepalive.filter(|_| is_remote).and_then(|times| Some(Keepalive::new(conn.ping_pong()?, times)));
     let mut connection = Http2Connection {
         conn,
         out,
         calls: FuturesUnordered::new(),
         incoming: VecDeque::new(),
         app,
-        pings,
-        pong_due: first.map(|()| now + timeout),
-        ping_due: None,
-        timer: Box::pin(tokio::time::sleep_until(now + timeout)),
+        keepalive,
+        preface_timer: is_remote.then(|| silence(PREFACE_TIMEOUT).boxed()),
         stop: Box::pin(stop.cancelled_owned()),
         stopping: false,
-        idle_since: now,
+        idle_since: Instant::now(),
         is_eager: false,
         is_tls,
-        is_pipe,
         meter,
         has_large_headers: false,
         has_accepted_all: false,
@@ -182,12 +171,19 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
             Poll::Pending => Poll::Pending,
         });
         match step.await {
-            Some(Ok(())) => return,
-            Some(Err(why)) => return tracing::debug!(why, "an HTTP/2 connection was aborted"),
+            Some(Ok(()) | Err(None)) => return,
+            Some(Err(Some(reason))) => return connection.usage.close(reason),
             // Resumes after all other tasks have run and the sockets have been polled.
             None => tokio::task::yield_now().await,
         }
     }
+}
+
+/// The reason for a connection's error, if it was h2 on this side that gave up.
+fn close_reason(err: &h2::Error) -> Option<CloseReason> {
+    tracing::debug!(error = %err, "an HTTP/2 connection failed");
+    let code = err.reason().filter(|_| err.is_library())?;
+    Some(if code == Reason::ENHANCE_YOUR_CALM { CloseReason::Flood } else { CloseReason::ProtocolError })
 }
 
 /// The memory of a request's headers, or 0 if it is at most [`HEADERS_FREE`].
@@ -216,6 +212,9 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
     };
 
     let (head, mut body) = response.into_parts();
+    let stall = body.is_pinned().then_some(STREAM_STALL);
+    // A stream counts its own parts.
+    let is_counted = matches!(body, ResponseBody::Stream { .. });
     let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), false) else { return };
     loop {
         let frame = tokio::select! {
@@ -225,8 +224,8 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
         };
         let Some(Ok(frame)) = frame else { break };
         if let Ok(data) = frame.into_data() {
-            let _held = open.usage.hold(data.len());
-            if send_all(&mut send, data, Some(STREAM_STALL)).await.is_err() {
+            let data = if is_counted { data } else { open.usage.counted(Payload::Response, data) };
+            if send_unless_stalled(&mut send, data, stall, &open.usage).await.is_err() {
                 return;
             }
         }
@@ -248,7 +247,7 @@ impl Http2Connection {
 
     /// Whether to poll for the next request instead of sleeping.
     fn lingers(&mut self) -> bool {
-        self.is_eager &= self.calls.is_empty() && self.idle_since.elapsed() < LINGER;
+        self.is_eager &= self.calls.is_empty() && self.incoming.is_empty() && self.idle_since.elapsed() < LINGER;
         self.is_eager
     }
 
@@ -256,7 +255,7 @@ impl Http2Connection {
         match lock(&self.out).poll_flush(cx) {
             Poll::Ready(Err(err)) => {
                 tracing::debug!(error = %err, "failed to write to a connection");
-                Err("error")
+                Err(None)
             }
             Poll::Ready(Ok(())) | Poll::Pending => Ok(()),
         }
@@ -364,10 +363,7 @@ impl Http2Connection {
                     Poll::Pending => return None,
                 }
             };
-            return Some(ended.map_err(|err| {
-                tracing::debug!(error = %err, "an HTTP/2 connection failed");
-                "error"
-            }));
+            return Some(ended.map_err(|err| close_reason(&err)));
         }
     }
 
@@ -411,46 +407,14 @@ impl Http2Connection {
         }
     }
 
-    /// Sends pings, and enforces the pong and write stall timeouts.
+    /// Ready when the peer has not completed its preface in time, or is dead.
     fn poll_time(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        if self.is_pipe {
-            return Poll::Pending;
-        }
-        if self.pong_due.is_some()
-            && let Some(pings) = &mut self.pings
-            && pings.poll_pong(cx).is_ready()
-        {
-            self.pong_due = None;
-            self.ping_due = self.usage.limits.options.keepalive.map(|(interval, _)| Instant::now() + interval);
+        self.preface_timer.take_if(|_| lock(&self.meter).has_frames);
+        if self.preface_timer.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready()) {
+            return Poll::Ready(Err(Some(CloseReason::NoRequest)));
         }
 
-        loop {
-            let stall_due = self.usage.blocked_since().map(|since| since + WRITE_STALL);
-            let due = [self.pong_due, self.ping_due, stall_due].into_iter().flatten().min();
-            match due {
-                // If the deadline was postponed, the timer is reset only when it fires for the old deadline.
-                Some(due) if due < self.timer.deadline() || self.timer.is_elapsed() => self.timer.as_mut().reset(due),
-                Some(_) => {}
-                None if self.timer.is_elapsed() => return Poll::Pending,
-                None => {}
-            }
-            ready!(self.timer.as_mut().poll(cx));
-
-            let now = Instant::now();
-            if self.pong_due.is_some_and(|due| due <= now) {
-                return Poll::Ready(Err("ping timed out"));
-            }
-            if stall_due.is_some_and(|due| due <= now) {
-                return Poll::Ready(Err("the peer stopped reading"));
-            }
-            if self.ping_due.is_some_and(|due| due <= now) {
-                self.ping_due = None;
-                let sent = self.pings.as_mut().is_some_and(|pings| pings.send_ping(Ping::opaque()).is_ok());
-                let timeout = self.usage.limits.options.keepalive.and_then(|(_, timeout)| timeout);
-                self.pong_due = if sent { timeout.map(|timeout| now + timeout) } else { None };
-                // Poll again, so that h2 writes the ping.
-                cx.waker().wake_by_ref();
-            }
-        }
+        let Some(keepalive) = &mut self.keepalive else { return Poll::Pending };
+        keepalive.poll_dead(cx, self.usage.take_progress()).map(|()| Err(Some(CloseReason::PingTimeout)))
     }
 }

@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //! - Bytes are sent in the order in which they were written, and none stay buffered when the connection's task sleeps, unless the socket is
-//!   full. In that case [`ConnectionUsage::blocked_since`] records the time, and the task is woken when the socket is writable.
+//!   full. In that case [`ConnectionUsage::is_blocked`] says so, and the task is woken when the socket is writable.
 //! - At most [`GATHER_MAX`] bytes are buffered: beyond it, a write goes to the socket or waits for it.
 
 use std::io::{self, IoSlice};
@@ -29,6 +29,7 @@ use super::authority::AuthorityFilter;
 use super::frame::PREFACE;
 use super::headers::HeaderMeter;
 use crate::net::tls::{self, ServerStream};
+use crate::telemetry::metrics::CloseReason;
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
@@ -41,6 +42,9 @@ const GATHER_KEPT: usize = 8 << 10;
 /// How long a drained connection waits for the peer to close it. Bytes that reach a closed socket reset the connection, and the peer may
 /// then lose responses that it has not read yet.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum bytes that are read ahead to see whether the peer has closed its side.
+const LOOKAHEAD_BYTES: usize = 64;
 
 /// A connected socket.
 pub(super) enum SocketStream {
@@ -115,7 +119,7 @@ impl WriteBuffer {
             if sent.is_pending() {
                 self.usage.note_blocked();
             }
-            ready!(sent)?;
+            ready!(sent).inspect_err(|err| close_if_revoked(&self.usage, err))?;
         }
 
         while let Some(left) = self.gathered.get(self.sent..).filter(|left| !left.is_empty()) {
@@ -187,11 +191,19 @@ fn poll_send(tls: &mut ServerStream, cx: &mut Context<'_>, bytes: &[u8], sent: &
     Pin::new(tls).poll_flush(cx)
 }
 
+/// Records the revocation of the client's certificate, if that is the cause of an error on a TLS stream.
+fn close_if_revoked(usage: &ConnectionUsage, err: &io::Error) {
+    if err.kind() == io::ErrorKind::PermissionDenied {
+        usage.close(CloseReason::Revoked);
+    }
+}
+
 /// The header meter, shared between the socket and the connection's task.
 pub(super) type SharedMeter = Arc<Mutex<HeaderMeter>>;
 
-/// A connection's byte stream. Replays the bytes that were read to detect the protocol, then reads from the socket.
+/// A connection's byte stream. Replays the bytes that were read ahead, such as those that showed the protocol, then reads from the socket.
 pub(super) struct ConnectionIo {
+    usage: Arc<ConnectionUsage>,
     sniffed: Bytes,
     half: ReadHalf,
     out: Arc<Mutex<WriteBuffer>>,
@@ -225,8 +237,9 @@ impl ConnectionIo {
                 (ReadHalf::Pipe(read), WriteHalf::Pipe(write))
             }
         };
-        let out = Arc::new(Mutex::new(WriteBuffer { half: out, gathered: Vec::new(), sent: 0, usage }));
+        let out = Arc::new(Mutex::new(WriteBuffer { half: out, gathered: Vec::new(), sent: 0, usage: usage.clone() }));
         ConnectionIo {
+            usage,
             sniffed: Bytes::new(),
             half,
             out,
@@ -276,6 +289,24 @@ impl ConnectionIo {
         self.sniffed = Bytes::copy_from_slice(&seen[..len]);
         Ok(seen[..len] == PREFACE[..])
     }
+
+    /// Ready when the peer has closed its sending side, and all its bytes have been read. Poll it in the task that reads them.
+    pub fn poll_end_of_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.sniffed.has_remaining() {
+            return Poll::Pending;
+        }
+        let mut bytes = [0; LOOKAHEAD_BYTES];
+        let mut buf = ReadBuf::new(&mut bytes);
+        ready!(self.poll_fill(cx, &mut buf))?;
+        if buf.filled().is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+
+        // The reader may be waiting for these bytes.
+        self.sniffed = Bytes::copy_from_slice(buf.filled());
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
 }
 
 impl AsyncRead for ConnectionIo {
@@ -298,7 +329,7 @@ impl AsyncRead for ConnectionIo {
             }
             ready!(this.poll_filtered(cx, buf))?;
             let read = buf.filled().get(before..).unwrap_or_default();
-            meter.read(read)?;
+            meter.read(read).inspect_err(|_| this.usage.close(CloseReason::LargeHeaders))?;
             let (Some(drain), [_, ..]) = (&mut meter.drain, read) else { return Poll::Ready(Ok(())) };
             drain.push(read);
             buf.set_filled(before);
@@ -342,12 +373,16 @@ impl ConnectionIo {
             buf.put_slice(&self.sniffed.split_to(len));
             return Poll::Ready(Ok(()));
         }
-        match &mut self.half {
-            ReadHalf::Tcp(half) => Pin::new(half).poll_read(cx, buf),
-            ReadHalf::Unix(half) => Pin::new(half).poll_read(cx, buf),
-            ReadHalf::Tls(both) => Pin::new(&mut *lock(both)).poll_read(cx, buf),
-            ReadHalf::Pipe(half) => Pin::new(half).poll_read(cx, buf),
-        }
+        let read = match &mut self.half {
+            ReadHalf::Tcp(half) => ready!(Pin::new(half).poll_read(cx, buf)),
+            ReadHalf::Unix(half) => ready!(Pin::new(half).poll_read(cx, buf)),
+            ReadHalf::Tls(both) => {
+                ready!(Pin::new(&mut *lock(both)).poll_read(cx, buf)).inspect_err(|err| close_if_revoked(&self.usage, err))
+            }
+            ReadHalf::Pipe(half) => ready!(Pin::new(half).poll_read(cx, buf)),
+        };
+        self.usage.note_read();
+        Poll::Ready(read)
     }
 }
 

@@ -7,7 +7,8 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::super::grpc::STREAM_STALL;
-use super::super::limits::{HELD_BYTES_MAX, PARTIAL_BYTES_MAX, ServeOptions};
+use super::super::limits::unread::HELD_BYTES_MAX;
+use super::super::limits::{PARTIAL_BYTES_MAX, ServeOptions};
 use super::super::testing::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, WINDOW_UPDATE, frame, frames, headers, hello,
 };
@@ -15,6 +16,8 @@ use super::super::testing::*;
 use super::frame::{FRAME_HEAD, PREFACE, payload_len, stream_id};
 use super::*;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
+
+mod closing;
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -99,6 +102,7 @@ async fn rapid_reset() {
     // The write fails if the server closes the connection first.
     let _ = stream.write_all(&cancelled_calls((21..).step_by(2).take(http2::PENDING_RESETS_MAX + 1))).await;
     server.until(|server| server.limits.connections() == 0 && server.limits.streams() == 0).await;
+    assert_eq!(server.closed(), [(CloseReason::Flood, 1)]);
     serves(&server).await;
 }
 
@@ -215,9 +219,10 @@ async fn large_headers_are_counted_until_the_call_finishes() {
     server.until(|server| server.limits.headers.load(Relaxed) == 0).await;
 }
 
-/// A client sends requests and reads nothing. The responses produced for it are bounded, and it is eventually disconnected.
+/// A client sends requests and reads nothing. The responses produced for it are bounded, and are eventually abandoned, because
+/// they pin the history.
 #[tokio::test]
-async fn client_that_never_reads_is_disconnected() {
+async fn ranges_of_a_client_that_never_reads_are_abandoned() {
     let server = TestServer::start().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let most = (1 << 31) - 1;
@@ -228,16 +233,16 @@ async fn client_that_never_reads_is_disconnected() {
         stream.write_all(&request).await.unwrap();
     }
     server.until(|server| server.state.chunks.load(Relaxed) > 0).await;
-    server.until_later(|server| server.limits.connections() == 0).await;
-    assert_eq!(server.limits.streams(), 0);
+    server.until_later(|server| server.limits.streams() == 0).await;
+    assert!(matches!(server.closed()[..], [(CloseReason::StalledRead, _)]));
     let made = server.state.chunks.load(Relaxed);
     assert!(made < 64 << 10, "{made} KiB of 100 GiB were produced");
     drop(stream);
 }
 
-/// A client reads, but opens no window. Its responses are abandoned one by one, and its connection stays open.
+/// A client reads, but opens no window. Only the response that pins the history is abandoned.
 #[tokio::test]
-async fn responses_without_window_are_abandoned() {
+async fn only_a_streamed_response_without_window_is_abandoned() {
     let server = TestServer::start().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(&hello(&[(4, 0)])).await.unwrap();
@@ -247,15 +252,13 @@ async fn responses_without_window_are_abandoned() {
     stream.write_all(&request(3, PUT, &put("k"))).await.unwrap();
     server.until(|server| server.limits.streams() == 2).await;
     tokio::time::pause();
-    let mut received = Vec::new();
-    while frames(&received).iter().filter(|(kind, _)| *kind == RST_STREAM).count() < 2 {
-        assert!(stream.read_buf(&mut received).await.unwrap() > 0);
-        for (kind, payload) in frames(&received).iter().filter(|(kind, _)| *kind == PING) {
-            stream.write_all(&frame(*kind, 1, 0, payload)).await.unwrap();
-        }
-    }
-    assert_eq!(server.limits.connections(), 1);
-    assert_eq!(server.limits.streams(), 0);
+    tokio::time::sleep(3 * STREAM_STALL).await;
+    assert_eq!(server.closed(), [(CloseReason::StalledRead, 1)]);
+    assert_eq!(server.limits.streams(), 1);
+
+    stream.write_all(&frame(WINDOW_UPDATE, 0, 3, &1000u32.to_be_bytes())).await.unwrap();
+    while next_frame(&mut stream).await.0 != RST_STREAM {}
+    while next_frame(&mut stream).await.0 != DATA {}
     assert!(server.state.chunks.load(Relaxed) <= 1);
 }
 
@@ -293,8 +296,10 @@ async fn held_responses_are_bounded() {
             assert!(read > 0);
             received += read;
         }
+        while stream.try_read(&mut buf).is_ok() || server.limits.held.load(Relaxed) > 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
         server.until(|server| server.limits.streams() == 0).await;
-        assert_eq!(server.limits.held.load(Relaxed), 0);
     }
 }
 
@@ -323,7 +328,7 @@ async fn held_streamed_responses_are_bounded() {
 async fn several_threads_serve() {
     let state = Arc::new(State::default());
     let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
-    let limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
+    let limits = limits();
     let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
     let addr = listener.local_addr().unwrap();
     let threads = Arc::new(ConnectionThreads::start("test", 3).unwrap());
@@ -346,14 +351,7 @@ async fn several_threads_serve() {
 
 #[tokio::test]
 async fn held_responses_are_bounded_across_connections() {
-    let state = Arc::new(State::default());
-    let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
-    let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 100, keepalive: None });
-    Arc::get_mut(&mut limits).unwrap().held_max = 2 << 20;
-    let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
-    let addr = listener.local_addr().unwrap();
-    let serving = Serving::start(listener, limits.clone(), app(&state, &metrics));
-    let server = TestServer { addr, state, metrics, limits, serving };
+    let server = TestServer::start_adjusted(|limits| limits.held_max = 2 << 20).await;
     let mut peers = Vec::new();
     for key in ["mib", "mib later", "mib", "mib later"] {
         peers.push(ask_for_mibs(&server, key, 10).await);
@@ -389,9 +387,6 @@ async fn only_finite_streams_time_out_without_window() {
     while server.limits.streams() == 2 && began.elapsed() < 2 * STREAM_STALL {
         let read = tokio::time::timeout(Duration::from_secs(1), stream.read_buf(&mut received)).await;
         assert!(read.is_err() || read.unwrap().unwrap() > 0);
-        for (kind, payload) in frames(&received).iter().filter(|(kind, _)| *kind == PING) {
-            stream.write_all(&frame(*kind, 1, 0, payload)).await.unwrap();
-        }
     }
     assert!(began.elapsed() >= STREAM_STALL - Duration::from_secs(1));
     assert_eq!((server.limits.streams(), server.state.dropped.load(Relaxed)), (1, 1));
@@ -399,40 +394,47 @@ async fn only_finite_streams_time_out_without_window() {
     assert_eq!((server.limits.connections(), server.limits.streams()), (1, 1));
 }
 
-/// The client sends pings endlessly and never reads the replies.
+/// The client sends pings endlessly and never reads the replies. The server stops reading, so that no replies pile up.
 #[tokio::test]
 async fn ping_flood() {
     let server = TestServer::start().await;
-    let stream = TcpStream::connect(server.addr).await.unwrap();
-    let (_read, mut write) = stream.into_split();
-    let flood = tokio::spawn(async move {
-        let pings = frame(PING, 0, 0, &[0; 8]).repeat(1000);
-        if write.write_all(&hello(&[])).await.is_ok() {
-            while write.write_all(&pings).await.is_ok() {}
-        }
-    });
-    server.until(|server| server.limits.connections() == 1).await;
-    tokio::time::pause();
-    flood.await.unwrap();
-    server.until(|server| server.limits.connections() == 0).await;
-    tokio::time::resume();
+    let port = server.unix_port(app(&server.state, &server.metrics)).await;
+    let mut stream = port.connect().await;
+    stream.write_all(&hello(&[])).await.unwrap();
+    pause_clock();
+    let pings = frame(PING, 0, 0, &[0; 8]).repeat(1000);
+    let mut sent = 0;
+    while let Ok(written) = tokio::time::timeout(Duration::from_secs(10), stream.write_all(&pings)).await {
+        written.unwrap();
+        sent += pings.len();
+        assert!(sent < 4 * MIB);
+    }
     serves(&server).await;
+
+    drop(stream);
+    server.until(|server| server.limits.connections() == 0).await;
 }
 
 /// A connection is closed if nothing follows its first bytes.
 #[tokio::test]
 async fn silent_connection_times_out() {
-    let starts: [&[u8]; 5] =
-        [b"", b"PRI * HT", PREFACE, b"GET /health HTTP/1.1\r\nHost", b"POST /x HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n"];
-    for start in starts {
+    let starts: [(&[u8], _); 5] = [
+        (b"", CloseReason::NoRequest),
+        (b"PRI * HT", CloseReason::NoRequest),
+        (PREFACE, CloseReason::NoRequest),
+        (b"GET /health HTTP/1.1\r\nHost", CloseReason::Idle),
+        (b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n", CloseReason::Idle),
+    ];
+    let unfinished_body = b"POST /x HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n";
+    pause_clock();
+    for (start, reason) in starts.map(|(start, reason)| (start, Some(reason))).into_iter().chain([(&unfinished_body[..], None)]) {
         let server = TestServer::start().await;
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         stream.write_all(start).await.unwrap();
-        tokio::time::pause();
-        // The last case gets a response before it is closed.
+        // The last two cases get a response before they are closed.
         let _ = stream.read_to_end(&mut Vec::new()).await;
-        tokio::time::resume();
         server.until(|server| server.limits.connections() == 0).await;
+        assert_eq!(server.closed(), Vec::from_iter(reason.map(|reason| (reason, 1))), "{start:?}");
     }
 }
 
@@ -449,46 +451,15 @@ async fn request_without_message_times_out() {
 }
 
 #[tokio::test]
-async fn pings_detect_a_dead_peer() {
-    let keepalive = Some((Duration::from_secs(60), Some(Duration::from_secs(20))));
-    let server = TestServer::start_with(ServeOptions { max_concurrent_streams: 100, keepalive }).await;
-    let mut stream = TcpStream::connect(server.addr).await.unwrap();
-    stream.write_all(&hello(&[])).await.unwrap();
-    let mut received = Vec::new();
-    let pings = |received: &[u8]| frames(received).into_iter().filter(|(kind, _)| *kind == PING).collect::<Vec<_>>();
-    while pings(&received).is_empty() {
-        stream.read_buf(&mut received).await.unwrap();
-    }
-    // Answer the first ping, but not the ping that follows a minute later.
-    stream.write_all(&frame(PING, 1, 0, &pings(&received)[0].1)).await.unwrap();
-    let began = Instant::now();
-    // Wait for the reply to our own ping before pausing the clock: it proves that the server has seen our pong.
-    stream.write_all(&frame(PING, 0, 0, b"question")).await.unwrap();
-    while !pings(&received).iter().any(|(_, payload)| payload == b"question") {
-        stream.read_buf(&mut received).await.unwrap();
-    }
-    server.until_later(|server| server.limits.connections() == 0).await;
-    assert!(began.elapsed() >= Duration::from_secs(80));
-    stream.read_to_end(&mut received).await.unwrap();
-    assert_eq!(pings(&received).len(), 3);
-}
-
-#[tokio::test]
 async fn too_many_connections() {
-    let state = Arc::new(State::default());
-    let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
-    let mut limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
-    Arc::get_mut(&mut limits).unwrap().connections_max = 2;
-    let listener = Listener::tcp(([127, 0, 0, 1], 0).into(), false).await.unwrap();
-    let addr = listener.local_addr().unwrap();
-    let serving = Serving::start(listener, limits.clone(), app(&state, &metrics));
-    let server = TestServer { addr, state, metrics, limits, serving };
+    let server = TestServer::start_adjusted(|limits| limits.connections_max = 2).await;
     let one = server.connect().await;
     let _two = server.connect().await;
     assert!(
-        TcpStream::connect(addr).await.unwrap().read(&mut [0]).await.is_ok_and(|read| read == 0),
+        TcpStream::connect(server.addr).await.unwrap().read(&mut [0]).await.is_ok_and(|read| read == 0),
         "the excess connection must be closed at once"
     );
+    assert_eq!(server.closed(), [(CloseReason::TooManyConnections, 1)]);
     assert_eq!(post(&one, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
     drop(one);
     server.until(|server| server.limits.connections() == 1).await;
@@ -513,7 +484,7 @@ async fn stop_drains_requests() {
     drop(idle);
 }
 
-async fn next_frame(stream: &mut TcpStream) -> (u8, Vec<u8>) {
+async fn next_frame(stream: &mut (impl AsyncReadExt + Unpin)) -> (u8, Vec<u8>) {
     let (head, payload) = read_frame(stream).await;
     (head[3], payload)
 }
@@ -582,7 +553,7 @@ async fn unix_sockets() {
     let path = dir.path().join("socket");
     let state = Arc::new(State::default());
     let metrics = crate::telemetry::metrics::Metrics::new("3.7.4", "3.7");
-    let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
+    let limits = limits();
     // A stale socket is replaced; a socket in use or another kind of file is not.
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
     let listener = Listener::unix(&path).await.unwrap();
@@ -622,8 +593,8 @@ async fn plain_http_on_the_same_port() {
 
 #[tokio::test]
 async fn unfinished_requests_are_counted() {
-    let limits = Limits::new(ServeOptions { max_concurrent_streams: 10, keepalive: None });
-    let usage = ConnectionUsage::new(limits.clone());
+    let limits = limits();
+    let usage = ConnectionUsage::of_host(limits.clone());
     let mut one = usage.partial();
     let mut other = usage.partial();
     assert!(one.grow(PARTIAL_BYTES_MAX - 10).is_ok());
@@ -633,7 +604,7 @@ async fn unfinished_requests_are_counted() {
     assert!(usage.partial().grow(PARTIAL_BYTES_MAX - 11).is_ok());
     assert!(other.grow(1).is_ok());
     drop(other);
-    let usages: Vec<_> = (0..9).map(|_| ConnectionUsage::new(limits.clone())).collect();
+    let usages: Vec<_> = (0..9).map(|_| ConnectionUsage::of_host(limits.clone())).collect();
     let mut partials: Vec<_> = usages.iter().map(ConnectionUsage::partial).collect();
     let refused = partials.iter_mut().filter_map(|partial| partial.grow(PARTIAL_BYTES_MAX).err()).count();
     assert_eq!(refused, 1, "the server-wide limit must apply");

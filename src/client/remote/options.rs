@@ -109,7 +109,7 @@ pub struct RemoteOptions {
     /// The interval of keepalive pings while a call is in progress (default: 6 s). etcd closes connections that ping more often than every
     /// 5 s.
     pub keep_alive_interval: Duration,
-    /// How long to wait for a ping response before closing the connection (default: 3 s).
+    /// How long to wait for any sign of life after a ping, before closing the connection (default: 3 s).
     pub keep_alive_timeout: Duration,
     /// Whether to get further endpoints from the member list, and keep them up to date. Off by default, because the advertised addresses
     /// may not be reachable from here.

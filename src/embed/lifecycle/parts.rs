@@ -247,8 +247,8 @@ impl NodeParts {
         let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
         let router = bootstrap_router(&peer_port::handler(&self.node), defaults.warning_unary_request_duration, &metrics);
-        self.bootstrap_port =
-            Some(Serving::start(listener, Limits::new(options), App { grpc: Some(Arc::new(router)), http: None, ..App::default() }));
+        let limits = Limits::new(options, metrics.closed_connections());
+        self.bootstrap_port = Some(Serving::start(listener, limits, App { grpc: Some(Arc::new(router)), http: None, ..App::default() }));
         Ok(())
     }
 

@@ -142,6 +142,35 @@ mod tests {
         assert!(peer.is_open());
     }
 
+    /// Whether a channel stays open through calls that time out after these delays. `None` stands for a call that is answered.
+    async fn stays_open(calls: &[Option<Duration>]) -> bool {
+        let (listener, url, mut peer) = listen().await;
+        let serving = async {
+            let (mut server, _) = listener.accept().await.unwrap();
+            server.write_all(SETTINGS).await.unwrap();
+            server
+        };
+        let (connected, _server) = tokio::join!(peer.connect(|| Ok(url)), serving);
+        connected.unwrap();
+
+        tokio::time::pause();
+        for late in calls {
+            let response = |_| async { if late.is_some() { std::future::pending().await } else { Ok(Response::new(())) } };
+            assert_eq!(peer.call(late.unwrap_or(SILENCE), response).await.is_err(), late.is_some());
+        }
+        peer.is_open()
+    }
+
+    #[tokio::test]
+    async fn channel_without_any_response_is_closed() {
+        assert!(!stays_open(&[None, Some(SILENCE * 2 / 3), Some(SILENCE * 2 / 3)]).await);
+    }
+
+    #[tokio::test]
+    async fn late_calls_among_answered_ones_leave_the_channel_open() {
+        assert!(stays_open(&[None, Some(SILENCE * 2 / 3)].repeat(5)).await);
+    }
+
     #[tokio::test]
     async fn connect_error_explains_a_bad_greeting() {
         let cases = [(&b"\x15\x03\x03"[..], "the server expects TLS: use TLS"), (b"HTTP/1.1 400", "in HTTP/1"), (b"", "closed")];

@@ -24,6 +24,7 @@ use super::resolver::Resolver;
 use crate::config::Url;
 use crate::net::channel::{ByteStream, error_chain};
 use crate::proto::stream::{Hello, Lane};
+use crate::util::silence::unless_silent;
 
 pub(crate) const UPGRADE_PATH: &str = "/quorate/stream";
 pub(crate) const UPGRADE_PROTOCOL: &str = "quorate-stream/1";
@@ -125,7 +126,7 @@ pub(super) async fn accept<T, F: Future<Output = Result<T, Status>>>(
         }
     };
     let limit = local.connector.connect_timeout;
-    timeout(limit, accepting).await.unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no hello within {limit:?}"))))
+    unless_silent(limit, accepting).await.unwrap_or_else(|| Err(Status::deadline_exceeded(format!("no hello within {limit:?}"))))
 }
 
 async fn send(socket: &mut Box<dyn ByteStream>, kind: u8, message: &impl Message) -> io::Result<()> {

@@ -26,6 +26,7 @@ use crate::net::channel::peer::PeerChannel;
 use crate::proto::RawMessage;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Hello, Lane};
+use crate::telemetry::metrics::CloseReason;
 use crate::telemetry::metrics::peers::PeerMetrics;
 use crate::util::environment::{Fault, has_fault};
 use crate::util::log_limiter::LogLimiter;
@@ -402,11 +403,21 @@ impl Link {
             let Attached { link, stream } = &attached;
             if let Err(err) = stream::run(link, stream, opened).await {
                 tracing::debug!(peer = %format_args!("{:x}", link.id), lane = ?stream.lane(), error = %err, "a peer stream failed");
+                match err.kind() {
+                    std::io::ErrorKind::TimedOut => link.record_close(CloseReason::PeerSilent),
+                    std::io::ErrorKind::InvalidData => link.record_close(CloseReason::ProtocolError),
+                    _ => {}
+                }
                 if err.kind() == std::io::ErrorKind::TimedOut && stream.lane() == Lane::Control {
                     link.replace_quiet_streams(LANES);
                 }
             }
         }
+    }
+
+    fn record_close(&self, reason: CloseReason) {
+        let url = self.url().unwrap_or_default();
+        self.local.closed.record(reason, format_args!("{url} (member {:x})", self.id));
     }
 
     pub(super) fn missing_lanes(&self) -> Vec<Lane> {
@@ -427,7 +438,10 @@ impl Link {
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);
         let round_trip = streams.iter().map(|stream| stream.round_trip()).max().unwrap_or_default();
         if overdue > 2 * round_trip && suspects.iter().all(|stream| stream.is_quiet()) && others.iter().any(|stream| !stream.is_quiet()) {
-            suspects.into_iter().for_each(|stream| self.replace(stream));
+            for stream in suspects {
+                self.record_close(CloseReason::PeerSilent);
+                self.replace(stream);
+            }
         }
     }
 

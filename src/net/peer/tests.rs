@@ -55,7 +55,8 @@ struct Pair {
 
 fn transport(id: u64, member: &Member) -> Arc<Transport> {
     let identity = Identity { cluster_id: 9, member_id: id, name: String::new(), joined: false, incarnation: 0 };
-    let transport = Transport::new(identity, Arc::default(), ChannelConnector::for_peers(None, None), Duration::from_secs(1));
+    let transport =
+        Transport::new(identity, Arc::default(), Arc::default(), ChannelConnector::for_peers(None, None), Duration::from_secs(1));
     transport.start(member.clone());
     transport
 }
@@ -96,6 +97,11 @@ fn pair() -> Pair {
 }
 
 impl Pair {
+    /// The streams that the two members have closed, by reason.
+    fn closed(&self) -> Vec<(CloseReason, u64)> {
+        self.transports.iter().flat_map(|transport| transport.local.closed.counts()).collect()
+    }
+
     /// Adds a stream that `dialer` has dialed.
     fn open(&self, lane: Lane, dialer: usize, is_cut: &Arc<AtomicBool>) {
         for (own, socket) in slow_pipe(is_cut).into_iter().enumerate() {
@@ -130,6 +136,7 @@ async fn slow_transfer_outlasts_its_limit_and_delays_no_control_call() {
     pair.links[0].call(Method::ReadIndex, ReadIndexRequest::default(), Duration::from_millis(50)).await.unwrap();
     assert_eq!(large.await.unwrap().unwrap(), 2_000_000);
     assert!(began.elapsed() > 5 * LIMIT);
+    assert_eq!(pair.closed(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,10 +152,12 @@ async fn idle_streams_stay_open_and_silent_ones_close() {
     let pair = pair();
     sleep(Duration::from_secs(60)).await;
     assert!(pair.links.iter().all(|link| link.is_connected() && link.lost().is_none() && link.condition().is_some()));
+    assert_eq!(pair.closed(), []);
     pair.is_cut.store(true, Ordering::Relaxed);
     sleep(LIMIT).await;
     assert!(pair.links.iter().all(|link| !link.is_connected() && link.lost().is_some() && link.condition().is_none()));
     assert!(pair.links[0].connect(Lane::Bulk).await.is_err(), "the idle lanes are closed too");
+    assert!(matches!(pair.closed()[..], [(CloseReason::PeerSilent, _), (CloseReason::PeerSilent, _)]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -243,6 +252,7 @@ async fn drain_leaves_no_call_with_unknown_outcome() {
     let ((), served, own, crossing) = tokio::join!(pair.transports[1].drain(), served, own, crossing);
     assert_eq!((served.unwrap(), own.unwrap()), (1, 2));
     assert!(matches!(crossing, Err(CallError::Unserved(_))), "{crossing:?}");
+    assert_eq!(pair.closed(), []);
 }
 
 #[tokio::test(start_paused = true)]
@@ -282,7 +292,63 @@ async fn bad_handshakes_end_without_a_link() {
     for bytes in [vec![], vec![0xff; 100], frame(kind::CALL, b""), frame(kind::HELLO, b"\xff"), frame(kind::HELLO, &unknown_lane)] {
         let (mut ours, theirs) = duplex(1000);
         ours.write_all(&bytes).await.unwrap();
-        transport.accept(Box::new(theirs), None).await;
+        let reason = if bytes.is_empty() { CloseReason::NoRequest } else { CloseReason::ProtocolError };
+        assert_eq!(transport.accept(Box::new(theirs), None).await, Some(reason), "{bytes:?}");
         assert!(lock(&transport.links).is_empty(), "{bytes:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_pause_closes_no_stream() {
+    let pair = pair();
+    sleep(LIMIT).await;
+    tokio::time::advance(Duration::from_secs(60)).await;
+    sleep(LIMIT).await;
+    assert!(pair.links.iter().all(|link| link.missing_lanes().is_empty()));
+    assert_eq!(pair.closed(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hello_is_read_after_an_own_pause() {
+    let [caller, called] = [0, 1].map(|id| transport(id, &Member::default()));
+    let (mut ours, theirs) = duplex(1000);
+    let accepting = called.clone();
+    tokio::spawn(async move { accepting.accept(Box::new(theirs), None).await });
+    sleep(Duration::from_millis(10)).await;
+    tokio::time::advance(Duration::from_secs(60)).await;
+
+    // After a pause, the timers fire before the sockets are polled.
+    sleep(Duration::from_millis(10)).await;
+    let mut hello = bytes::BytesMut::new();
+    Header::of(kind::HELLO).put(&caller.local.hello(1, Lane::Control), &mut hello);
+    ours.write_all(&hello).await.unwrap();
+    sleep(Duration::from_millis(10)).await;
+    assert!(called.get(0).unwrap().is_connected());
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_member_is_not_taken_for_a_copy() {
+    let pair = pair();
+    pair.transports[1].stop().await;
+    let restarted = transport(1, &Member::default());
+    pair.links[0].check_session(&restarted.local.hello(0, Lane::Control)).await.unwrap();
+    assert_eq!(pair.closed(), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn excess_of_unlisted_callers_is_refused() {
+    let transport = transport(0, &Member::default());
+    let _links: Vec<_> = (1..=UNLISTED_LINKS_MAX as u64).map(|id| transport.caller_link(id).unwrap()).collect();
+    assert_eq!(transport.caller_link(1000).err().unwrap().code(), Code::ResourceExhausted);
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_and_departed_callers_do_not_count_as_unlisted() {
+    let transport = transport(0, &Member::default());
+    transport.follow(&BTreeMap::from([(1000, Vec::new())]));
+    for id in 1..=2 * UNLISTED_LINKS_MAX as u64 {
+        transport.caller_link(id).unwrap();
+    }
+    let _links: Vec<_> = (1..=UNLISTED_LINKS_MAX as u64).map(|id| transport.caller_link(id).unwrap()).collect();
+    transport.caller_link(1000).unwrap();
 }

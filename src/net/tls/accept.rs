@@ -1,26 +1,25 @@
-//! The server side of TLS: handshakes with a timeout and a concurrency limit.
+//! The server side of TLS: handshakes, and the connections that they admit.
 //!
 //! ```text
 //! connection -> handshake begins -> the CA and the names of its certificate -> its address -> ServerStream
-//!                 |  HANDSHAKE_TIMEOUT, HANDSHAKES_MAX
-//!                 '-> refused: closed, and logged with etcd's message, at most once a second
+//!                 |  the limits in handshakes.rs
+//!                 '-> refused: closed, counted, and logged with etcd's message, at most once a second
 //! ```
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::ops::ControlFlow;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready};
 use tokio::net::{TcpStream, UnixStream};
-use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
@@ -28,23 +27,16 @@ use tokio_util::either::Either;
 use super::admitted::{Admitted, RevokedFlag};
 use super::certificate;
 use super::files::Watched;
+use super::handshakes::Handshakes;
 use super::peer_address::PeerAddresses;
 use super::settings::{ServerSide, Settings};
 use super::verify::ClientVerifier;
-use super::workers::Workers;
+use super::workers::{Wakeup, Workers};
 use super::{ClientCertificate, NodeIdentity, NodeTls, reason};
 use crate::error::Result;
 use crate::net::dns::Resolver;
+use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::util::log_limiter::LogLimiter;
-use crate::util::sync::lock;
-
-/// How long a handshake may take, checks included. Beyond it the connection is closed.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum concurrent handshakes per plane. Beyond it, the oldest handshake is aborted. A handshake normally takes milliseconds, so old
-/// handshakes belong to peers that do not intend to finish. A peer that starts many handshakes without finishing them therefore cannot lock
-/// other peers out.
-const HANDSHAKES_MAX: usize = 512;
 
 /// How often the files are checked for changes that end open connections.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -61,7 +53,7 @@ struct AcceptorState {
     config: Arc<Watched<ServerSide>>,
     workers: Workers,
     admitted: Arc<Admitted<VerifiedChain>>,
-    handshakes: Mutex<Handshakes>,
+    handshakes: Handshakes,
     /// Set if a client's certificate has to be issued for the address that it connects from.
     addresses: Option<PeerAddresses>,
     /// Set if the cluster has its own CA.
@@ -85,36 +77,34 @@ impl VerifiedChain {
     }
 }
 
-/// The handshakes in progress, oldest first.
-#[derive(Default)]
-struct Handshakes {
-    next: u64,
-    in_progress: BTreeMap<u64, oneshot::Sender<()>>,
+/// The failure of a handshake.
+struct Failure {
+    /// `None` if the client has disconnected.
+    reason: Option<CloseReason>,
+    error: String,
 }
 
-/// A guard that keeps a handshake registered until the guard is dropped.
-struct Handshake<'a> {
-    all: &'a Mutex<Handshakes>,
-    id: u64,
-}
-
-impl Drop for Handshake<'_> {
-    fn drop(&mut self) {
-        lock(self.all).in_progress.remove(&self.id);
+impl From<String> for Failure {
+    fn from(error: String) -> Failure {
+        Failure { reason: Some(CloseReason::HandshakeFailed), error }
     }
 }
 
-/// Registers a new handshake. The receiver resolves if the handshake is aborted to make room for a newer handshake.
-fn begin(all: &Mutex<Handshakes>) -> (Handshake<'_>, oneshot::Receiver<()>) {
-    let (keep, aborted) = oneshot::channel();
-    let mut now = lock(all);
-    let id = now.next;
-    now.next += 1;
-    now.in_progress.insert(id, keep);
-    if now.in_progress.len() > HANDSHAKES_MAX {
-        now.in_progress.pop_first();
+impl From<CloseReason> for Failure {
+    fn from(reason: CloseReason) -> Failure {
+        Failure { reason: Some(reason), error: reason.text().to_owned() }
     }
-    (Handshake { all, id }, aborted)
+}
+
+impl From<io::Error> for Failure {
+    fn from(err: io::Error) -> Failure {
+        match (err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()), err.kind()) {
+            (Some(cause), _) => reason::of_client(cause).unwrap_or_else(|| err.to_string()).into(),
+            (None, io::ErrorKind::UnexpectedEof) => Failure { reason: None, error: CLIENT_CLOSED.into() },
+            (None, io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) => Failure { reason: None, error: err.to_string() },
+            (None, _) => err.to_string().into(),
+        }
+    }
 }
 
 impl Acceptor {
@@ -133,7 +123,7 @@ impl Acceptor {
             config,
             workers: Workers::default(),
             admitted: Arc::default(),
-            handshakes: Mutex::default(),
+            handshakes: Handshakes::default(),
             addresses: check_address.then(PeerAddresses::default),
             node,
             refused: LogLimiter::default(),
@@ -170,27 +160,21 @@ impl Acceptor {
         &self.0.workers
     }
 
-    /// Performs the handshake. On failure, logs the error and returns `None`.
-    pub async fn accept(&self, stream: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
+    /// Performs the handshake. On failure, logs the error, counts it in `closed`, and returns `None`.
+    pub async fn accept(&self, stream: Either<TcpStream, UnixStream>, closed: &ClosedConnections) -> Option<ServerStream> {
         let remote = if let Either::Left(tcp) = &stream {
             tcp.peer_addr().ok().map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()))
         } else {
             None
         };
-        let (_handshake, aborted) = begin(&self.0.handshakes);
-        let done = tokio::select! {
-            biased;
-            done = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)) => done,
-            _ = aborted => Ok(Err("too many concurrent handshakes; aborted the oldest".into())),
+        let Failure { reason, error } = match self.handshake(stream, remote).await {
+            Ok(stream) => return Some(stream),
+            Err(failure) => failure,
         };
-        match done {
-            Ok(Ok(stream)) => Some(stream),
-            Ok(Err(why)) => self.refuse(remote, &why),
-            Err(_) => self.refuse(remote, "the handshake timed out"),
-        }
-    }
 
-    fn refuse(&self, remote: Option<SocketAddr>, error: &str) -> Option<ServerStream> {
+        if let Some(reason) = reason {
+            closed.count(reason);
+        }
         let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
         if error == CLIENT_CLOSED {
             tracing::debug!("remote-addr" = remote, error, "rejected connection on {} endpoint", self.0.plane);
@@ -200,20 +184,39 @@ impl Acceptor {
         None
     }
 
-    async fn handshake(
-        &self,
-        stream: Either<TcpStream, UnixStream>,
-        remote: Option<SocketAddr>,
-    ) -> std::result::Result<ServerStream, String> {
+    /// Exchanges the messages of the handshake. Returns the stream, and the settings that have verified it.
+    async fn negotiate(&self, stream: Either<TcpStream, UnixStream>) -> Result<(TlsStream<CountingSocket>, Arc<ServerSide>), Failure> {
+        let handshakes = &self.0.handshakes;
+        let mut waited = Duration::ZERO;
+        handshakes.wait_for_client(&mut waited, readable(&stream)).await??;
+
+        // Spend no signature on a client that has given up meanwhile, or a long queue would never get shorter.
+        let mut turn = handshakes.turn().await;
+        if readable(&stream).await?.is_read_closed() {
+            return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+        }
+
         let side = self.0.config.current().await;
         let socket = CountingSocket { stream, written: 0, certificate: None, is_revoked: None };
-        let accepted = self.0.workers.drive(Box::pin(TlsAcceptor::from(side.config.clone()).accept(socket))).await;
-        let mut stream = accepted.and_then(|accepted| accepted).map_err(|err| describe(&err))?;
+        let mut accepting = Box::pin(TlsAcceptor::from(side.config.clone()).accept(socket));
+        let wakeup = Arc::new(Wakeup::default());
+        loop {
+            match self.0.workers.poll(accepting, &wakeup).await? {
+                ControlFlow::Break(accepted) => return Ok((accepted?, side)),
+                ControlFlow::Continue(unfinished) => accepting = unfinished,
+            }
+            drop(turn.take());
+            handshakes.wait_for_client(&mut waited, wakeup.0.notified()).await?;
+        }
+    }
+
+    async fn handshake(&self, stream: Either<TcpStream, UnixStream>, remote: Option<SocketAddr>) -> Result<ServerStream, Failure> {
+        let (mut stream, side) = self.negotiate(stream).await?;
 
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let presented = certificates.first();
         if let (Some(addresses), Some(presented), Some(remote)) = (&self.0.addresses, presented, remote) {
-            let hosts = certificate::hosts(presented).ok_or("failed to parse the client's certificate")?;
+            let hosts = certificate::hosts(presented).ok_or_else(|| "failed to parse the client's certificate".to_owned())?;
             addresses.check(hosts, remote.ip(), Resolver::system).await?;
         }
 
@@ -247,13 +250,10 @@ impl Acceptor {
     }
 }
 
-/// Why a handshake failed.
-fn describe(err: &io::Error) -> String {
-    let cause = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-    match cause {
-        None if err.kind() == io::ErrorKind::UnexpectedEof => CLIENT_CLOSED.into(),
-        Some(cause) => reason::of_client(cause).unwrap_or_else(|| err.to_string()),
-        None => err.to_string(),
+async fn readable(stream: &Either<TcpStream, UnixStream>) -> io::Result<Ready> {
+    match stream {
+        Either::Left(tcp) => tcp.ready(Interest::READABLE).await,
+        Either::Right(unix) => unix.ready(Interest::READABLE).await,
     }
 }
 
@@ -324,24 +324,4 @@ pub(crate) type ServerStream = Box<TlsStream<CountingSocket>>;
 /// Bytes written to the connection's socket so far.
 pub(crate) fn written(stream: &ServerStream) -> u64 {
     stream.get_ref().0.written
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn oldest_handshake_is_aborted() {
-        let all = Mutex::default();
-        let mut begun: Vec<_> = (0..HANDSHAKES_MAX).map(|_| begin(&all)).collect();
-        assert!(begun.iter_mut().all(|(_, aborted)| aborted.try_recv() == Err(oneshot::error::TryRecvError::Empty)));
-        let _one_more = begin(&all);
-        assert_eq!(begun[0].1.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        assert_eq!(begun[1].1.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-        // Finished handshakes free their slots.
-        begun.truncate(10);
-        assert_eq!(lock(&all).in_progress.len(), 10);
-        let _another = begin(&all);
-        assert_eq!(begun[1].1.try_recv(), Err(oneshot::error::TryRecvError::Empty));
-    }
 }

@@ -10,6 +10,7 @@ use tokio_util::either::Either;
 use crate::config::tls::FileNames;
 use crate::config::{Config, TlsFiles};
 use crate::error::{Error, Result};
+use crate::telemetry::metrics::ClosedConnections;
 
 pub(crate) use identity::{ClientCertificate, NodeIdentity, Subject, Trust};
 
@@ -67,7 +68,7 @@ impl Tls {
 pub(crate) enum Acceptor {}
 
 impl Acceptor {
-    pub async fn accept(&self, _: Either<TcpStream, UnixStream>) -> Option<ServerStream> {
+    pub async fn accept(&self, _: Either<TcpStream, UnixStream>, _: &ClosedConnections) -> Option<ServerStream> {
         match *self {}
     }
 

@@ -136,20 +136,30 @@ mod tests {
     use super::*;
     use crate::net::dns::tests::{Behavior, NameServer, resolver};
 
+    async fn check_names(peers: &PeerAddresses, server: &NameServer, names: &[&str], last: u8) -> Result<(), String> {
+        let hosts = Hosts { names: names.iter().map(|name| name.to_string()).collect(), addresses: Vec::new() };
+        peers.check(hosts, [10, 0, 0, last].into(), || resolver("10.0.0.9 nine\n", &[server])).await
+    }
+
     #[tokio::test]
     async fn address_must_match_a_name() {
         let server = NameServer::start(Behavior::default()).await;
         let peers = PeerAddresses::default();
-        let check = async |names: &[&str], last: u8| {
-            let hosts = Hosts { names: names.iter().map(|name| name.to_string()).collect(), addresses: Vec::new() };
-            peers.check(hosts, [10, 0, 0, last].into(), || resolver("10.0.0.9 nine\n", &[&server])).await
-        };
+        let check = async |names: &[&str], last| check_names(&peers, &server, names, last).await;
         assert_eq!(check(&["other", "m1.peers.test"], 1).await, Ok(()));
         assert_eq!(check(&["*.peers"], 2).await, Ok(()));
         assert_eq!(check(&["*.test"], 2).await, Ok(()));
         for (name, last) in [("m1.peers.test", 3), ("*.peers.test", 1), ("*.eers.test", 2)] {
             assert_eq!(check(&[name], last).await, Err(format!("tls: \"10.0.0.{last}\" does not match any of DNSNames [\"{name}\"]")));
         }
+    }
+
+    #[tokio::test]
+    async fn last_match_counts_while_dns_is_silent() {
+        let server = NameServer::start(Behavior::default()).await;
+        let peers = PeerAddresses::default();
+        let check = async |names: &[&str], last| check_names(&peers, &server, names, last).await;
+        assert_eq!((check(&["m1.peers.test"], 1).await, check(&["*.test"], 2).await), (Ok(()), Ok(())));
 
         server.fall_silent();
         tokio::time::pause();

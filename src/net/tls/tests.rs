@@ -6,10 +6,12 @@ use std::path::Path;
 
 use harness::certificates::{Ca, Signed, replace};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio_util::either::Either;
 
 use super::revocation::RevokedSerials;
 use super::*;
+use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use connect::ClientStream;
 
 const NAMES: FileNames = FileNames { ca: "ca", cert: "cert", key: "key" };
@@ -19,7 +21,8 @@ async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStre
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
     let server = async {
-        let mut stream = acceptor.accept(tokio_util::either::Either::Left(listener.accept().await.unwrap().0)).await?;
+        let socket = Either::Left(listener.accept().await.unwrap().0);
+        let mut stream = acceptor.accept(socket, &ClosedConnections::default()).await?;
         stream.write_all(b"x").await.unwrap();
         stream.flush().await.unwrap();
         Some(stream)
@@ -285,7 +288,53 @@ async fn generated_certificates() {
 async fn silent_client_times_out() {
     let dir = tempfile::tempdir().unwrap();
     let acceptor = Tls::open(&config(dir.path(), &Ca::new("a CA"))).unwrap().client.unwrap();
-    let (ours, _silent) = tokio::net::UnixStream::pair().unwrap();
-    let accepted = tokio::time::timeout(std::time::Duration::from_secs(11), acceptor.accept(tokio_util::either::Either::Right(ours))).await;
+    let (ours, _silent) = UnixStream::pair().unwrap();
+    let closed = ClosedConnections::default();
+    let accepted = tokio::time::timeout(std::time::Duration::from_secs(11), acceptor.accept(Either::Right(ours), &closed)).await;
     assert!(matches!(accepted, Ok(None)));
+    assert_eq!(closed.counts(), [(CloseReason::HandshakeTimeout, 1)]);
+}
+
+/// A crowd waits for the acceptor's threads, for far longer than the timeout. Its last client gives up meanwhile.
+#[tokio::test]
+async fn handshakes_that_wait_for_the_server_are_not_closed() {
+    crate::system::raise_open_file_limit();
+    let dir = tempfile::tempdir().unwrap();
+    let acceptor = Tls::open(&config(dir.path(), &Ca::new("a CA"))).unwrap().client.unwrap();
+    let (near, mut far) = tokio::io::duplex(1 << 16);
+    let connector = client_of(dir.path(), &dir.path().join("ca.crt"), None);
+    let mut hello = Vec::with_capacity(1 << 16);
+    tokio::select! {
+        _ = connector.shake("localhost", near) => panic!("nothing has answered"),
+        read = far.read_buf(&mut hello) => assert!(read.unwrap() > 0),
+    }
+
+    let (releases, blocks): (Vec<_>, Vec<_>) = (0..workers::THREADS_MAX).map(|_| std::sync::mpsc::channel::<()>()).unzip();
+    let busy = futures_util::future::join_all(blocks.into_iter().map(|block| acceptor.workers().run(move || block.recv())));
+    let crowd = async {
+        let closed = std::sync::Arc::new(ClosedConnections::default());
+        let mut clients = Vec::new();
+        for _ in 0..handshakes::WAITING_MAX + 10 {
+            let (ours, mut client) = UnixStream::pair().unwrap();
+            client.write_all(&hello).await.unwrap();
+            let acceptor = acceptor.clone();
+            let closed = closed.clone();
+            tokio::spawn(async move { acceptor.accept(Either::Right(ours), &closed).await.is_some() });
+            clients.push(client);
+        }
+        let mut impatient = clients.pop().unwrap();
+        impatient.shutdown().await.unwrap();
+
+        tokio::time::pause();
+        tokio::time::sleep(6 * handshakes::HANDSHAKE_TIMEOUT).await;
+        tokio::time::resume();
+        assert_eq!(closed.counts(), []);
+
+        drop(releases);
+        for mut client in clients {
+            assert_eq!(client.read_u8().await.unwrap(), hello[0], "a handshake record");
+        }
+        assert!(impatient.read_u8().await.is_err());
+    };
+    tokio::join!(biased; busy, crowd);
 }

@@ -8,6 +8,7 @@
 //! - The threads start with the first job. Dropping [`Workers`] joins them, so a job must not own it.
 
 use std::io;
+use std::ops::ControlFlow;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
@@ -46,8 +47,9 @@ impl Started {
     }
 }
 
+/// The waker of a future that is [polled on the workers](Workers::poll).
 #[derive(Default)]
-struct Wakeup(Notify);
+pub(super) struct Wakeup(pub Notify);
 
 impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
@@ -74,20 +76,20 @@ impl Workers {
         slot.insert(started).jobs.send(job).map_err(|_| io::Error::other("the threads for handshakes have ended"))
     }
 
-    /// Polls a future on the workers. It occupies no thread while it waits.
+    /// Polls a future once on the workers. Returns its output, or the future itself, to be polled again once `wakeup` is notified.
     ///
     /// # Errors
     /// As [`run`](Self::run).
-    pub async fn drive<F: Future<Output: Send> + Unpin + Send + 'static>(&self, mut future: F) -> io::Result<F::Output> {
-        let wakeup = Arc::new(Wakeup::default());
-        loop {
-            let waker = Waker::from(wakeup.clone());
-            match self.run(move || (Pin::new(&mut future).poll(&mut Context::from_waker(&waker)), future)).await? {
-                (Poll::Ready(output), _) => return Ok(output),
-                (Poll::Pending, unfinished) => future = unfinished,
-            }
-            wakeup.0.notified().await;
-        }
+    pub async fn poll<F>(&self, mut future: F, wakeup: &Arc<Wakeup>) -> io::Result<ControlFlow<F::Output, F>>
+    where
+        F: Future<Output: Send> + Unpin + Send + 'static,
+    {
+        let waker = Waker::from(wakeup.clone());
+        let poll = move || match Pin::new(&mut future).poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => ControlFlow::Break(output),
+            Poll::Pending => ControlFlow::Continue(future),
+        };
+        self.run(poll).await
     }
 }
 
@@ -116,7 +118,18 @@ mod tests {
             workers.run(|| ()).await.unwrap();
             wake.send(2).unwrap();
         };
-        assert_eq!(tokio::join!(workers.drive(future.boxed()), other_task).0.unwrap(), 3);
+        let drive = async {
+            let wakeup = Arc::new(Wakeup::default());
+            let mut future = future.boxed();
+            loop {
+                match workers.poll(future, &wakeup).await.unwrap() {
+                    ControlFlow::Break(sum) => break sum,
+                    ControlFlow::Continue(unfinished) => future = unfinished,
+                }
+                wakeup.0.notified().await;
+            }
+        };
+        assert_eq!(tokio::join!(drive, other_task).0, 3);
     }
 
     #[tokio::test]

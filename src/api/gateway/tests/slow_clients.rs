@@ -1,0 +1,120 @@
+//! Clients of the gateway that read slowly, pause, or close their sending side.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::sleep;
+
+use super::*;
+use crate::api::grpc::{REQUEST_TIMEOUT, STREAM_STALL};
+use crate::telemetry::metrics::CloseReason;
+
+const SNAPSHOT: &str = "/v3/maintenance/snapshot";
+
+/// Longer than every timeout of a connection.
+const LONG_PAUSE: Duration = Duration::from_secs(400);
+
+/// Enough responses of a watch to fill a socket.
+const RESPONSES: usize = 8000;
+
+async fn start_on_unix() -> (TestServer, UnixPort) {
+    let server = TestServer::start().await;
+    let port = server.unix_port(app_with_gateway(&server.state, &server.metrics, Access::default())).await;
+    (server, port)
+}
+
+async fn send_head(port: &UnixPort, path: &str, body_len: usize) -> UnixStream {
+    let mut stream = port.connect().await;
+    stream.write_all(format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {body_len}\r\n\r\n").as_bytes()).await.unwrap();
+    stream
+}
+
+async fn send_post(port: &UnixPort, path: &str, body: &str) -> UnixStream {
+    let mut stream = send_head(port, path, body.len()).await;
+    stream.write_all(body.as_bytes()).await.unwrap();
+    stream
+}
+
+async fn read_all(mut stream: UnixStream) -> String {
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test]
+async fn paused_watcher_gets_every_response() {
+    let (server, port) = start_on_unix().await;
+    let mut lines = BufReader::new(send_post(&port, "/v3/watch", &"{}".repeat(RESPONSES)).await).lines();
+    let mut socket = open_websocket(port.connect().await, "/v3/watch").await;
+    socket.send(SocketMessage::text("{}".repeat(RESPONSES))).await.unwrap();
+
+    pause_clock();
+    sleep(LONG_PAUSE).await;
+    assert!(server.limits.held.load(Relaxed) > 0, "the sockets must be full");
+
+    let mut results = 0;
+    while results < RESPONSES {
+        results += usize::from(lines.next_line().await.unwrap().unwrap().starts_with("{\"result\""));
+    }
+    for _ in 0..RESPONSES {
+        assert!(socket.next().await.unwrap().unwrap().to_text().unwrap().starts_with("{\"result\""));
+    }
+    assert_eq!(server.closed(), []);
+}
+
+#[tokio::test]
+async fn stalled_snapshot_is_abandoned_over_each_protocol() {
+    let (server, port) = start_on_unix().await;
+    let _http1 = send_post(&port, SNAPSHOT, "{}").await;
+    let mut socket = open_websocket(port.connect().await, SNAPSHOT).await;
+    socket.send(SocketMessage::text("{}")).await.unwrap();
+    let (client, connection) = h2::client::handshake(port.connect().await).await.unwrap();
+    tokio::spawn(connection);
+    let request = Request::post(format!("http://x{SNAPSHOT}")).body(()).unwrap();
+    let _http2 = client.ready().await.unwrap().send_request(request, true).unwrap();
+
+    pause_clock();
+    sleep(2 * STREAM_STALL).await;
+    assert_eq!(server.closed(), [(CloseReason::StalledRead, 3)]);
+    assert_eq!(server.state.dropped.load(Relaxed), 3);
+}
+
+#[tokio::test]
+async fn slow_reader_of_a_snapshot_is_not_abandoned() {
+    let (server, port) = start_on_unix().await;
+    let mut stream = send_post(&port, SNAPSHOT, "{}").await;
+    pause_clock();
+    for _ in 0..8 {
+        sleep(STREAM_STALL / 2).await;
+        stream.read_exact(&mut vec![0; MIB / 4]).await.unwrap();
+    }
+    assert_eq!((server.closed(), server.state.dropped.load(Relaxed)), (vec![], 0));
+}
+
+#[tokio::test]
+async fn slow_body_is_answered() {
+    let (_server, port) = start_on_unix().await;
+    let body = br#"{"key":"aw=="}"#;
+    let mut stream = send_head(&port, "/v3/kv/put", body.len()).await;
+    pause_clock();
+    for byte in body {
+        sleep(REQUEST_TIMEOUT / 2).await;
+        stream.write_u8(*byte).await.unwrap();
+    }
+    stream.shutdown().await.unwrap();
+    assert_eq!(parse(&read_all(stream).await).0, 200);
+}
+
+#[tokio::test]
+async fn half_closed_call_is_answered() {
+    let (_server, port) = start_on_unix().await;
+    // The key is `later`, so the call is still running when the end is seen.
+    for (path, body) in [("/v3/kv/put", r#"{"key":"bGF0ZXI="}"#), ("/v3/lease/keepalive", r#"{"ID":"7"}"#)] {
+        let mut stream = send_post(&port, path, body).await;
+        stream.shutdown().await.unwrap();
+        let (code, _, response) = parse(&read_all(stream).await);
+        assert_eq!(code, 200, "{response}");
+        assert!(response.contains(body.trim_matches(['{', '}'])), "{response}");
+    }
+}

@@ -1,0 +1,313 @@
+//! The memory of responses that clients have not read yet.
+//!
+//! A client may read as slowly as it likes, or pause. Its responses are counted from when they are encoded until they have left for the
+//! socket, and two measures bound their sum:
+//!
+//! 1. *Back-pressure.* Beyond [`SERVER_HELD_BYTES_MAX`], a connection gets its responses one at a time, and so do its streams together.
+//!    This alone absorbs a burst, such as one large event for a thousand watchers.
+//! 2. *Closing.* If that many bytes stay unread for [`SHORTAGE_TIMEOUT`], the connections with most of them are closed, until the rest fit.
+//!
+//! ```text
+//! limit 512 MiB    unread at first    the same bytes 10 s later
+//! a                300                  0     reads fast: it stays, although it had the most
+//! b                290                290     closed
+//! c                250                250     stays: without b, the rest fit
+//! d                  1                  1     stays
+//! ```
+//!
+//! # Invariants
+//! - A connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client, and no
+//!   unary call waits for a watch that its client does not read.
+//! - The bytes of a gateway call count for its client's connection, and that is the one that is closed.
+
+use std::cmp::Reverse;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::{ConnectionUsage, Limits};
+use crate::telemetry::metrics::CloseReason;
+use crate::util::silence::silence;
+use crate::util::sync::lock;
+
+/// Maximum bytes of unread unary responses per connection. Beyond it, the connection's further requests are not read and large responses
+/// are not encoded.
+pub(in crate::api) const HELD_BYTES_MAX: usize = 8 << 20;
+
+/// Maximum unread bytes across all connections. The module docs describe the behaviour beyond it.
+pub(super) const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
+
+/// How long bytes must stay unread before they count against their connection in a shortage.
+pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a stream that waits because of a shortage checks whether other connections have ended it.
+const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
+
+/// A payload up to this size is not counted while the socket is writable. It is about to leave, and counting would slow small requests.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+
+/// The memory that a queued payload takes besides its bytes.
+const PAYLOAD_OVERHEAD: usize = 256;
+
+/// The two kinds of unread bytes, which do not wait for each other.
+#[derive(Clone, Copy)]
+pub(in crate::api) enum Payload {
+    /// The response to a unary call, or a chunk of it.
+    Response,
+    /// The messages of a stream.
+    Message,
+}
+
+impl Payload {
+    /// Whether a connection with these unread bytes has reached a limit of its own.
+    fn fills_connection(self, bytes: usize) -> bool {
+        matches!(self, Payload::Response) && bytes >= HELD_BYTES_MAX
+    }
+}
+
+/// The unread bytes of one connection.
+#[derive(Default)]
+pub(super) struct Unread {
+    responses: Backlog,
+    messages: Backlog,
+    /// Both kinds, including those of the connection's gateway calls.
+    total: Mutex<Total>,
+}
+
+#[derive(Default)]
+struct Backlog {
+    bytes: AtomicUsize,
+    /// Notified whenever `bytes` falls, and the number of those times.
+    released: Notify,
+    releases: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Total {
+    bytes: usize,
+    /// The part of `bytes` that was already unread when the current round began. Each look at a shortage begins a round.
+    overdue: usize,
+    round: u64,
+}
+
+impl Unread {
+    fn backlog(&self, payload: Payload) -> &Backlog {
+        match payload {
+            Payload::Response => &self.responses,
+            Payload::Message => &self.messages,
+        }
+    }
+}
+
+impl ConnectionUsage {
+    /// Whether another payload may be produced. A connection that holds none of this kind may always hold one.
+    pub fn has_room(&self, payload: Payload) -> bool {
+        let bytes = self.unread.backlog(payload).bytes.load(Ordering::Relaxed);
+        bytes == 0 || !(payload.fills_connection(bytes) || self.limits.is_short())
+    }
+
+    /// Waits until another payload may be produced. The caller must [`hold`](Self::hold) it, or finish, within the same poll, because the
+    /// next waiter has already been woken.
+    pub async fn room(&self, payload: Payload) {
+        let Backlog { bytes, released, .. } = self.unread.backlog(payload);
+        while !self.has_room(payload) {
+            if payload.fills_connection(bytes.load(Ordering::Relaxed)) {
+                released.notified().await;
+            } else {
+                // The connection's own bytes may stay unread for long after the shortage.
+                let _ = tokio::time::timeout(SHORTAGE_RECHECK, released.notified()).await;
+            }
+        }
+        released.notify_one();
+    }
+
+    /// The number of payloads that have left or were dropped so far. It grows as long as the wait for [`room`](Self::room) makes progress.
+    pub fn releases(&self, payload: Payload) -> usize {
+        self.unread.backlog(payload).releases.load(Ordering::Relaxed)
+    }
+
+    /// Awaits the next message of a stream, but polls for it only while there is room. A stream may have been idle since long before a
+    /// shortage, so one check beforehand would not do.
+    pub async fn with_room<F: Future>(&self, next: F) -> F::Output {
+        let mut next = pin!(next);
+        loop {
+            let polled = poll_fn(|cx| if self.has_room(Payload::Message) { next.as_mut().poll(cx).map(Some) } else { Poll::Ready(None) });
+            match polled.await {
+                Some(message) => return message,
+                None => Box::pin(self.room(Payload::Message)).await,
+            }
+        }
+    }
+
+    /// Counts `bytes` as unread until the guard is dropped.
+    pub fn hold(self: &Arc<Self>, payload: Payload, bytes: usize) -> HeldBytes {
+        self.unread.backlog(payload).bytes.fetch_add(bytes, Ordering::Relaxed);
+        if self.limits.held.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.limits.held_max {
+            self.limits.shortage.notify_one();
+        }
+        let mut total = lock(&self.client().unread.total);
+        total.bytes += bytes;
+        HeldBytes { usage: self.clone(), payload, bytes, round: total.round }
+    }
+
+    /// Returns the same bytes, which count as unread until their last slice is dropped, even if that is in a buffer of h2 or hyper.
+    pub fn counted(self: &Arc<Self>, payload: Payload, bytes: Bytes) -> Bytes {
+        let held = self.hold(payload, bytes.len() + PAYLOAD_OVERHEAD);
+        Bytes::from_owner(CountedBytes { bytes, _held: held })
+    }
+
+    /// Like [`counted`](Self::counted), except for a few bytes on a writable socket.
+    pub fn counted_unless_small(self: &Arc<Self>, payload: Payload, bytes: Bytes) -> Bytes {
+        if bytes.len() <= UNCOUNTED_BYTES_MAX && !self.is_blocked() { bytes } else { self.counted(payload, bytes) }
+    }
+}
+
+/// Counts unread bytes until it is dropped.
+pub(in crate::api) struct HeldBytes {
+    usage: Arc<ConnectionUsage>,
+    payload: Payload,
+    bytes: usize,
+    round: u64,
+}
+
+impl Drop for HeldBytes {
+    fn drop(&mut self) {
+        let mut total = lock(&self.usage.client().unread.total);
+        total.bytes -= self.bytes;
+        if self.round < total.round {
+            total.overdue -= self.bytes;
+        }
+        drop(total);
+
+        let backlog = self.usage.unread.backlog(self.payload);
+        backlog.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.usage.limits.held.fetch_sub(self.bytes, Ordering::Relaxed);
+        backlog.releases.fetch_add(1, Ordering::Relaxed);
+        backlog.released.notify_one();
+    }
+}
+
+struct CountedBytes {
+    bytes: Bytes,
+    _held: HeldBytes,
+}
+
+impl AsRef<[u8]> for CountedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Limits {
+    fn is_short(&self) -> bool {
+        self.held.load(Ordering::Relaxed) >= self.held_max
+    }
+
+    /// Ends each lasting shortage by closing connections. Runs until the future is dropped.
+    pub(in crate::api) async fn end_shortages(&self) -> Infallible {
+        // Listeners share their limits, and the task of one of them is enough.
+        let _only_one = self.shortage_task.lock().await;
+        loop {
+            while !self.is_short() {
+                self.shortage.notified().await;
+            }
+
+            for connection in self.open_connections() {
+                let mut total = lock(&connection.unread.total);
+                total.overdue = total.bytes;
+                total.round += 1;
+            }
+            silence(SHORTAGE_TIMEOUT).await;
+            self.close_largest_holders();
+        }
+    }
+
+    fn close_largest_holders(&self) {
+        let overdue = |connection: &ConnectionUsage| lock(&connection.unread.total).overdue;
+        let mut holders: Vec<_> = self.open_connections().into_iter().map(|connection| (overdue(&connection), connection)).collect();
+        holders.sort_by_key(|(bytes, _)| Reverse(*bytes));
+
+        let mut left: usize = holders.iter().map(|(bytes, _)| bytes).sum();
+        for (bytes, connection) in holders {
+            if left < self.held_max {
+                return;
+            }
+            connection.close(CloseReason::UnreadResponses);
+            left -= bytes;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::api::testing::{MIB, limits};
+
+    fn connections<const N: usize>() -> (Arc<Limits>, [Arc<ConnectionUsage>; N]) {
+        let limits = limits();
+        let watched = limits.clone();
+        tokio::spawn(async move { watched.end_shortages().await });
+        let connections = std::array::from_fn(|_| ConnectionUsage::of_host(limits.clone()));
+        (limits, connections)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shortage_closes_the_largest_holder_of_overdue_bytes() {
+        let (limits, connections) = connections::<4>();
+        let [fast, largest, large, small] = &connections;
+        let mut read_soon = fast.hold(Payload::Message, 300 * MIB);
+        let _unread = [
+            largest.hold(Payload::Message, 90 * MIB),
+            largest.for_call().hold(Payload::Message, 200 * MIB),
+            large.hold(Payload::Response, 250 * MIB),
+            small.hold(Payload::Message, MIB),
+        ];
+
+        // Progress with other responses does not protect the largest holder.
+        for _ in 0..=SHORTAGE_TIMEOUT.as_secs() {
+            sleep(Duration::from_secs(1)).await;
+            drop(std::mem::replace(&mut read_soon, fast.hold(Payload::Message, 300 * MIB)));
+            drop(largest.hold(Payload::Response, MIB));
+        }
+        assert_eq!(connections.each_ref().map(|connection| connection.closing.is_cancelled()), [false, true, false, false]);
+        assert_eq!(limits.closed.counts(), [(CloseReason::UnreadResponses, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bursts_beyond_the_limit_close_no_connection() {
+        let (limits, [paused, fast]) = connections();
+        let _unread = paused.hold(Payload::Message, 100 * MIB);
+        for _ in 0..100 {
+            let _burst = fast.hold(Payload::Message, 1000 * MIB);
+            sleep(SHORTAGE_TIMEOUT / 2).await;
+        }
+        assert_eq!(limits.closed.counts(), []);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_stream_delays_other_streams_only_during_a_shortage() {
+        let (_limits, [connection, other]) = connections();
+        let _unread = connection.hold(Payload::Message, 2 * HELD_BYTES_MAX);
+        let mut idle = pin!(connection.with_room(sleep(Duration::from_secs(1))));
+        assert!(idle.as_mut().now_or_never().is_none());
+        assert!(connection.has_room(Payload::Message));
+
+        let burst = other.hold(Payload::Response, SERVER_HELD_BYTES_MAX);
+        assert!(tokio::time::timeout(Duration::from_secs(2), idle.as_mut()).await.is_err());
+        assert!(connection.has_room(Payload::Response));
+        assert!(other.has_room(Payload::Message));
+
+        drop(burst);
+        tokio::time::timeout(2 * SHORTAGE_RECHECK, idle).await.unwrap();
+    }
+}

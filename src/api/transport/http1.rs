@@ -1,0 +1,168 @@
+//! Runs one HTTP/1 connection on hyper, and the session that takes it over after an upgrade.
+//!
+//! A client may close its sending side after a request, as netcat does. That looks exactly like a disconnect, so the request is still
+//! answered. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does not read while it answers, so the
+//! connection's task looks out for the end itself.
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::io::{self, IoSlice};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use http::Request;
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::CancellationToken;
+
+use super::super::body::EndOfInput;
+use super::super::grpc::STREAM_STALL;
+use super::super::limits::ConnectionUsage;
+use super::super::upgrade::Session;
+use super::App;
+use super::socket::ConnectionIo;
+use crate::telemetry::metrics::CloseReason;
+use crate::util::sync::lock;
+
+/// Timeout for a request head and for an idle connection, as in etcd.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Maximum header count and head size of a request: enough for a long token. Beyond them, the response is 431 and the connection is closed.
+const HEADERS_MAX: usize = 64;
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// The number of checks into which [`STREAM_STALL`] is divided. A pause of this process counts as only one.
+const STALL_CHECKS: u32 = 6;
+
+/// The state that the requests share with their connection's task.
+#[derive(Default)]
+struct Shared {
+    /// The session that takes over the connection after an upgrade.
+    session: OnceLock<Session>,
+    /// Whether the latest response [pins the history](super::super::body::ResponseBody::is_pinned).
+    is_pinned: AtomicBool,
+    end_of_input: EndOfInput,
+}
+
+/// Serves an HTTP/1 connection until it closes.
+pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
+    let Some(first) = app.current().http.clone() else { return };
+    let is_tls = io.is_tls();
+    let io = SharedIo(Arc::new(Mutex::new(io)));
+    let shared = Arc::new(Shared::default());
+
+    let service_usage = usage.clone();
+    let service_shared = shared.clone();
+    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let http = app.current().http.clone().unwrap_or_else(|| first.clone());
+        let usage = service_usage.clone();
+        let shared = service_shared.clone();
+        // If a handler ignores the body, hyper skips it or closes the connection.
+        let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+        request.extensions_mut().insert(shared.end_of_input.clone());
+        async move {
+            let mut response = http.serve(request, is_tls, &usage).await;
+            shared.is_pinned.store(response.body().is_pinned(), Ordering::Relaxed);
+            if let Some(session) = response.extensions_mut().remove::<Session>() {
+                let _ = shared.session.set(session);
+            }
+            Ok::<_, Infallible>(response)
+        }
+    });
+    let mut connection = pin!(
+        hyper::server::conn::http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_TIMEOUT)
+            .max_headers(HEADERS_MAX)
+            .max_buf_size(HEAD_BYTES_MAX)
+            .half_close(true)
+            .serve_connection(TokioIo::new(io.clone()), service)
+            .with_upgrades()
+    );
+
+    let mut broken = pin!(until_broken(&io, &shared.end_of_input));
+    let mut stalled = pin!(until_stalled(&usage, &shared.is_pinned));
+    let mut stopping = false;
+    let ended = loop {
+        tokio::select! {
+            biased;
+            ended = connection.as_mut() => break ended,
+            () = stop.cancelled(), if !stopping => {
+                stopping = true;
+                connection.as_mut().graceful_shutdown();
+            }
+            err = broken.as_mut() => return tracing::debug!(error = %err, "an HTTP/1 connection failed"),
+            () = stalled.as_mut() => return usage.close(CloseReason::StalledRead),
+        }
+    };
+
+    match ended {
+        Ok(()) => {
+            if let Some(session) = shared.session.get().and_then(Session::take) {
+                session.await;
+            }
+        }
+        Err(err) if err.is_timeout() => usage.close(CloseReason::Idle),
+        Err(err) if err.is_parse() => usage.close(CloseReason::ProtocolError),
+        Err(err) => tracing::debug!(error = %err, "an HTTP/1 connection failed"),
+    }
+}
+
+/// Completes when reading fails. If the client closes its sending side instead, reports that to `end` and never completes.
+async fn until_broken(io: &SharedIo, end: &EndOfInput) -> io::Error {
+    match poll_fn(|cx| lock(&io.0).poll_end_of_input(cx)).await {
+        // A TLS client may close its side without announcing it.
+        Err(err) if err.kind() != io::ErrorKind::UnexpectedEof => err,
+        _ => {
+            end.0.cancel();
+            pending().await
+        }
+    }
+}
+
+/// Completes when the client has read nothing of a pinned response for [`STREAM_STALL`].
+async fn until_stalled(usage: &ConnectionUsage, is_pinned: &AtomicBool) {
+    let mut checks = 0;
+    while checks < STALL_CHECKS {
+        tokio::time::sleep(STREAM_STALL / STALL_CHECKS).await;
+        let is_stalled = !usage.take_progress() && usage.is_blocked() && is_pinned.load(Ordering::Relaxed);
+        checks = if is_stalled { checks + 1 } else { 0 };
+    }
+}
+
+/// The socket, shared between hyper and [`until_broken`]. Both run in the connection's task, so the lock is uncontended.
+#[derive(Clone)]
+struct SharedIo(Arc<Mutex<ConnectionIo>>);
+
+impl AsyncRead for SharedIo {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for SharedIo {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *lock(&self.0)).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *lock(&self.0)).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *lock(&self.0)).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,133 @@
+//! The limits on the handshakes of one acceptor.
+//!
+//! A handshake alternates between waiting for its client and waiting for the acceptor's [threads](super::workers). Only the former counts
+//! against it, so a crowd that reconnects at once is served in order, however long that takes.
+//!
+//! ```text
+//! the client's hello -> a turn -> our answer -> the client's certificate -> its verification
+//!      counted          free        free               counted                    free
+//! ```
+
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout};
+
+use crate::telemetry::metrics::CloseReason;
+
+/// How long a handshake may wait for its client in total. Beyond it the connection is closed.
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// While more than [`WAITING_MAX`] handshakes wait for their clients, the timeout is [`CROWDED_TIMEOUT`]. Callers that never finish then
+/// give up their connections sooner, so that they do not lock others out.
+pub(super) const WAITING_MAX: usize = 512;
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A wait is measured in steps of at most this length, so that a pause of this process counts as only one step.
+const STEP: Duration = Duration::from_secs(1);
+
+/// Maximum handshakes whose first answer is queued for the threads. Further ones wait for a turn. The threads thus finish handshakes while
+/// they begin others, instead of answering the whole crowd before they finish the first.
+const TURNS_MAX: usize = 32;
+
+pub(super) struct Handshakes {
+    /// The number of handshakes that are waiting for their clients.
+    waiting: AtomicUsize,
+    turns: Semaphore,
+}
+
+impl Default for Handshakes {
+    fn default() -> Self {
+        Handshakes { waiting: AtomicUsize::new(0), turns: Semaphore::new(TURNS_MAX) }
+    }
+}
+
+impl Handshakes {
+    /// Waits for a turn, which lasts until the result is dropped.
+    pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.turns.acquire().await.ok()
+    }
+
+    /// Awaits an event that depends on the client, and adds the time to the handshake's total in `waited`.
+    ///
+    /// # Errors
+    /// The reason to close the connection, if the total is too long.
+    pub async fn wait_for_client<F: Future>(&self, waited: &mut Duration, event: F) -> Result<F::Output, CloseReason> {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.waiting);
+        let mut event = pin!(event);
+        while *waited < HANDSHAKE_TIMEOUT {
+            let began = Instant::now();
+            let outcome = timeout(STEP, event.as_mut()).await;
+            *waited += began.elapsed().min(STEP);
+
+            if let Ok(output) = outcome {
+                return Ok(output);
+            }
+            if *waited >= CROWDED_TIMEOUT && self.waiting.load(Ordering::Relaxed) > WAITING_MAX {
+                return Err(CloseReason::TooManyHandshakes);
+            }
+        }
+        Err(CloseReason::HandshakeTimeout)
+    }
+}
+
+/// Counts a waiting handshake until it is dropped.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use tokio::time::{advance, sleep};
+
+    use super::*;
+
+    /// The outcomes of `count` handshakes whose clients answer after `delay`.
+    async fn crowd(count: usize, delay: Duration) -> Vec<Result<(), CloseReason>> {
+        let handshakes = &Handshakes::default();
+        let handshake = |_| async move {
+            let mut waited = Duration::ZERO;
+            handshakes.wait_for_client(&mut waited, sleep(delay)).await
+        };
+        join_all((0..count).map(handshake)).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn excess_of_stalled_handshakes_is_closed_early() {
+        let outcomes = crowd(WAITING_MAX + 100, 2 * CROWDED_TIMEOUT).await;
+        assert_eq!(outcomes.iter().filter(|outcome| **outcome == Err(CloseReason::TooManyHandshakes)).count(), 100);
+        assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), WAITING_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn crowd_of_distant_clients_is_not_closed() {
+        assert!(crowd(4 * WAITING_MAX, CROWDED_TIMEOUT / 2).await.iter().all(Result::is_ok));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn trickling_client_times_out() {
+        let handshakes = Handshakes::default();
+        let began = Instant::now();
+        let mut waited = Duration::ZERO;
+        while handshakes.wait_for_client(&mut waited, sleep(STEP / 2)).await.is_ok() {}
+        assert_eq!(began.elapsed(), HANDSHAKE_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn own_pause_does_not_count_against_a_handshake() {
+        let answer_after_pause = async {
+            advance(6 * HANDSHAKE_TIMEOUT).await;
+            sleep(Duration::from_millis(10)).await;
+        };
+        let mut waited = Duration::ZERO;
+        assert_eq!(Handshakes::default().wait_for_client(&mut waited, answer_after_pause).await, Ok(()));
+    }
+}
