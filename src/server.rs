@@ -91,7 +91,7 @@ const BLOCKING_THREADS: usize = 4;
 const LEADER_POLL: Duration = Duration::from_millis(20);
 
 /// How long connections may take to finish their calls when the server stops; then they are closed.
-const DRAIN: Duration = Duration::from_secs(2);
+pub(crate) const DRAIN: Duration = Duration::from_secs(2);
 
 /// A running member. Dropping it stops it without waiting; [`shutdown`](Self::shutdown) waits.
 ///

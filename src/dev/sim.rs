@@ -21,7 +21,8 @@
 //! })
 //! ```
 //!
-//! A slot may instead hold an embedded node, which starts and stops its member itself; see [`Cluster::start_node`].
+//! A slot may instead hold an embedded node, which starts and stops its member itself; see [`Cluster::start_node`]. With
+//! [`Cluster::run_full_servers`], members also make backups, serve HTTP/2 connections, and stop cleanly.
 //!
 //! # Reproducibility
 //! Every event is added to a [trace](Cluster::trace), and the same seed must produce the same trace. That requires seeding tokio's own
@@ -29,7 +30,7 @@
 //! simulation is still valid, but a seed may not reproduce a run.
 //!
 //! # Not simulated
-//! HTTP, TLS and TCP below the transport, queues in routers, sled, received snapshot files (they are real), broken disks, and clock jumps.
+//! HTTP, TLS and TCP below the peer transport, queues in routers, sled, received snapshot files (they are real), broken disks, and clock jumps.
 //! Election timers run at the same rate everywhere.
 
 use std::collections::hash_map::DefaultHasher;
@@ -79,10 +80,12 @@ pub use crate::util::environment::{Fault, StoreFault};
 mod disks;
 mod net;
 mod nodes;
+mod servers;
 
 pub use disks::DiskFault;
 pub use net::{HostNetwork, Net, NetworkConditions, POOL};
 pub use nodes::{Image, Position, Volume};
+pub use servers::ServerSettings;
 
 /// The maximum number of starts per member. A process number is `member * STARTS_MAX + starts`.
 const STARTS_MAX: u64 = 1 << 20;
@@ -165,6 +168,8 @@ struct SimState {
     promote_timeout: Option<Duration>,
     /// See [`Cluster::write_member_files`].
     writes_member_files: bool,
+    /// See [`Cluster::run_full_servers`].
+    server_settings: Option<ServerSettings>,
 }
 
 /// A member's configuration and disks, which outlive its process.
@@ -204,6 +209,7 @@ struct RunningMember {
     stepper: Option<Arc<Stepper>>,
     /// Set once the member is ready.
     ready: Option<ReadyMember>,
+    server: Option<Arc<servers::FullServer>>,
 }
 
 /// A member that has finished starting.
@@ -235,6 +241,7 @@ impl Cluster {
             leaders: BTreeMap::new(),
             promote_timeout: None,
             writes_member_files: false,
+            server_settings: None,
         };
         let cluster = Arc::new(Cluster { started: Instant::now(), dir: dir.to_owned(), net, state: Mutex::new(state) });
         set_simulated_network(Some(Box::new(net::Dialer(Arc::downgrade(&cluster)))));
@@ -381,7 +388,8 @@ impl Cluster {
         process.stall_state_disk(slot.disk_fault.borrow().stalls_state());
         slot.disk.power_on();
         slot.mem = slot.mem.reopened();
-        slot.running = Some(RunningMember { process: process.clone(), terminated: terminated.clone(), stepper: None, ready: None });
+        slot.running =
+            Some(RunningMember { process: process.clone(), terminated: terminated.clone(), stepper: None, ready: None, server: None });
         drop(state);
         self.note(&format!("member {member} starts"));
         Some((process, terminated))
@@ -634,7 +642,9 @@ async fn open_standalone(cluster: Arc<Cluster>, member: usize) -> Result<ReadyMe
     };
     let member_dir = cluster.dir.join(Cluster::name(member));
     std::fs::create_dir_all(&member_dir).map_err(|err| Error::io("create", &member_dir, err))?;
-    open(cluster, member, config, Origin::Configured, identity, member_dir).await
+    let ready = open(cluster.clone(), member, config.clone(), Origin::Configured, identity, member_dir).await?;
+    cluster.start_server(member, &ready, &config).await?;
+    Ok(ready)
 }
 
 /// Starts a member on the disks of its slot, within its process.

@@ -14,11 +14,12 @@
 //! QUORATE_SIM_FAULT=EarlyAcknowledgement QUORATE_SIM_FROM=1 cargo sim random_seeds # with a built-in bug, which must be found
 //! ```
 //! `nodes.rs` runs embedded nodes in the same way, and `auto.rs` members with `initial-cluster-state=auto`. `disasters.rs` adds backups,
-//! restores and recoveries to both.
+//! restores and recoveries to both. `calm.rs` has no faults, and checks that no guard fires.
 //!
 //! The checkers are tested too: `checkers_find_built_in_bugs` runs with each of the bugs that can be built into the members. Coverage is
 //! checked as well: a run of [`COVERAGE_SEEDS`] seeds or more must have seen all of [`REQUIRED_EVENTS`].
 mod auto;
+mod calm;
 mod disasters;
 mod distance;
 mod faults;
@@ -304,7 +305,7 @@ fn checkers_find_built_in_bugs() {
 #[cfg_attr(not(tokio_unstable), ignore = "needs a tokio with a seedable RNG: cargo sim")]
 fn same_seed_gives_same_run() {
     let mut lines = 0;
-    let others = [&nodes::NODES, &auto::AUTO, &disasters::NODES, &disasters::AUTO];
+    let others = [&nodes::NODES, &auto::AUTO, &disasters::NODES, &disasters::AUTO, &calm::CALM];
     for (suite, seed) in (1..=6).map(|seed| (&MEMBERS, seed)).chain((1..=2).flat_map(|seed| others.map(|suite| (suite, seed)))) {
         let [once, again] = [(); 2].map(|()| (suite.run)(seed, None, true));
         if once.trace != again.trace {

@@ -32,6 +32,7 @@ use super::keepalive::Keepalive;
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::{App, PREFACE_TIMEOUT};
 use crate::telemetry::metrics::CloseReason;
+use crate::util::environment::is_simulated;
 use crate::util::silence::{silence, unless_silent};
 use crate::util::sync::lock;
 
@@ -127,8 +128,9 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .max_send_buffer_size(SEND_BUFFER);
 
     let is_tls = io.is_tls();
-    // A peer in this process cannot vanish silently, and the external connection that it serves has its own timeouts.
-    let is_remote = !io.is_pipe();
+    // A peer in this process cannot vanish silently, and the external connection that it serves has its own timeouts. In a
+    // simulation, pipes stand for sockets.
+    let is_remote = !io.is_pipe() || is_simulated();
     let meter = io.meter(usage.headers());
     let out = io.gather();
     let mut handshake = pin!(builder.handshake(io));
@@ -247,7 +249,8 @@ impl Http2Connection {
 
     /// Whether to poll for the next request instead of sleeping.
     fn lingers(&mut self) -> bool {
-        self.is_eager &= self.calls.is_empty() && self.incoming.is_empty() && self.idle_since.elapsed() < LINGER;
+        // Simulated time stands still while any task is busy.
+        self.is_eager &= self.calls.is_empty() && self.incoming.is_empty() && self.idle_since.elapsed() < LINGER && !is_simulated();
         self.is_eager
     }
 

@@ -8,6 +8,7 @@ use prometheus_client::metrics::MetricType;
 
 use super::instruments::Counter;
 use super::text::{Page, encode_counter};
+use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 
 /// Declares [`CloseReason`]. Each reason has the value of its label, and the text for the log.
@@ -83,6 +84,7 @@ impl ClosedConnections {
     /// Counts a connection that the caller has logged.
     pub fn count(&self, reason: CloseReason) {
         self.0[reason as usize].0.inc();
+        environment::count("connections closed");
     }
 
     /// The reasons that have occurred, each with its count.

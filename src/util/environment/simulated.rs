@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
@@ -126,7 +127,24 @@ pub(crate) fn owned<F: Future>(task: F) -> Owned<F> {
 
 /// Runs blocking work: as a task in a simulation, otherwise on tokio's blocking pool.
 pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedOutput> {
-    if is_simulated() { runtime.spawn(owned(backup_store::run(work))) } else { runtime.spawn_blocking(work) }
+    if !is_simulated() {
+        return runtime.spawn_blocking(work);
+    }
+
+    let work_ms = PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.work_ms.load(Ordering::Relaxed)));
+    runtime.spawn(owned(async move {
+        if work_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(random() % (work_ms + 1))).await;
+        }
+        backup_store::run(work).await
+    }))
+}
+
+/// Lets each step of this process's blocking work take up to `work_ms` milliseconds. By default it takes no time.
+pub(crate) fn delay_work(work_ms: u64) {
+    if let Some(process) = PROCESS.with_borrow(Clone::clone) {
+        process.work_ms.store(work_ms, Ordering::Relaxed);
+    }
 }
 
 /// The number of the process that this task belongs to, or 0 outside a process.
@@ -147,6 +165,8 @@ pub(crate) struct Process {
     scheduling: Mutex<Scheduling>,
     is_state_disk_stalled: watch::Sender<bool>,
     store_faults: watch::Receiver<StoreFault>,
+    /// See [`delay_work`].
+    work_ms: AtomicU64,
 }
 
 enum Scheduling {
@@ -163,6 +183,7 @@ impl Process {
             scheduling: Mutex::new(Scheduling::Running),
             is_state_disk_stalled: watch::Sender::new(false),
             store_faults,
+            work_ms: AtomicU64::new(0),
         })
     }
 
