@@ -1,7 +1,7 @@
 //! The modules in `src/` and `benches/versus/` have no import cycles.
 //!
 //! A top-level module uses only the layers below it. The layers are the rows of the table in `docs/architecture.md`, lowest first. A new
-//! top-level module must be added there.
+//! top-level module must be added there. A module's `tests.rs` may also use `testing`, to run whole members.
 //!
 //! At every level, sibling modules do not import each other in a cycle. A module includes its descendants, and an item belongs to the
 //! module that defines it, even if it is imported through a re-export. A child may use the items of its parent. Test code is exempt.
@@ -39,6 +39,7 @@ fn modules_use_only_lower_layers() {
             for used in uses(code) {
                 match rank.get(used.as_str()) {
                     Some(&used_rank) if used == own || used_rank < own_rank => {}
+                    Some(_) if used == "testing" && relative.ends_with("tests.rs") => {}
                     Some(_) => violations.push(format!("{}:{} uses `{used}`, which is not below `{own}`", relative.display(), number + 1)),
                     // Items that `lib.rs` re-exports at the crate root: errors and the configuration.
                     None if used.starts_with(char::is_uppercase) => {}
