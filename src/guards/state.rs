@@ -1,5 +1,14 @@
 //! Guards against diverged and damaged data, and against full or failing disks.
 //!
+//! # Hashes
+//!
+//! | guard | module | evidence | harmless cause, and how it differs | fires | stays quiet |
+//! |---|---|---|---|---|---|
+//! | Refuses to start a member that differs | `member::corruption` | Its hash differs in two comparisons, and has no majority | A compaction during a hash, which waits for it. A hash that fails is skipped | `diverged_member_fails_to_start` | `calm_seeds_trigger_no_guard`, `hash_is_of_one_state` |
+//! | Quarantines a member after recomputed hashes, at a start or at an interval | `member::corruption` | Its hash differs from the majority's in two comparisons | The same, or any other passing fault of one hash. It does not recur for the same member | `divergence_is_detected_periodically`, `second_mismatch_confirms_the_first` | `calm_seeds_trigger_no_guard`, `single_mismatch_accuses_no_member` |
+//! | Quarantines a member after a compaction | `member::corruption` | The compaction's hash differs, and so does another hash | A read delays one member's compaction. The hash still covers the same records | `divergence_is_detected_at_compaction` | `pin_does_not_change_compaction_hash`, `single_mismatch_accuses_no_member` |
+//! | Stops all writes | `member::corruption` | Two comparisons find no majority for any hash | The deciding voter is restarting. It has two minutes to return | `repeated_mismatch_without_a_majority_is_confirmed` | `returning_member_breaks_hash_tie` |
+//!
 //! # The data directory
 //!
 //! | guard | module | evidence | harmless cause, and how it differs | fires | stays quiet |
@@ -66,3 +75,4 @@
 //! | Refuses puts when no quorum has room | `member::proposal_queue` | The members' reports of full disks | A minority is full. The others accept puts | `puts_stop_with_the_second_full_disk_and_the_first_fetches_a_new_state` | `full_follower_removes_its_state_once_the_others_have_compacted` |
 //! | Refuses the leader's entries on a full disk | `member::raft_service` | They hold puts, and the others can commit them | Deletes and compactions, which free space. They are accepted | `full_follower_removes_its_state_once_the_others_have_compacted` | `seeds_recover_by_deleting_and_compacting` |
 //! | Refuses new calls before a removal | `member::admission` | The leader's notice | The removal has failed. The notice then ends | `new_calls_are_refused_while_any_notice_is_in_force` | `calls_are_admitted_again_after_a_notice` |
+//! | Times out a physical compaction | `member::maintenance` | A read delays it, and takes no step for a request timeout | A long hash or snapshot. It keeps taking steps | `physical_compaction_times_out_behind_a_stalled_read` | `physical_compaction_waits_for_a_slow_read` |

@@ -241,3 +241,45 @@ pub(super) fn put_cost(put: &PutRequest) -> u64 {
 pub(super) fn txn_cost(txn: &TxnRequest) -> u64 {
     costlier_branch(txn, &|op| if let Request::RequestPut(put) = op { put_cost(put) as usize } else { 0 }) as u64
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::member::tests::{put, start_cluster};
+
+    /// Compacts while a read holds the history for longer than a request may take.
+    async fn compact_during_a_read(makes_progress: bool) -> Result<()> {
+        let (_cluster, members) = start_cluster(1000).await;
+        let member = &members[0];
+        harness::until("a put succeeds", async || put(member).await.is_ok()).await;
+
+        let pin = member.store().pin_history().pin;
+        let read = async move {
+            let began = Instant::now();
+            while !makes_progress || began.elapsed() < member.ctx.request_timeout() + Duration::from_secs(2) {
+                sleep(Duration::from_millis(100)).await;
+                if makes_progress {
+                    pin.validate(Ok(())).unwrap();
+                }
+            }
+            drop(pin);
+            std::future::pending().await
+        };
+        tokio::select! {
+            compacted = member.compact(CompactionRequest { revision: member.store().revision(), physical: true }) => compacted.map(drop),
+            never = read => never,
+        }
+    }
+
+    #[tokio::test]
+    #[ignore = "slow"]
+    async fn physical_compaction_times_out_behind_a_stalled_read() {
+        assert!(matches!(compact_during_a_read(false).await, Err(Error::Timeout)));
+    }
+
+    #[tokio::test]
+    #[ignore = "slow"]
+    async fn physical_compaction_waits_for_a_slow_read() {
+        compact_during_a_read(true).await.unwrap();
+    }
+}
