@@ -66,6 +66,7 @@ use super::http::{Checks, Http};
 use super::limits::{ConnectionUsage, Limits};
 use crate::error::{Error, Result};
 use crate::net::tls::Acceptor;
+use crate::system;
 use crate::telemetry::metrics::CloseReason;
 use crate::telemetry::sampler::ClientAddress;
 use crate::util::backoff::Backoff;
@@ -97,6 +98,10 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first byte of a TLS handshake. No HTTP request starts with this byte.
 const TLS_HANDSHAKE: u8 = 22;
+
+/// Maximum bytes in a socket that the kernel cannot send yet. Beyond it, the socket counts as full. By default the kernel takes megabytes:
+/// it would keep those for each paused client, a ping would wait behind them, and a slow client would seem to make no progress for minutes.
+const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// TCP keepalive: the idle time before the first probe, the interval between probes, and the number of unanswered probes allowed.
 const TCP_PROBE_AFTER: Duration = Duration::from_secs(60);
@@ -272,6 +277,7 @@ impl Listener {
                 let _ = stream.set_nodelay(true);
                 // Without TCP keepalive, an idle connection to a dead peer would stay open forever.
                 let _ = probe(&stream);
+                let _ = system::limit_unsent_bytes(&stream, UNSENT_BYTES_MAX);
                 Ok((SocketStream::Tcp(stream), ClientAddress::Tcp(address)))
             }
             Listener::Unix(listener, ..) => listener.accept().await.map(|(stream, _)| (SocketStream::Unix(stream), ClientAddress::Unix)),

@@ -112,6 +112,11 @@ impl PortReservation {
     }
 }
 
+/// Makes a TCP socket count as full once the kernel has `bytes` that it cannot send yet. Bytes in flight are not limited.
+pub(crate) fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+    socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes)
+}
+
 /// The address of an abstract Unix socket, which has no file.
 ///
 /// # Errors

@@ -131,3 +131,8 @@ pub fn raise_open_file_limit() {
         let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), ..limit });
     }
 }
+
+/// Unsupported, so the limit is the socket's whole send buffer.
+pub(crate) fn limit_unsent_bytes(_: &impl AsFd, _: u32) -> io::Result<()> {
+    Err(Errno::OPNOTSUPP.into())
+}
