@@ -65,7 +65,6 @@ mod tests;
 mod unary;
 
 #[cfg(any(feature = "gateway", test))]
-pub(super) use call::REQUEST_TIMEOUT;
 pub(crate) use call::STREAM_STALL;
 #[cfg(feature = "gateway")]
 pub(super) use call::send_all;

@@ -24,8 +24,12 @@ use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::telemetry::sampler::ClientAddress;
 use crate::util::sync::lock;
 
+mod arrival;
 pub(super) mod unread;
 
+pub(super) use arrival::ArrivalTimeout;
+#[cfg(test)]
+pub(super) use arrival::REQUEST_TIMEOUT;
 pub(super) use unread::{HeldBytes, Payload};
 use unread::{SERVER_HELD_BYTES_MAX, Unread};
 

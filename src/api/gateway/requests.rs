@@ -6,11 +6,9 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use tonic::Status;
 
-use super::super::grpc::REQUEST_TIMEOUT;
-use super::super::limits::{ConnectionUsage, PartialBytes};
+use super::super::limits::{ArrivalTimeout, ConnectionUsage, PartialBytes};
 use super::RequestBody;
 use super::values::Values;
-use crate::util::silence::unless_silent;
 
 /// Yields the values of a body as they arrive.
 pub(super) struct Requests {
@@ -33,6 +31,7 @@ impl Requests {
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
         // Memory accounting of a partially received value.
         let mut begun: Option<PartialBytes> = (!may_idle).then(|| self.usage.partial());
+        let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
                 return Ok(Some(value));
@@ -52,7 +51,7 @@ impl Requests {
             let frame = match &begun {
                 None => self.body.frame().await,
                 Some(_) => {
-                    let frame = unless_silent(REQUEST_TIMEOUT, self.body.frame()).await;
+                    let frame = timeout.next(incomplete, self.body.frame()).await;
                     frame.ok_or_else(|| Status::deadline_exceeded("context deadline exceeded"))?
                 }
             };

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::super::intercept::{Interceptor, Interference};
-use super::super::limits::{ConnectionUsage, OpenStream, PartialBytes, Payload};
+use super::super::limits::{ArrivalTimeout, ConnectionUsage, OpenStream, PartialBytes, Payload};
 use super::super::status;
 use super::format::{PREFIX, add_status, refuse, trailers_ok, undecodable};
 use super::request_body::RequestBody;
@@ -22,9 +22,6 @@ use super::{Admitted, CallInfo};
 use crate::error::Error;
 use crate::telemetry::metrics::{CloseReason, InFlight};
 use crate::util::silence::unless_silent;
-
-/// A request fails if it owes a message or the rest of one, and no byte of that arrives for this long.
-pub(in crate::api) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A response that pins the history is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever,
 /// and keep one of the few places for snapshots and long reads. All other responses wait indefinitely.
@@ -157,6 +154,7 @@ impl ServerCall {
     pub async fn next_message(&mut self, buf: &mut BytesMut, may_idle: bool) -> Result<Option<Bytes>, Failure> {
         // Memory accounting of a partially received message.
         let mut begun: Option<PartialBytes> = None;
+        let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(len) = self.message_len(buf)?
                 && buf.len() >= PREFIX + len
@@ -179,7 +177,7 @@ impl ServerCall {
             let data = poll_fn(|cx| self.body.poll_data(cx));
             let frame = match &begun {
                 None if may_idle => data.await,
-                _ => unless_silent(REQUEST_TIMEOUT, data).await.ok_or_else(deadline_exceeded)?,
+                _ => timeout.next(buf.len(), data).await.ok_or_else(deadline_exceeded)?,
             };
             let frame = match frame {
                 Some(Ok(frame)) => frame,

@@ -47,8 +47,8 @@ pub(super) const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
 /// How long bytes must stay unread before they count against their connection in a shortage.
 pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a stream that waits because of a shortage checks whether other connections have ended it.
-const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
+/// How often a stream or connection that waits because of a shortage checks whether other connections have ended it.
+pub(in crate::api) const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
 
 /// A payload up to this size is not counted while the socket is writable. It is about to leave, and counting would slow small requests.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
@@ -111,6 +111,11 @@ impl ConnectionUsage {
     pub fn has_room(&self, payload: Payload) -> bool {
         let bytes = self.unread.backlog(payload).bytes.load(Ordering::Relaxed);
         bytes == 0 || !(payload.fills_connection(bytes) || self.limits.is_short())
+    }
+
+    /// Whether only a shortage keeps another payload from being produced. Its end wakes no task.
+    pub fn waits_for_shortage(&self, payload: Payload) -> bool {
+        !self.has_room(payload) && !payload.fills_connection(self.unread.backlog(payload).bytes.load(Ordering::Relaxed))
     }
 
     /// Waits until another payload may be produced. The caller must [`hold`](Self::hold) it, or finish, within the same poll, because the

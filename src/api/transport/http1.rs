@@ -20,9 +20,9 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use super::super::body::EndOfInput;
+use super::super::body::{EndOfInput, ResponseBody};
 use super::super::grpc::STREAM_STALL;
-use super::super::limits::ConnectionUsage;
+use super::super::limits::{ConnectionUsage, Payload};
 use super::super::upgrade::Session;
 use super::App;
 use super::socket::ConnectionIo;
@@ -44,7 +44,7 @@ const STALL_CHECKS: u32 = 6;
 struct Shared {
     /// The session that takes over the connection after an upgrade.
     session: OnceLock<Session>,
-    /// Whether the latest response [pins the history](super::super::body::ResponseBody::is_pinned).
+    /// Whether the latest response [pins the history](ResponseBody::is_pinned).
     is_pinned: AtomicBool,
     end_of_input: EndOfInput,
 }
@@ -67,6 +67,9 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         request.extensions_mut().insert(shared.end_of_input.clone());
         async move {
             let mut response = http.serve(request, is_tls, &usage).await;
+            if let ResponseBody::Whole { bytes, held: None } = response.body_mut() {
+                *bytes = usage.counted_unless_small(Payload::Response, std::mem::take(bytes));
+            }
             shared.is_pinned.store(response.body().is_pinned(), Ordering::Relaxed);
             if let Some(session) = response.extensions_mut().remove::<Session>() {
                 let _ = shared.session.set(session);

@@ -26,6 +26,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use super::super::body::ResponseBody;
 use super::super::grpc::{CallFuture, STREAM_STALL, done, send_unless_stalled};
 use super::super::http::Http;
+use super::super::limits::unread::SHORTAGE_RECHECK;
 use super::super::limits::{ConnectionUsage, OpenStream, Payload};
 use super::frame::{FRAME_MAX, HEADER_LIST_MAX};
 use super::keepalive::Keepalive;
@@ -103,6 +104,8 @@ struct Http2Connection {
     keepalive: Option<Keepalive>,
     /// Runs until the first frame, which is the second part of a client's preface.
     preface_timer: Option<BoxFuture<'static, ()>>,
+    /// Runs while a shortage of memory keeps requests from being accepted.
+    shortage_timer: Option<BoxFuture<'static, ()>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     stopping: bool,
     /// When the connection became idle, and whether the last request arrived within [`LINGER`] of becoming idle.
@@ -155,6 +158,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         app,
         keepalive,
         preface_timer: is_remote.then(|| silence(PREFACE_TIMEOUT).boxed()),
+        shortage_timer: None,
         stop: Box::pin(stop.cancelled_owned()),
         stopping: false,
         idle_since: Instant::now(),
@@ -242,8 +246,18 @@ impl Http2Connection {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         // First flush the bytes that a full socket left buffered, because no request is accepted until they are sent.
         self.flush(cx)?;
+        let was_waiting = self.usage.waits_for_shortage(Payload::Response);
         let ended = self.take_turns(cx);
         self.flush(cx)?;
+
+        // Other connections end a shortage, and do not wake this one.
+        if was_waiting || self.usage.waits_for_shortage(Payload::Response) {
+            self.shortage_timer.get_or_insert_with(|| tokio::time::sleep(SHORTAGE_RECHECK).boxed());
+        }
+        if self.shortage_timer.take_if(|timer| timer.poll_unpin(cx).is_ready()).is_some() {
+            cx.waker().wake_by_ref();
+        }
+
         if ended.is_ready() { ended } else { self.poll_time(cx) }
     }
 

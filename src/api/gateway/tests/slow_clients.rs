@@ -7,7 +7,8 @@ use tokio::net::UnixStream;
 use tokio::time::sleep;
 
 use super::*;
-use crate::api::grpc::{REQUEST_TIMEOUT, STREAM_STALL};
+use crate::api::grpc::STREAM_STALL;
+use crate::api::limits::REQUEST_TIMEOUT;
 use crate::telemetry::metrics::CloseReason;
 
 const SNAPSHOT: &str = "/v3/maintenance/snapshot";

@@ -5,8 +5,8 @@ use tokio::net::UnixStream;
 use tokio::time::sleep;
 
 use super::*;
-use crate::api::grpc::REQUEST_TIMEOUT;
 use crate::api::limits::unread::SHORTAGE_TIMEOUT;
+use crate::api::limits::{ConnectionUsage, Payload, REQUEST_TIMEOUT};
 use crate::proto::etcdserverpb::LeaseKeepAliveRequest;
 use crate::telemetry::status::LocalHealth;
 
@@ -96,6 +96,21 @@ async fn shortage_of_memory_closes_only_the_largest_holder() {
     let window = (2 * MIB as u32).to_be_bytes();
     small.write_all(&[frame(WINDOW_UPDATE, 0, 0, &window), frame(WINDOW_UPDATE, 0, 1, &window)].concat()).await.unwrap();
     read_data(&mut small, MIB).await;
+}
+
+#[tokio::test]
+async fn request_is_served_when_another_connection_ends_a_shortage() {
+    let server = TestServer::start_adjusted(|limits| limits.held_max = 4 * MIB).await;
+    let mut stream = ask_for_mibs(&server, "mib", 1).await;
+    server.until(|server| server.limits.held.load(Relaxed) >= MIB).await;
+    let held = ConnectionUsage::of_host(server.limits.clone()).hold(Payload::Response, 4 * MIB);
+
+    stream.write_all(&call(3, PUT, &put("key"))).await.unwrap();
+    sleep(Duration::from_millis(100)).await;
+    drop(held);
+
+    let answered = async { while read_frame(&mut stream).await.0[5..] != 3_u32.to_be_bytes() {} };
+    tokio::time::timeout(Duration::from_secs(60), answered).await.unwrap();
 }
 
 #[tokio::test]
