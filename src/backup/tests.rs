@@ -106,6 +106,20 @@ fn no_reader_takes_pruning_for_damage() {
 }
 
 #[test]
+fn error_in_a_store_that_keeps_changing_is_no_verdict() {
+    let fixture = Fixture::new();
+    let mut index = Fixture::END;
+    let read = |_| {
+        index += 1;
+        fixture.add_base(index);
+        Err::<(), _>(Error::Config("it has no backups".into()))
+    };
+
+    let error = Catalog::read_ends(&*fixture.store).unwrap().conclude(&*fixture.store, read, |()| false).unwrap_err();
+    assert!(error.to_string().contains("kept changing"), "{error}");
+}
+
+#[test]
 fn every_reader_reports_a_lost_segment() {
     let fixture = Fixture::new();
     fixture.store.remove(&fixture.segment(5)).unwrap();

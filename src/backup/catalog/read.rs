@@ -38,7 +38,8 @@ const INDEX_END: u64 = 10_u64.pow(16);
 /// The search for the segment that holds an entry looks back this many times as far in each step.
 const LOOK_BACK_FACTOR: u64 = 8;
 
-/// How often a reader starts on a store whose backups keep changing. The last attempt's verdict stands.
+/// How often a reader starts on a store whose backups keep changing. The last attempt's result stands, and its error says
+/// that it is unconfirmed.
 const ATTEMPTS_MAX: usize = 3;
 
 impl Catalog {
@@ -107,7 +108,11 @@ impl Catalog {
                 Err(error) => return outcome.and(Err(error)),
             }
         }
-        read(self).map_err(as_damage)
+
+        read(self).map_err(|error| {
+            let error = as_damage(error);
+            Error::Failed(format!("the backups kept changing while they were read, so try again; the last attempt failed with: {error}"))
+        })
     }
 
     /// Lists every object.
