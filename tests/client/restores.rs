@@ -175,8 +175,8 @@ async fn waiting_candidate_watches_its_predecessor() {
     within(first.elected()).await.unwrap();
     let _second = client.candidacy("e", "second", 600);
     let address = server.endpoints()[0].to_string().replace("http://", "");
-    until("both candidates watch the leader's key", async || {
-        harness::raw::http_get(&address, "/metrics").unwrap().lines().any(|line| line == "etcd_debugging_mvcc_watcher_total 2")
+    until("both candidates watch the leader's key, and the second its own", async || {
+        harness::raw::http_get(&address, "/metrics").unwrap().lines().any(|line| line == "etcd_debugging_mvcc_watcher_total 3")
     })
     .await;
 }
