@@ -140,7 +140,7 @@ async fn sizes() {
         let big = |size| PutRequest { key: "big".into(), value: blob(size), ..Default::default() };
         // Includes the largest size that every etcd accepts and the smallest that every etcd rejects. Between the two, the outcome depends
         // on the member ID.
-        for size in [1_000_000, 1_500_000, 1_572_837, 1_572_839, 1_900_000, 2_097_000, 2_097_200, 3_000_000] {
+        for size in [1_000_000, 1_500_000, 1_572_837, 1_572_841, 1_900_000, 2_097_000, 2_097_200, 3_000_000] {
             put_note(&mut c, out, big(size)).await;
         }
         put_note(&mut c, out, PutRequest { ignore_value: true, ..big(1_600_000) }).await;
