@@ -1,6 +1,7 @@
 //! Small helpers that do not depend on the store.
 
 pub(crate) mod backoff;
+pub(crate) mod checksum;
 pub(crate) mod environment;
 #[cfg(test)]
 pub(crate) mod golden;

@@ -25,6 +25,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::error::{Error, Result};
 use crate::storage::wal::{LogEntry, LogId};
+use crate::util::checksum::{crc32c, crc32c_append};
 
 const MAGIC: &[u8] = b"\x89QSHIP\r\n";
 const FORMAT: u32 = 1;
@@ -74,7 +75,7 @@ pub(super) struct Segment {
 
 /// Tells an entry from another at the same index. The term does not suffice, because a sole member that is copied or rolled back reuses it.
 pub(super) fn fingerprint(entry: &LogEntry) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&entry.id.term.to_le_bytes()), &entry.payload).max(1)
+    crc32c_append(crc32c(&entry.id.term.to_le_bytes()), &entry.payload).max(1)
 }
 
 impl Segment {
@@ -108,7 +109,7 @@ impl Segment {
             out.put_u32_le(entry.payload.len() as u32);
             out.put_slice(&entry.payload);
         }
-        out.put_u32_le(crc32c::crc32c(&out));
+        out.put_u32_le(crc32c(&out));
         out
     }
 
@@ -122,7 +123,7 @@ impl Segment {
             return Err(damaged("it lacks the header of a log segment"));
         }
         let checksum = bytes.split_off(bytes.len() - size_of::<u32>()).get_u32_le();
-        if checksum != crc32c::crc32c(&bytes) {
+        if checksum != crc32c(&bytes) {
             return Err(damaged("checksum mismatch: it is truncated or altered"));
         }
 
@@ -156,7 +157,7 @@ fn take_entry(bytes: &mut Bytes, index: u64) -> Option<LogEntry> {
 #[cfg(any(test, fuzzing))]
 pub(super) fn fuzz(input: &[u8]) {
     let mut framed = [MAGIC, &FORMAT.to_le_bytes(), input].concat();
-    framed.put_u32_le(crc32c::crc32c(&framed));
+    framed.put_u32_le(crc32c(&framed));
 
     for bytes in [input.to_vec(), framed] {
         let Ok(segment) = Segment::decode(bytes.clone().into(), Path::new("input")) else { continue };

@@ -17,6 +17,7 @@ use crate::state::lease::Lease;
 use crate::storage::dir;
 use crate::storage::keys::Key;
 use crate::storage::sled::log_check;
+use crate::util::checksum::crc32c;
 
 /// Fuzzes the parsers that are too small for their own target. The first byte selects the parser.
 pub fn small_parsers(input: &[u8]) {
@@ -47,7 +48,7 @@ fn key_value(input: &[u8]) {
 
 /// A lease with a valid checksum has exactly one encoding.
 fn lease(input: &[u8]) {
-    let bytes = [input, &crc32c::crc32c(input).to_le_bytes()].concat();
+    let bytes = [input, &crc32c(input).to_le_bytes()].concat();
     assert!(Lease::decode(&bytes).ok().is_none_or(|lease| lease.encode()[..] == bytes));
 }
 

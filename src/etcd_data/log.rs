@@ -35,6 +35,7 @@ use crate::raft::{LogId, log_id};
 use crate::state::snapshot::ITEM_MAX;
 use crate::storage::files;
 use crate::storage::wal::GUARD_NAME;
+use crate::util::checksum::crc32c_append;
 
 /// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of this size.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
@@ -255,8 +256,7 @@ impl EtcdLog {
             let record = Record::decode(Bytes::from(record)).ok();
 
             // Each file starts with the checksum of the previous files, which may have been purged.
-            let sum =
-                record.as_ref().map(|record| if record.kind == CHECKSUM { record.crc } else { crc32c::crc32c_append(*crc, &record.data) });
+            let sum = record.as_ref().map(|record| if record.kind == CHECKSUM { record.crc } else { crc32c_append(*crc, &record.data) });
             let Some((record, sum)) = record.zip(sum).filter(|(record, sum)| record.crc == *sum) else {
                 if is_torn {
                     break;

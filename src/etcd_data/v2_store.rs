@@ -29,6 +29,7 @@ use super::log::EtcdLog;
 use super::members::{EtcdMembers, parse_id, parse_json};
 use super::records::{SnapContent, SnapFile, V2Request};
 use crate::error::{Error, Result};
+use crate::util::checksum::crc32c;
 
 pub(super) const VERSION_PATH: &str = "/0/version";
 const MEMBERS_PATH: &str = "/0/members";
@@ -153,7 +154,7 @@ pub(super) fn read_snap_file(path: &Path) -> Result<SnapContent> {
         Ok(_) => {}
     }
     let file = SnapFile::decode(Bytes::from(bytes)).map_err(|err| damaged(path, &err.to_string()))?;
-    if crc32c::crc32c(&file.data) != file.crc {
+    if crc32c(&file.data) != file.crc {
         return Err(damaged(path, "its checksum is wrong"));
     }
     SnapContent::decode(file.data).map_err(|err| damaged(path, &err.to_string()))

@@ -15,6 +15,7 @@ use super::records::{
 use super::v2_store;
 use crate::error::{Error, Result};
 use crate::storage::files;
+use crate::util::checksum::{crc32c, crc32c_append};
 
 /// The name of a WAL's first file: its sequence number, and the first index that it may hold.
 const FIRST_SEGMENT: &str = "0000000000000000-0000000000000000.wal";
@@ -39,7 +40,7 @@ impl EtcdPosition {
 pub(crate) fn write_snap_file(dir: &Path, position: &EtcdPosition) -> Result<()> {
     let metadata = SnapMetadata { configuration: position.members.configuration(), index: position.index, term: position.term };
     let data = SnapContent { store: v2_store::encode(&position.members).into(), metadata }.encode_to_vec();
-    let file = SnapFile { crc: crc32c::crc32c(&data), data: data.into() };
+    let file = SnapFile { crc: crc32c(&data), data: data.into() };
     files::write_whole(dir, &position.snapshot().file_name(), &file.encode_to_vec())
 }
 
@@ -105,7 +106,7 @@ impl EtcdLogWriter {
     }
 
     fn write(&mut self, kind: i64, data: Vec<u8>) -> Result<()> {
-        self.crc = crc32c::crc32c_append(self.crc, &data);
+        self.crc = crc32c_append(self.crc, &data);
         let mut record = Record { kind, crc: self.crc, data: data.into() }.encode_to_vec();
         let length = record.len() as u64;
         let padding = length.next_multiple_of(8) - length;

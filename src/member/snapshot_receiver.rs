@@ -38,6 +38,7 @@ use crate::raft::transfer::SnapshotFile;
 use crate::raft::transfer::build::StateBuilder;
 use crate::raft::{LogId, Vote, log_id_from_proto, vote_from_proto, vote_to_proto};
 use crate::telemetry::metrics::peers::Transfer;
+use crate::util::checksum::crc32c;
 use crate::util::sync::lock;
 
 /// How long an install request waits before responding with `pending`.
@@ -154,7 +155,7 @@ impl SnapshotReceiver {
             Progress::Receiving { file, .. } if request.offset == incoming.have && !request.bytes.is_empty() => file.clone(),
             _ => return have(incoming.have),
         };
-        if crc32c::crc32c(&request.bytes) != request.crc32c {
+        if crc32c(&request.bytes) != request.crc32c {
             tracing::warn!(offset = request.offset, "a snapshot chunk arrived damaged; requesting it again");
             return have(incoming.have);
         }

@@ -28,6 +28,7 @@ use crate::proto::peer::{GetSnapshotRequest, GetSnapshotResponse};
 use crate::raft::log_id_to_proto;
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::transfer::OutgoingSnapshot;
+use crate::util::checksum::crc32c;
 
 /// How long a snapshot waits for the next chunk request before it is dropped.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -105,7 +106,7 @@ impl SnapshotServer {
 
         Ok(GetSnapshotResponse {
             bytes: snapshot.piece.clone(),
-            crc32c: crc32c::crc32c(&snapshot.piece),
+            crc32c: crc32c(&snapshot.piece),
             end: snapshot.end,
             last: snapshot.last.map(log_id_to_proto),
             refused: String::new(),

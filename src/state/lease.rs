@@ -65,6 +65,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 
 use crate::error::ApplyError;
+use crate::util::checksum::crc32c;
 
 /// The id that means "no lease" on a key, and "choose an id" in a grant request. The proposing member chooses the id before it proposes the
 /// grant.
@@ -126,7 +127,7 @@ impl Lease {
         out[1..9].copy_from_slice(&self.id.to_le_bytes());
         out[9..17].copy_from_slice(&self.ttl.to_le_bytes());
         out[17..25].copy_from_slice(&self.remaining_ttl.to_le_bytes());
-        let crc = crc32c::crc32c(&out[..25]);
+        let crc = crc32c(&out[..25]);
         out[25..].copy_from_slice(&crc.to_le_bytes());
         out
     }
@@ -140,7 +141,7 @@ impl Lease {
             return Err(format!("a stored lease has {} bytes instead of {}", bytes.len(), Lease::ENCODED));
         }
         let (mut fields, mut crc) = bytes.split_at(Lease::ENCODED - 4);
-        if crc.get_u32_le() != crc32c::crc32c(fields) {
+        if crc.get_u32_le() != crc32c(fields) {
             return Err("a stored lease has a checksum mismatch".into());
         }
         let format = fields.get_u8();

@@ -88,6 +88,7 @@ use bytes::{Buf, BufMut, Bytes};
 
 use crate::error::Error;
 pub use crate::storage::wal::LogId as LogPosition;
+use crate::util::checksum::{crc32c, crc32c_append};
 
 mod decode;
 mod encode;
@@ -301,7 +302,7 @@ fn frame_head(kind: u8, sequence: u64, payload: &[u8]) -> [u8; FRAME_HEAD] {
     put.put_u32_le(payload.len() as u32); // at most RECORD_HEAD + ITEM_MAX
     put.put_u8(kind);
     put.put_u64_le(sequence);
-    crc.put_u32_le(crc32c::crc32c_append(crc32c::crc32c(fields), payload));
+    crc.put_u32_le(crc32c_append(crc32c(fields), payload));
     head
 }
 

@@ -55,6 +55,7 @@ use std::path::{Path, PathBuf};
 use super::files::{DirLock, list_with_prefix, lock_file_in, make_dir, read_existing, remove_tree, scrub_whole, sync_dir, write_whole};
 use super::log_dir::{self, LogOwner};
 use crate::error::{Error, Result};
+use crate::util::checksum::crc32c;
 
 /// Version of the directory format. A release reads its own version and older ones. Version 2 may contain users and roles, which the first
 /// release (version 1) would ignore, thereby giving every client full access.
@@ -436,7 +437,7 @@ fn encode_peers(peers: &[(u64, Vec<String>)]) -> String {
 
 /// Adds the checksum line to a text.
 fn with_checksum(text: String) -> String {
-    let crc = crc32c::crc32c(text.as_bytes());
+    let crc = crc32c(text.as_bytes());
     format!("{text}crc32c {crc:08x}\n")
 }
 

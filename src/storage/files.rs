@@ -14,6 +14,7 @@ use rustix::fs::{AtFlags, CWD, Dir, FileType, FlockOperation, Gid, Mode, OFlags,
 use super::uncached;
 use crate::error::{Error, Result};
 use crate::system;
+use crate::util::checksum::crc32c;
 
 /// How long a start waits for a locked directory, and how often it tries. A server that was dropped first hands over its leadership and
 /// drains its connections.
@@ -219,14 +220,14 @@ pub(crate) fn copy_new_files(from: &Path, to: &Path) -> Result<()> {
 
 /// Appends the CRC-32C of a file's content.
 pub(crate) fn with_checksum(mut content: Vec<u8>) -> Vec<u8> {
-    content.extend(crc32c::crc32c(&content).to_be_bytes());
+    content.extend(crc32c(&content).to_be_bytes());
     content
 }
 
 /// The inverse of [`with_checksum`]; `None` if the checksum does not match.
 pub(crate) fn without_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (content, checksum) = bytes.split_last_chunk()?;
-    (crc32c::crc32c(content) == u32::from_be_bytes(*checksum)).then_some(content)
+    (crc32c(content) == u32::from_be_bytes(*checksum)).then_some(content)
 }
 
 /// Removes a directory with its content, if it exists.

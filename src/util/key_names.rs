@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use crate::util::checksum::crc32c;
+
 /// Maximum bytes of a key that are shown. A longer key ends in `...`.
 const SHOWN_BYTES_MAX: usize = 128;
 
@@ -16,7 +18,7 @@ pub(crate) fn shown(key: &[u8]) -> String {
 /// A name of bounded length that is [`shown`] like the key. It ends in a checksum of the hidden part, so that long keys stay distinct.
 pub(crate) fn bounded(key: &[u8]) -> Cow<'_, [u8]> {
     match key.split_at_checked(SHOWN_BYTES_MAX) {
-        Some((head, rest)) if !rest.is_empty() => [head, &crc32c::crc32c(rest).to_be_bytes()].concat().into(),
+        Some((head, rest)) if !rest.is_empty() => [head, &crc32c(rest).to_be_bytes()].concat().into(),
         _ => key.into(),
     }
 }

@@ -16,7 +16,6 @@ use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use crc32c::crc32c;
 use prost::Message;
 
 use crate::client::list::successor;
@@ -27,6 +26,7 @@ use crate::state::mvcc::Pin;
 use crate::state::mvcc::range::RangeScan;
 use crate::state::mvcc::replica::{Replica, ReplicaLoader};
 use crate::storage::files::{if_existing, write_whole_with};
+use crate::util::checksum::crc32c;
 
 const NAME: &str = "keys";
 const MAGIC: &[u8] = b"quorate mirror 1\n";

@@ -26,6 +26,7 @@ use crate::client::first_key;
 use crate::error::{ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
+use crate::util::checksum::crc32c;
 
 /// Maximum revisions that a resumed watch reads again. It bounds the server's work for a watch of keys that rarely change.
 const REPLAY_REVISIONS_MAX: i64 = 10_000;
@@ -73,7 +74,7 @@ struct Write {
 
 impl Write {
     fn new(kv: &KeyValue, kind: EventKind) -> Write {
-        let checksum = (kind == EventKind::Put).then(|| crc32c::crc32c(&kv.value));
+        let checksum = (kind == EventKind::Put).then(|| crc32c(&kv.value));
         // A slice would keep the whole response in memory.
         Write { key: Bytes::copy_from_slice(&kv.key), range_end: Bytes::new(), revision: kv.mod_revision, checksum }
     }
@@ -91,7 +92,7 @@ impl Write {
         };
 
         // After a deletion, both are `None`.
-        let actual = found.map(|kv| (kv.mod_revision, crc32c::crc32c(&kv.value)));
+        let actual = found.map(|kv| (kv.mod_revision, crc32c(&kv.value)));
         let expected = self.checksum.map(|checksum| (self.revision, checksum));
         Ok(Some(actual == expected))
     }

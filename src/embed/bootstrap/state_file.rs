@@ -29,6 +29,7 @@ use serde_json::{Map, Value, json};
 use super::paxos::{Ballot, ClusterView, Decision, NodeId, NodeInfo, NodeState, PromotionGrant, Role, Unbound};
 use crate::error::{Error, Result};
 use crate::storage::files::{read_existing, write_whole};
+use crate::util::checksum::crc32c;
 
 /// The file with the node's state.
 pub(crate) const FILE: &str = crate::storage::kind::NODE_STATE;
@@ -67,7 +68,7 @@ pub(super) fn encode(node: NodeId, state: &NodeState) -> String {
 
 /// Returns the file's text, including a checksum that is computed over the text without the checksum field.
 fn seal(mut whole: Map<String, Value>) -> String {
-    let crc = crc32c::crc32c(text(&whole).as_bytes());
+    let crc = crc32c(text(&whole).as_bytes());
     whole.insert("crc32c".into(), format!("{crc:08x}").into());
     text(&whole)
 }
@@ -85,7 +86,7 @@ fn is_sealed(text: &str, crc: &str) -> bool {
         (Some(before), None) => [before, after].concat(),
         _ => return false,
     };
-    format!("{:08x}", crc32c::crc32c(content.as_bytes())) == crc
+    format!("{:08x}", crc32c(content.as_bytes())) == crc
 }
 
 fn decode(path: &Path, bytes: &[u8]) -> Result<(NodeId, NodeState)> {

@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::proto::peer::GetSnapshotRequest;
 use crate::raft::network::MemberClient;
 use crate::raft::{LogId, log_id_from_proto};
+use crate::util::checksum::crc32c;
 use crate::util::environment;
 
 /// Consecutive failures allowed before another member is tried. Each received chunk resets the count.
@@ -74,7 +75,7 @@ impl MemberClient {
             let response = self.call(request, CHUNK_TIMEOUT).await;
             let (why, is_final) = match response {
                 Ok(chunk) if !chunk.refused.is_empty() => (chunk.refused, true),
-                Ok(chunk) if crc32c::crc32c(&chunk.bytes) == chunk.crc32c => {
+                Ok(chunk) if crc32c(&chunk.bytes) == chunk.crc32c => {
                     let last = chunk.last.map(log_id_from_proto);
                     let last = last.ok_or_else(|| FetchError::Remote("the peer's snapshot lacks its last log id".into()))?;
                     if last.index < least {

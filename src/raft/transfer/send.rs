@@ -18,6 +18,7 @@ use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest, PutSnapshot
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::util::checksum::crc32c;
 use crate::util::environment;
 
 /// How long a transfer may make no progress.
@@ -45,8 +46,7 @@ impl Upload<'_> {
         if index == self.unacknowledged.len() && !self.snapshot.end {
             self.snapshot.advance(CHUNK_BYTES).await.map_err(|err| Failure::Final(internal(err)))?;
             let OutgoingSnapshot { offset, piece, .. } = &*self.snapshot;
-            let chunk =
-                PutSnapshotRequest { id: self.id, term: self.term, offset: *offset, bytes: piece.clone(), crc32c: crc32c::crc32c(piece) };
+            let chunk = PutSnapshotRequest { id: self.id, term: self.term, offset: *offset, bytes: piece.clone(), crc32c: crc32c(piece) };
             self.unacknowledged.push_back(chunk);
         }
         Ok(self.unacknowledged.get(index).cloned())

@@ -36,6 +36,7 @@ use crate::util::throttle::yield_if_throttled;
 
 use super::tree::Bound;
 use super::{Pin, PinnedHistory, STEP_KEYS, Store};
+use crate::util::checksum::{crc32c, crc32c_append};
 
 /// The number of cached compaction hashes, as in etcd; beyond this number the oldest hash is dropped.
 pub(super) const CACHED_HASHES_MAX: usize = 10;
@@ -78,7 +79,7 @@ pub(super) struct HashScan {
 
 impl HashScan {
     fn new(upto: i64, compacted: i64, keep: Keep) -> Self {
-        HashScan { upto, compacted, keep, next: Revision::default(), crc: crc32c::crc32c(SEED) }
+        HashScan { upto, compacted, keep, next: Revision::default(), crc: crc32c(SEED) }
     }
 
     /// The hash that a compaction at `upto` caches; `compacted` is the previous compaction.
@@ -113,14 +114,14 @@ impl HashScan {
             key[8] = b'_';
             key[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
             key[17] = b't';
-            let with_key = crc32c::crc32c_append(crc, &key[..if lazy.tombstone { 18 } else { 17 }]);
+            let with_key = crc32c_append(crc, &key[..if lazy.tombstone { 18 } else { 17 }]);
             if self.keep == Keep::LiveAndLast
                 && let Some(extended) = lazy.append_to_crc(with_key)
             {
                 crc = extended;
             } else if let Some(record) = lazy.read()? {
                 bytes += record.bytes.len();
-                crc = crc32c::crc32c_append(with_key, &record.bytes);
+                crc = crc32c_append(with_key, &record.bytes);
             }
             Ok(true)
         })?;

@@ -36,6 +36,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision, VALUE_BYTES_MAX};
+use crate::util::checksum::{crc32c, crc32c_append, crc32c_combine};
 
 /// Maximum number of records per block. With 16, 32 and 64 records of 300 bytes, a `write_out` to sled took 1.7, 1.4 and 1.2 us per record,
 /// and a random `get` from 300 MB with a 64 MB cache took 70, 105 and 150 us.
@@ -75,7 +76,7 @@ const LARGE: u32 = 1 << 30;
 const END: u32 = LARGE - 1;
 
 fn checksum(key: &[u8], body: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(key), body)
+    crc32c_append(crc32c(key), body)
 }
 
 /// Appends the checksum to a value. Returns the extended value and the checksum.
@@ -120,13 +121,13 @@ pub(super) fn record_crc(rev: Revision, tombstone: bool, bytes: &[u8]) -> u32 {
     head[..8].copy_from_slice(&rev.main.to_be_bytes());
     head[8..12].copy_from_slice(&rev.sub.to_be_bytes());
     head[12] = u8::from(tombstone);
-    crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
+    crc32c_append(crc32c(&head), bytes)
 }
 
 /// Extends a CRC-32C by the `len` bytes of a record without reading them, given the record's [own checksum](record_crc).
 pub(super) fn append_record(crc: u32, entry: &BlockEntry, len: usize) -> u32 {
     // CRCs are linear, so this replaces the contribution of the revision and the tombstone flag by that of `crc`.
-    crc32c::crc32c_combine(crc ^ record_crc(entry.rev, entry.tombstone, &[]), entry.crc, len)
+    crc32c_combine(crc ^ record_crc(entry.rev, entry.tombstone, &[]), entry.crc, len)
 }
 
 /// Stored in a block in place of a record that is too large for it: `length u32 | digest u64`.

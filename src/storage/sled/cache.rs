@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use ::sled::{IVec, Tree};
 
+use crate::util::checksum::crc32c;
+
 /// The maximum bytes of pages that may be touched between two trims of a cache shard. This window bounds memory use. The calls that touch
 /// pages also do the trimming, which costs about 30 us per 55 KB.
 const CACHE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
@@ -55,7 +57,7 @@ impl CacheTrimmer {
         const STEPS: usize = KEYS / STRIDE;
         const SHARE: u64 = CACHE_WINDOW_BYTES / STEPS as u64;
         let window = self.touched.load(Ordering::Relaxed) / CACHE_WINDOW_BYTES;
-        let hash = crc32c::crc32c(key);
+        let hash = crc32c(key);
         let mark = u64::from(hash) << 32 | (window + 1) & u64::from(u32::MAX);
         if let Some(slot) = self.recent.get(hash as usize % RECENT_KEYS)
             && !key.is_empty()

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, retry_read};
 use crate::storage::files::{list_with_prefix, read_existing, write_whole};
+use crate::util::checksum::crc32c;
 
 pub(super) const CURRENT: &str = "CURRENT";
 
@@ -46,7 +47,7 @@ fn encode(current: Current) -> String {
         Some(values) => format!("quorate-state v2 {generation} {}", directory_name(VALUES, values)),
         None => format!("quorate-state v1 {generation}"),
     };
-    format!("{head} crc32c={:08x}\n", crc32c::crc32c(head.as_bytes()))
+    format!("{head} crc32c={:08x}\n", crc32c(head.as_bytes()))
 }
 
 /// Reads `CURRENT`. Returns `None` if there is no such file.
@@ -60,7 +61,7 @@ pub(super) fn decode_current(path: &Path, bytes: &[u8]) -> Result<Current> {
     let corrupt = |what: &str| damaged(path, what);
     let text = std::str::from_utf8(bytes).map_err(|_| corrupt("invalid UTF-8"))?;
     let (head, crc) = text.trim_end().rsplit_once(" crc32c=").ok_or_else(|| corrupt("the checksum is missing"))?;
-    if crc != format!("{:08x}", crc32c::crc32c(head.as_bytes())) {
+    if crc != format!("{:08x}", crc32c(head.as_bytes())) {
         return Err(corrupt("the checksum does not match"));
     }
     let number = |prefix: &str| head.split(' ').find_map(|word| word.strip_prefix(prefix)?.parse().ok());

@@ -35,6 +35,7 @@ use crate::storage::damage::{length_if_existing, retry_read};
 use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
 use crate::storage::{VALUE_BYTES_MAX, uncached};
 use crate::system;
+use crate::util::checksum::crc32c;
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::yield_if_throttled;
 
@@ -133,7 +134,7 @@ impl ValueFiles {
         let file = self.file(pointer.file).ok_or_else(|| self.damaged(pointer, "the file is missing"))?;
         let mut value = vec![0; pointer.len as usize];
         match file.read_exact_at(&mut value, pointer.offset) {
-            Ok(()) if crc32c::crc32c(&value) == pointer.crc => Ok(value.into()),
+            Ok(()) if crc32c(&value) == pointer.crc => Ok(value.into()),
             Ok(()) => Err(self.damaged(pointer, "a value does not match its checksum")),
             Err(err) if err.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged(pointer, "the file is too short")),
             Err(err) => Err(Error::io("read", self.path(pointer.file), err)),
@@ -160,7 +161,7 @@ impl ValueFiles {
                 if rest.len() < pointer.len as usize {
                     return Err(self.damaged(*pointer, "the file is too short"));
                 }
-                if crc32c::crc32c(&rest.split_to(pointer.len as usize)) != pointer.crc {
+                if crc32c(&rest.split_to(pointer.len as usize)) != pointer.crc {
                     return Err(self.damaged(*pointer, "a value does not match its checksum"));
                 }
             }
@@ -178,7 +179,7 @@ impl ValueFiles {
         let file = self.file(number).ok_or(Error::Stopped)?;
         let mut end = start;
         let mut locate = |value: &&[u8]| {
-            let pointer = Pointer { file: number, offset: end, len: value.len() as u32, crc: crc32c::crc32c(value) };
+            let pointer = Pointer { file: number, offset: end, len: value.len() as u32, crc: crc32c(value) };
             end = pointer.end();
             yield_if_throttled();
             pointer

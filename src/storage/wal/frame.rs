@@ -18,8 +18,8 @@
 //! no client can know the salt, no stored value can be mistaken for a frame.
 
 use super::{LogId, LogState};
+use crate::util::checksum::{crc32c, crc32c_append};
 use bytes::Buf;
-use crc32c::{crc32c, crc32c_append};
 
 /// The version that this release writes, and the newest that it reads.
 pub const FORMAT_VERSION: u32 = 1;

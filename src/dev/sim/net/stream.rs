@@ -15,6 +15,7 @@ use super::{Cluster, Path, observe_call};
 use crate::net::channel::ByteStream;
 use crate::net::peer::Method;
 use crate::net::peer::frame::{Decoder, kind};
+use crate::util::checksum::crc32c;
 
 /// The size of a socket's buffer.
 const SOCKET_BYTES: usize = 64 << 10;
@@ -82,7 +83,7 @@ async fn forward(
             chunk.get_mut().reserve(limit.min(4096));
             let Some(Ok(1..)) = sender_gone.run_until_cancelled(reader.read_buf(&mut chunk)).await else { break };
             let chunk = Bytes::from(chunk.into_inner());
-            cluster.note(&format!("{}->{} {:x}", path.from, path.to, crc32c::crc32c(&chunk)));
+            cluster.note(&format!("{}->{} {:x}", path.from, path.to, crc32c(&chunk)));
             decoder.buffer().put_slice(&chunk);
             while let Some((header, message)) = decoder.next(usize::MAX)? {
                 if header.kind == kind::CALL

@@ -17,6 +17,7 @@ use super::{Cluster, Path, observe_call};
 use crate::api::peer;
 use crate::net::channel::transport::{PeerTransport, SimulatedCall, SimulatedConnection};
 use crate::net::peer::{MESSAGE_BYTES_MAX, Method};
+use crate::util::checksum::crc32c;
 
 const NODE_PATH: &str = "/quorate.founding.Founding/Say";
 
@@ -66,7 +67,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
     let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
     // The messages of nodes contain nonces, and those of standalone members name files. Neither depends on the seed.
     let varies = call.path == NODE_PATH || call.path == peer::STANDALONE_CALL;
-    let sum = |bytes: &[u8]| if varies { 0 } else { crc32c::crc32c(bytes) };
+    let sum = |bytes: &[u8]| if varies { 0 } else { crc32c(bytes) };
     cluster.note(&format!("{from}->{to} {method} {:x}", sum(&call.message)));
     if let Some(method) = Method::from_path(&call.path) {
         observe_call(&cluster, from, method, &call.message);

@@ -9,6 +9,8 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::util::checksum::{crc32c, crc32c_append};
+
 /// The size of an encoded pointer.
 pub(in crate::storage::sled) const POINTER_BYTES: usize = 25;
 
@@ -54,7 +56,7 @@ impl Pointer {
 }
 
 fn seal(key: &[u8], body: &[u8]) -> u32 {
-    !crc32c::crc32c_append(crc32c::crc32c(key), body)
+    !crc32c_append(crc32c(key), body)
 }
 
 #[cfg(test)]
