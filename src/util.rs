@@ -13,6 +13,7 @@ pub(crate) mod member_ids;
 pub(crate) mod progress;
 pub(crate) mod setters;
 pub(crate) mod silence;
+pub(crate) mod stopwatch;
 pub(crate) mod sync;
 pub(crate) mod tasks;
 pub(crate) mod throttle;

@@ -12,7 +12,7 @@
 //!      +--------- no good one for 5 s, or a definite refusal (no space, no login, removed) ---+
 //! ```
 //!
-//! - A change of leader takes less than [`PATIENCE`], so it causes `Degraded` but never `ReadOnly`.
+//! - A change of leader takes less than [`OUTAGE_TIMEOUT`], so it causes `Degraded` but never `ReadOnly`.
 //! - A flapping network leaves the state unchanged: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
 //!   `ReadWrite`.
 //! - Time without probes, as while the process is paused, is no outage. So one bad probe after a pause causes only `Degraded`.
@@ -21,9 +21,14 @@
 use std::time::{Duration, SystemTime};
 
 use crate::telemetry::status::unix_ms;
+use crate::util::stopwatch::Stopwatch;
 
 /// The store counts as read-only after this long without a good probe.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The former name of [`OUTAGE_TIMEOUT`].
+#[deprecated(note = "use OUTAGE_TIMEOUT")]
+pub const PATIENCE: Duration = OUTAGE_TIMEOUT;
 
 /// Good probes in a row after which the store counts as writable again.
 pub const RECOVERED: u32 = 3;
@@ -32,9 +37,6 @@ pub const RECOVERED: u32 = 3;
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The most that the time between two updates of the [`Tracker`] adds to an outage. Nothing is known about a longer gap.
-const GAP_MAX: Duration = PROBE_TIMEOUT;
 
 /// The 99th-percentile latency above which a server counts as slow.
 pub const SLOW: Duration = Duration::from_millis(10);
@@ -167,8 +169,8 @@ pub(crate) struct Tracker {
     pub reason: String,
     /// The number of good probes in a row.
     good: u32,
-    /// The time of the last update.
-    updated: Duration,
+    /// Measures the time between two updates.
+    stopwatch: Stopwatch<Duration>,
     /// The observed time since the last good probe; initially, since the start of tracking.
     since_good: Duration,
     /// The observed time since the last probe with a definite answer, whether success or refusal.
@@ -183,7 +185,7 @@ impl Tracker {
             access: Access::Starting,
             reason: NOT_PROBED.into(),
             good: 0,
-            updated: now,
+            stopwatch: Stopwatch::started_at(now),
             since_good: Duration::ZERO,
             since_certain: Duration::ZERO,
             has_failed: true,
@@ -193,7 +195,7 @@ impl Tracker {
     /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`: a full store still accepts deletes and
     /// rejects other writes itself, and a store that has just responded may accept writes before it counts as [recovered](RECOVERED).
     pub fn is_lost(&self) -> bool {
-        self.access == Access::ReadOnly && self.since_certain >= PATIENCE
+        self.access == Access::ReadOnly && self.since_certain >= OUTAGE_TIMEOUT
     }
 
     /// Whether linearizable reads need not be tried: the store is read-only, and the last probe found no quorum.
@@ -240,14 +242,13 @@ impl Tracker {
     }
 
     fn advance(&mut self, now: Duration) {
-        let gap = now.saturating_sub(self.updated).min(GAP_MAX);
-        self.updated = now;
+        let gap = self.stopwatch.lap(now);
         self.since_good += gap;
         self.since_certain += gap;
     }
 
     fn check_outage(&mut self) {
-        if matches!(self.access, Access::Starting | Access::Degraded) && self.since_good >= PATIENCE {
+        if matches!(self.access, Access::Starting | Access::Degraded) && self.since_good >= OUTAGE_TIMEOUT {
             self.access = Access::ReadOnly;
         }
     }

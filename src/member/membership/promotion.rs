@@ -67,6 +67,7 @@ use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 use crate::raft::voters::quorum;
 use crate::util::environment::{Fault, has_fault};
+use crate::util::stopwatch::Stopwatch;
 use crate::util::sync::lock;
 
 /// The allowed numbers of voting servers. An even number is no safer than the odd number below it.
@@ -81,9 +82,6 @@ const NODE_BYTES: usize = 16;
 
 /// How often the leader polls for learners to promote.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The most that the time between two polls adds to a stall. A longer gap means that the leader was paused, and sent nothing meanwhile.
-const POLL_GAP_MAX: Duration = Duration::from_secs(1);
 
 /// Stable, machine-readable reasons for rejecting a change of the servers.
 pub(crate) mod reason {
@@ -278,14 +276,15 @@ impl MembershipView {
 pub(super) struct StallTimers {
     /// For each server, a number that grows with its progress, and the time since it last grew.
     servers: BTreeMap<u64, (u64, Duration)>,
-    polled: Option<Instant>,
+    /// Measures the time between two polls. A leader that was paused has sent nothing meanwhile.
+    stopwatch: Stopwatch,
 }
 
 impl StallTimers {
     /// Returns the servers that have made no progress for `limit`. Each item of `all` is a server's id, its progress, and whether it
     /// counts as progressing anyway, because it is up and has the whole log.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
-        let gap = self.polled.replace(now).map_or(Duration::ZERO, |polled| (now - polled).min(POLL_GAP_MAX));
+        let gap = self.stopwatch.lap(now);
         let timers = all.into_iter().map(|(id, progress, is_in_sync)| match self.servers.get(&id) {
             Some(&(before, waited)) if progress <= before && !is_in_sync => (id, (progress, waited + gap)),
             _ => (id, (progress, Duration::ZERO)),

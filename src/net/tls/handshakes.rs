@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use crate::telemetry::metrics::CloseReason;
+use crate::util::stopwatch::{LAP_MAX, Stopwatch};
 
 /// How long a handshake may wait for its client in total. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,9 +25,6 @@ pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// give up their connections sooner, so that they do not lock others out.
 pub(super) const WAITING_MAX: usize = 512;
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// A wait is measured in steps of at most this length, so that a pause of this process counts as only one step.
-const STEP: Duration = Duration::from_secs(1);
 
 /// Maximum handshakes whose first answer is queued for the threads. Further ones wait for a turn. The threads thus finish handshakes while
 /// they begin others, instead of answering the whole crowd before they finish the first.
@@ -58,10 +56,10 @@ impl Handshakes {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.waiting);
         let mut event = pin!(event);
+        let mut stopwatch = Stopwatch::started_at(Instant::now());
         while *waited < HANDSHAKE_TIMEOUT {
-            let began = Instant::now();
-            let outcome = timeout(STEP, event.as_mut()).await;
-            *waited += began.elapsed().min(STEP);
+            let outcome = timeout(LAP_MAX, event.as_mut()).await;
+            *waited += stopwatch.lap(Instant::now());
 
             if let Ok(output) = outcome {
                 return Ok(output);
@@ -117,7 +115,7 @@ mod tests {
         let handshakes = Handshakes::default();
         let began = Instant::now();
         let mut waited = Duration::ZERO;
-        while handshakes.wait_for_client(&mut waited, sleep(STEP / 2)).await.is_ok() {}
+        while handshakes.wait_for_client(&mut waited, sleep(LAP_MAX / 2)).await.is_ok() {}
         assert_eq!(began.elapsed(), HANDSHAKE_TIMEOUT);
     }
 
