@@ -58,6 +58,8 @@ use health::HealthChecks;
 pub(crate) use instruments::MillisecondLatency;
 #[doc(hidden)]
 pub use instruments::{Counter, Histogram, LONG_BUCKETS, Latency, REWRITE_BUCKETS, SYNC_BUCKETS};
+#[doc(hidden)]
+pub use process::DroppedLogLines;
 pub(crate) use server::WriteGauges;
 #[doc(hidden)]
 pub use server::{Counters, Gauges};

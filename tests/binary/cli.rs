@@ -225,6 +225,29 @@ fn log_is_written_to_all_outputs() {
     assert_eq!(std::fs::read_to_string(dir.path().join("log")).unwrap(), format!("before\n{logged}"));
 }
 
+#[tokio::test]
+async fn unread_log_blocks_neither_the_member_nor_its_exit() {
+    let (_reader, mut full) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&full, true).unwrap();
+    while std::io::Write::write(&mut full, b".").is_ok() {}
+    rustix::io::ioctl_fionbio(&full, false).unwrap();
+
+    let dir = tempfile::tempdir().unwrap();
+    let client = harness::free_addresses(1)[0];
+    let listen = format!("--listen-client-urls=http://{client}");
+    let mut command = quorate(dir.path(), &["--log-outputs=stderr,log", &listen, "--listen-peer-urls=http://127.0.0.1:0"]);
+    let mut member = Process::start(command.stderr(full));
+    let log = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();
+    harness::until("the member is ready", async || log().contains("ready to serve client requests")).await;
+
+    let metrics = harness::http1::request(client, &harness::http1::get("/metrics"), "").unwrap().body;
+    assert!(metrics.contains("\nquorate_log_lines_dropped_total 0\n"), "{metrics}");
+
+    member.signal(Signal::TERM);
+    assert_eq!(member.exit_within(harness::TIMEOUT).await.and_then(|status| status.code()), Some(0));
+    assert!(log().contains("server stopped"));
+}
+
 #[test]
 fn error_log_level_suppresses_warnings() {
     let dir = tempfile::tempdir().unwrap();

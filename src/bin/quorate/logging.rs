@@ -6,21 +6,25 @@
 //!
 //! # Invariants
 //! - Each line is one write per output, so lines from different threads do not interleave. All outputs are in timestamp order.
-//! - Logging never fails the server: a line that cannot be written is dropped.
+//! - Logging neither fails nor blocks the server. Each [output] has a queue, and drops the lines that it cannot write.
+//! - The queues are flushed when the process exits or panics, with a timeout.
 //!
 //! # Caveats
-//! An output that is not being drained, such as a full pipe, blocks the logging thread, as in etcd.
+//! A process that is killed loses its queued lines. While an output keeps up, those are only the lines of the last moment.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::{self, Write as _};
 use std::fs::OpenOptions;
 use std::io::{self, Write};
+use std::panic::{self, PanicHookInfo};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use quorate::Error;
 use quorate::cli::{LogConfig, LogFormat, LogLevel, LogOutput, LogRotation};
+use quorate::metrics::DroppedLogLines;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -31,22 +35,90 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 mod compat;
 #[cfg(feature = "opentelemetry")]
 mod otlp;
+mod output;
 mod rotation;
 
+use output::Output;
 use rotation::RotatingFile;
 
-/// A guard to hold until the process exits: spans are exported as long as it lives.
+/// The most that a flush delays an ordinary exit, and a panic or a forced exit. A stalled output is given up sooner.
+const EXIT_FLUSH_LIMIT: Duration = Duration::from_secs(10);
+const URGENT_FLUSH_LIMIT: Duration = Duration::from_millis(500);
+
+/// A guard to hold until the process exits: spans are exported as long as it lives, and its drop flushes the log.
+#[must_use]
 pub struct Installed {
     #[cfg(feature = "opentelemetry")]
-    _exporter: Option<otlp::Exporter>,
+    exporter: Option<otlp::Exporter>,
+}
+
+impl Drop for Installed {
+    fn drop(&mut self) {
+        // The exporter may log a failure.
+        #[cfg(feature = "opentelemetry")]
+        drop(self.exporter.take());
+        flush(EXIT_FLUSH_LIMIT);
+    }
+}
+
+/// Flushes the log briefly, before an exit that does not drop [`Installed`].
+pub fn flush_urgently() {
+    flush(URGENT_FLUSH_LIMIT);
+}
+
+fn flush(limit: Duration) {
+    let deadline = Instant::now() + limit;
+    let outputs = tracing::dispatcher::get_default(|log| log.downcast_ref::<ZapLayer>().map(|zap| zap.outputs.clone()));
+    outputs.iter().flatten().for_each(|output| output.flush(deadline));
+}
+
+/// Flushes the log at a panic, which may abort the process. If the log has standard error, the message takes its queue too: the default
+/// hook would block the thread on a full pipe, although sled's panics are caught.
+fn handle_panics(stderr: Option<Output>) {
+    let default_hook = panic::take_hook();
+    panic::set_hook(Box::new(move |info| {
+        match &stderr {
+            Some(stderr) => stderr.push(&panic_text(info)),
+            None => default_hook(info),
+        }
+        flush_urgently();
+    }));
+}
+
+fn panic_text(info: &PanicHookInfo<'_>) -> String {
+    let mut text = format!("thread '{}' {info}\n", std::thread::current().name().unwrap_or("<unnamed>"));
+    let backtrace = Backtrace::capture();
+    if backtrace.status() == BacktraceStatus::Captured {
+        let _ = writeln!(text, "stack backtrace:\n{backtrace}");
+    }
+    text
 }
 
 /// Installs the global subscriber as configured. `now` supplies the timestamps.
 ///
 /// # Errors
-/// `Config` if the file of an output cannot be opened, or the filter is invalid.
+/// `Config` if the file of an output cannot be opened, or the filter is invalid; `Failed` if a thread cannot be started.
 pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed, Error> {
-    let outputs = config.outputs.iter().map(|output| open(output, &config.rotation, now)).collect::<Result<Vec<_>, Error>>()?;
+    let dropped = DroppedLogLines::default();
+    let start = |output: &LogOutput| {
+        let name = match output {
+            LogOutput::Stderr => "stderr".into(),
+            LogOutput::Stdout => "stdout".into(),
+            LogOutput::File(path) => path.display().to_string(),
+        };
+        let report = move |lines: u64| tracing::warn!(output = name, lines, "dropped log lines that could not be written");
+        Output::start(open(output, &config.rotation, now)?, dropped.clone(), report)
+    };
+
+    // A refused thread is an error of the start, so the message of the panic that reports it is suppressed.
+    let default_hook = panic::take_hook();
+    panic::set_hook(Box::new(|_| {}));
+    let outputs = config.outputs.iter().map(start).collect::<Result<Vec<_>, Error>>();
+    panic::set_hook(default_hook);
+    let outputs = outputs?;
+    let stderr = config.outputs.iter().position(|output| matches!(output, LogOutput::Stderr));
+    handle_panics(stderr.map(|at| outputs[at].clone()));
+
     // Dependencies log many messages that are of little use to an operator. For example, openraft warns about every lost heartbeat, whereas
     // the member logs the problem only once.
     let (own, dependencies, openraft) = match config.level {
@@ -59,9 +131,9 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
         Some(text) => parse_filter(text).map_err(Error::Config)?,
         None => Targets::new().with_default(dependencies).with_target("quorate", own).with_target("openraft", openraft),
     };
-    let zap = ZapLayer { format: config.format, outputs: Mutex::new(outputs), now };
+    let zap = ZapLayer { format: config.format, outputs, order: Mutex::default(), now };
     let spans = if config.tracing.is_enabled { LevelFilter::DEBUG } else { LevelFilter::OFF };
-    let subscriber = tracing_subscriber::registry().with(zap);
+    let subscriber = tracing_subscriber::registry().with(zap).with(dropped);
     #[cfg(feature = "opentelemetry")]
     let exporter = config.tracing.is_enabled.then(|| otlp::Exporter::start(&config.tracing)).transpose()?;
     #[cfg(feature = "opentelemetry")]
@@ -70,7 +142,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
     let _ = subscriber.with(filter.with_target(quorate::spans::TARGET, spans)).try_init();
     Ok(Installed {
         #[cfg(feature = "opentelemetry")]
-        _exporter: exporter,
+        exporter,
     })
 }
 
@@ -125,8 +197,9 @@ fn open(output: &LogOutput, rotation: &LogRotation, now: fn() -> SystemTime) -> 
 
 struct ZapLayer {
     format: LogFormat,
+    outputs: Vec<Output>,
     /// Locked before the time is read, so that the lines are in order.
-    outputs: Mutex<Vec<Box<dyn Write + Send>>>,
+    order: Mutex<()>,
     now: fn() -> SystemTime,
 }
 
@@ -134,13 +207,13 @@ impl<S: Subscriber> Layer<S> for ZapLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut fields = EventFields::default();
         event.record(&mut fields);
-        let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
+        let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         let line = match self.format {
             LogFormat::Json => json_line(event.metadata(), &fields, (self.now)()),
             LogFormat::Console => console_line(event.metadata(), &fields, (self.now)()),
         };
-        for output in outputs.iter_mut() {
-            let _ = output.write_all(line.as_bytes());
+        for output in &self.outputs {
+            output.push(&line);
         }
     }
 }
@@ -261,8 +334,7 @@ fn timestamp(now: SystemTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::{Arc, Mutex};
-    use std::time::Duration;
+    use std::sync::Arc;
 
     /// 2026-01-02T03:04:05.678901Z, with further digits that are truncated.
     fn fixed() -> SystemTime {

@@ -124,9 +124,10 @@ fn embed() -> ExitCode {
         Ok(both) => both,
         Err(error) => return usage(&error),
     };
-    if let Err(error) = logging::install(&log, SystemTime::now) {
-        return failure(&error);
-    }
+    let _installed = match logging::install(&log, SystemTime::now) {
+        Ok(installed) => installed,
+        Err(error) => return failure(&error),
+    };
     let served = watch_signals().and_then(|shutdown_signal| {
         let shutdown_signal = async { shutdown_signal.await.unwrap_or("none") };
         new_runtime("the main thread")?.block_on(embedding::run(config, shutdown_signal))
@@ -212,6 +213,7 @@ fn watch_signals() -> Result<oneshot::Receiver<&'static str>, Error> {
             // If the receiver was dropped, the process is about to exit anyway.
             let _ = sender.send(first);
             let (_, number) = next(&mut term, &mut int).await;
+            logging::flush_urgently();
             std::process::exit(128 + number);
         });
     };

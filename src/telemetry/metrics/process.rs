@@ -1,14 +1,40 @@
 //! Process metrics. Values that the system does not report are omitted.
 
 use std::fmt;
+use std::sync::Arc;
 
 use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 
+use super::Counter;
 use super::text::Page;
 use crate::system;
 
+/// Counts the lines that the binary's log has dropped. The binary makes this a layer of its subscriber, in which a scrape finds it. A
+/// host's metrics therefore lack the series.
+#[derive(Clone, Debug, Default)]
+pub struct DroppedLogLines(Arc<Counter>);
+
+impl DroppedLogLines {
+    /// Adds one.
+    pub fn inc(&self) {
+        self.0.inc();
+    }
+
+    /// The current value.
+    pub fn get(&self) -> u64 {
+        self.0.get()
+    }
+}
+
+#[cfg(feature = "cli")]
+impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for DroppedLogLines {}
+
 pub(super) fn encode(page: &mut Page<'_>) -> fmt::Result {
+    if let Some(lines) = tracing::dispatcher::get_default(|log| log.downcast_ref::<DroppedLogLines>().map(DroppedLogLines::get)) {
+        page.counter("quorate_log_lines_dropped", "Log lines that an output was too slow for, or has refused", lines)?;
+    }
+
     let usage = system::process_usage();
     if let Some(seconds) = usage.cpu_seconds {
         let name = "process_cpu_seconds";
