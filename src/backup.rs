@@ -95,7 +95,6 @@ use std::time::SystemTime;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::runtime::Handle;
 
 use crate::client::Client;
 use crate::config::BackupLocation;
@@ -103,6 +102,7 @@ use crate::error::{Error, Result};
 use crate::server::Server;
 use crate::telemetry::metrics::Counters;
 use crate::util::environment;
+use crate::util::executor::{Executor, with_runtime};
 
 mod agreement;
 mod ancestry;
@@ -226,10 +226,11 @@ pub struct Status {
 }
 
 /// Runs on-demand, scheduled and continuous backups until dropped. See the [module docs](self).
+#[must_use = "dropping this stops the backups"]
 pub struct Backups {
     maker: Arc<BackupMaker>,
     supervisor: Option<Arc<Supervisor>>,
-    runtime: Handle,
+    executor: Executor,
 }
 
 impl std::fmt::Debug for Backups {
@@ -241,8 +242,8 @@ impl std::fmt::Debug for Backups {
 impl Backups {
     /// Locks the directory and starts the schedule and continuous backups, if any. Backups are reported in the server's metrics.
     ///
-    /// Must be called on a tokio runtime, which runs the backup tasks. The settings of an object store are checked, but the store
-    /// is contacted only in the background.
+    /// The backup tasks run on the current tokio runtime or, outside tokio, on a new thread. The settings of an object store are checked,
+    /// but the store is contacted only in the background. Shut the backups down before the server, because they keep its files open.
     ///
     /// # Errors
     /// `Config` for invalid settings, `Locked` if the directory is already in use for backups, and `Io` if it cannot be prepared.
@@ -327,8 +328,7 @@ impl Backups {
 
     fn run(maker: BackupMaker) -> Result<Backups> {
         let schedule = maker.config.timetable()?.map(|timetable| Schedule::new(timetable, maker.config.jitter));
-        let runtime = Handle::try_current().map_err(|_| Error::Config("backups have to be started on a tokio runtime".into()))?;
-        let backups = Backups { maker: Arc::new(maker), supervisor: None, runtime };
+        let backups = Backups { maker: Arc::new(maker), supervisor: None, executor: Executor::current()? };
         if let Some(schedule) = schedule {
             backups.spawn(|maker| maker.follow(schedule));
         }
@@ -338,7 +338,7 @@ impl Backups {
     /// Spawns a task that is cancelled on shutdown.
     fn spawn<F: Future<Output = ()> + Send + 'static>(&self, task: impl FnOnce(Arc<BackupMaker>) -> F) {
         let task = self.maker.stop.clone().run_until_cancelled_owned(task(self.maker.clone()).boxed());
-        self.maker.tasks.spawn_on(environment::owned(task), &self.runtime);
+        self.maker.tasks.spawn_on(environment::owned(task), &self.executor.handle);
     }
 
     /// Creates a backup, after waiting for any backup in progress. The backup continues if the future is dropped.
@@ -355,7 +355,7 @@ impl Backups {
     fn spawn_backup(&self) -> tokio::task::JoinHandle<Result<BackupInfo>> {
         let maker = self.maker.clone();
         let run = async move { maker.stop.run_until_cancelled(maker.back_up(BackupKind::Regular)).await.unwrap_or(Err(Error::Stopped)) };
-        self.maker.tasks.spawn_on(environment::owned(run), &self.runtime)
+        self.maker.tasks.spawn_on(environment::owned(run), &self.executor.handle)
     }
 
     /// Returns the stored backups and the current progress. [`list_with`] lists backups without a running server.
@@ -368,7 +368,7 @@ impl Backups {
             let list = maker.read_store(|store| Ok((store.list()?, store.read_last_try())));
             maker.stop.run_until_cancelled(list).await.unwrap_or(Err(Error::Stopped))
         };
-        let (backups, stored) = self.runtime.spawn(environment::owned(run)).await.map_err(join_error)??;
+        let (backups, stored) = self.executor.handle.spawn(environment::owned(run)).await.map_err(join_error)??;
         if let Some(supervisor) = &self.supervisor {
             supervisor.see(&backups, stored.as_ref());
         }
@@ -407,12 +407,12 @@ impl Backups {
         Box::pin(async move {
             if let Some(shipper) = self.supervisor.as_ref().and_then(|supervisor| supervisor.shipper.clone()) {
                 // The caller may be on another executor.
-                let _ = self.maker.tasks.spawn_on(environment::owned(async move { shipper.flush().await }), &self.runtime).await;
+                let _ = self.maker.tasks.spawn_on(environment::owned(async move { shipper.flush().await }), &self.executor.handle).await;
             }
             self.maker.stop.cancel();
             self.maker.tasks.close();
             self.maker.tasks.wait().await;
-            self.maker.store.cleaned_up().await;
+            let _ = with_runtime(self.maker.store.cleaned_up().map(Ok)).await;
         })
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! Requests and responses are etcd's messages; [`Client::put`], [`Client::get`], [`Client::delete`] and others are shorthands. Errors have
 //! the same [kinds](crate::ErrorKind) everywhere. A client is cheap to clone. An in-process client may outlive its server; its calls then
-//! fail with [`Error::Stopped`].
+//! fail with [`Error::Stopped`], and neither it nor its watchers, mirrors and backups keep any of the member's files or caches.
 //!
 //! # Cancellation
 //! A future or stream that is dropped, or kept without being polled, delays no other call. The exceptions are by design: a wait for a lock
@@ -64,7 +64,6 @@ use bytes::{Bytes, BytesMut};
 use crate::api::{Api, Credentials};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
-use crate::member;
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
@@ -73,6 +72,7 @@ use crate::proto::etcdserverpb::{
     alarm_request::AlarmAction,
 };
 use crate::util::backoff::Backoff;
+use crate::util::executor::Executor;
 
 mod admin;
 mod backend;
@@ -88,6 +88,7 @@ mod in_process;
 mod key_locks;
 mod keys;
 mod list;
+mod local;
 mod lock;
 mod mirror;
 mod namespace;
@@ -107,7 +108,8 @@ mod watch;
 
 use backend::{ClientBackend, Target};
 use events::decode;
-use in_process::{Identity, InProcess, RemoteCaller};
+use in_process::{Identity, RemoteCaller};
+use local::LocalBackend;
 use namespace::Namespace;
 use resume::{Cursor, SeenHistory};
 
@@ -120,6 +122,7 @@ pub use events::{EventKind, WatchEvent, WatchMessage};
 pub(crate) use gate::Gate;
 pub use keys::{Key, Prefix};
 pub use list::{ListUpdate, ListWatch, Listing, Pages};
+pub(crate) use local::Anchor;
 pub use lock::Lock;
 pub(crate) use mirror::MirrorSaver;
 pub use mirror::{Mirror, MirrorRead, MirrorView};
@@ -152,7 +155,7 @@ impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut f = f.debug_struct("Client");
         match self.backend.target() {
-            Target::InProcess(local) => f.field("member", &local.member.identity),
+            Target::InProcess(local) => f.field("member", &local.upgrade().ok().map(|local| local.member().identity.clone())),
             Target::Remote(remote) => f.field("endpoint", &remote.endpoint()),
         };
         f.finish_non_exhaustive()
@@ -195,26 +198,27 @@ fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
 }
 
 impl Client {
-    /// The client of the program that runs a member.
-    pub(crate) fn local(member: Arc<member::Member>, api: Api) -> Self {
-        Self::local_as(Identity::Host, member, api)
+    fn of(backend: ClientBackend) -> Self {
+        Client { backend, namespace: None, gate: None }
     }
 
-    /// An in-process client with the permissions that the member grants to these credentials.
-    pub(crate) fn local_for(credentials: Credentials, member: Arc<member::Member>, api: Api) -> Self {
-        Self::local_as(Identity::Client(Arc::new(RemoteCaller::new(credentials, &member))), member, api)
+    /// An in-process client with the permissions that the member grants to these credentials. It keeps the member alive.
+    pub(crate) fn local_for(credentials: Credentials, api: Api) -> Self {
+        let identity = Identity::Client(Arc::new(RemoteCaller::new(credentials, &api.member)));
+        Client::of(ClientBackend::InProcess(LocalBackend::owning(api, identity)))
     }
 
-    fn local_as(identity: Identity, member: Arc<member::Member>, api: Api) -> Self {
-        Client { backend: ClientBackend::InProcess(InProcess { member, api, identity }), namespace: None, gate: None }
+    /// An in-process client with the host's permissions. It keeps the member alive.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn local(api: Api) -> Self {
+        Client::of(ClientBackend::InProcess(LocalBackend::owning(api, Identity::Host)))
     }
 
     /// Returns a copy of an in-process client with the host's permissions; a remote client is returned unchanged. Used to clean up after a
     /// caller whose credentials have since expired.
     fn as_host(&self) -> Client {
         let ClientBackend::InProcess(member) = &self.backend else { return self.clone() };
-        let member = InProcess { identity: Identity::Host, ..member.clone() };
-        Client { backend: ClientBackend::InProcess(member), ..self.clone() }
+        Client { backend: ClientBackend::InProcess(member.acting_as(Identity::Host)), ..self.clone() }
     }
 
     /// Returns an in-process client that acts as the given user. Once authentication is enabled, each call is checked against that user's
@@ -225,7 +229,7 @@ impl Client {
     pub fn as_user(&self, name: &str) -> Result<Client> {
         match self.backend.nearest() {
             Target::InProcess(member) if !name.is_empty() => {
-                let member = InProcess { identity: Identity::User(name.into()), ..member.clone() };
+                let member = member.acting_as(Identity::User(name.into()));
                 Ok(Client { backend: ClientBackend::InProcess(member), ..self.clone() })
             }
             Target::InProcess(_) => Err(Error::Config("the user name is empty".into())),
@@ -236,16 +240,30 @@ impl Client {
     /// Creates a client of a remote quorate or etcd cluster. The first call connects to the first endpoint that accepts a connection, which
     /// is then used until it fails.
     ///
-    /// Call this on a tokio runtime, which will run the client's connections and timers. The client's calls work on any executor as long as
-    /// that runtime exists, and then fail with [`Error::Stopped`].
+    /// The current tokio runtime runs the client's connections and timers. The client's calls work on any executor as long as that runtime
+    /// exists, and then fail with [`Error::Stopped`]. Outside tokio the client starts a thread, which ends with its last clone.
     ///
     /// # Errors
-    /// `Config` without a runtime, for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files. Unreachable
-    /// endpoints are reported only by later calls.
+    /// `Config` for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files; `Io` if the thread cannot be
+    /// started. Unreachable endpoints are reported only by later calls.
     pub fn remote(endpoints: impl Into<Endpoints>, options: RemoteOptions) -> Result<Client> {
+        Self::remote_on(Executor::current()?, endpoints.into(), options)
+    }
+
+    /// As [`remote`](Self::remote), on the given runtime.
+    pub(crate) fn remote_on(executor: Executor, endpoints: Endpoints, mut options: RemoteOptions) -> Result<Client> {
+        options.tls.resolve_paths();
         let (shutdown, sentinel) = RuntimeShutdown::with_sentinel();
-        let client = Self::remote_with_shutdown(endpoints, options, shutdown)?;
-        client.backend.spawn(sentinel).detach();
+        let client = {
+            let _entered = executor.handle.enter();
+            Self::remote_with_shutdown(endpoints, options, shutdown)?
+        };
+
+        let keep_runtime = async move {
+            sentinel.await;
+            drop(executor);
+        };
+        client.backend.spawn(keep_runtime).detach();
         Ok(client)
     }
 
@@ -257,7 +275,7 @@ impl Client {
         shutdown: RuntimeShutdown,
     ) -> Result<Client> {
         let remote = remote::RemoteBackend::new(endpoints.into(), options, shutdown)?;
-        Ok(Client { backend: ClientBackend::Remote(remote), namespace: None, gate: None })
+        Ok(Client::of(ClientBackend::Remote(remote)))
     }
 
     /// Connects to one member and logs in, for probing it. The returned client does not retry.
@@ -265,7 +283,7 @@ impl Client {
     /// # Errors
     /// `Unavailable` if the member cannot be reached; the cluster's error if it rejects the user.
     pub(crate) async fn pinned(&self, url: Url) -> Result<Client> {
-        Ok(Client { backend: ClientBackend::Remote(self.remote_backend()?.pinned(url).await?), namespace: None, gate: None })
+        Ok(Client::of(ClientBackend::Remote(self.remote_backend()?.pinned(url).await?)))
     }
 
     /// Whether a remote call can be sent without connecting or logging in first.
@@ -401,7 +419,7 @@ impl Client {
             return gate.read(self.backend.range(request, bytes_max)).await;
         }
         // Only the node's own client, which is the routed one, may read the mirror. Other callers have their own permissions.
-        let (Some(mirror), ClientBackend::Routed(_)) = (gate.mirror.get(), &self.backend) else {
+        let (Some(mirror), ClientBackend::Routed(_)) = (gate.mirror(), &self.backend) else {
             return self.backend.range(request, bytes_max).await;
         };
 
@@ -619,7 +637,7 @@ impl Client {
     /// [`alarm_list`](Self::alarm_list), or an empty list before the first such call.
     pub fn last_alarms(&self) -> Vec<AlarmMember> {
         match self.backend.nearest() {
-            Target::InProcess(local) => local.member.machine.alarms(),
+            Target::InProcess(local) => local.inspect(|api| api.member.machine.alarms(), |last| last.alarms.clone()),
             Target::Remote(remote) => remote.last_known().alarms,
         }
     }
@@ -628,7 +646,7 @@ impl Client {
     /// of [`member_list`](Self::member_list), or an empty list before the first such call.
     pub fn last_members(&self) -> Vec<Member> {
         match self.backend.nearest() {
-            Target::InProcess(member) => member.api.members(),
+            Target::InProcess(local) => local.inspect(Api::members, |last| last.members.clone()),
             Target::Remote(remote) => remote.last_known().members,
         }
     }
@@ -637,7 +655,7 @@ impl Client {
     /// [`member_status`](Self::member_status), or an empty status before the first such call.
     pub fn last_status(&self) -> StatusResponse {
         match self.backend.nearest() {
-            Target::InProcess(member) => member.api.status_now(),
+            Target::InProcess(local) => local.inspect(Api::status_now, |last| last.status.clone()),
             Target::Remote(remote) => remote.last_known().status,
         }
     }
@@ -646,7 +664,7 @@ impl Client {
     /// remote client returns the highest revision seen in a response, or 0 before the first response.
     pub fn revision(&self) -> i64 {
         match self.backend.target() {
-            Target::InProcess(local) => local.member.store().revision(),
+            Target::InProcess(local) => local.header().revision,
             Target::Remote(remote) => remote.revision(),
         }
     }

@@ -42,6 +42,7 @@ pub(crate) mod backup;
 pub(crate) mod credentials;
 mod discovery;
 mod duration;
+pub(crate) mod paths;
 mod proxy;
 mod standalone;
 #[cfg(test)]
@@ -173,7 +174,8 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     /// Milliseconds without a heartbeat after which a follower starts an election. Default: 1000.
     pub election_timeout_ms: u64,
-    /// Log entries between two snapshots. This has no effect, because the log is truncated as soon as the state is stored. Default: 10,000.
+    /// No effect. In etcd, the log entries between two snapshots; here the log is truncated as soon as the state is stored.
+    /// Default: 10,000.
     pub snapshot_count: u64,
     /// Log entries retained for slow followers; a follower that lags further receives a snapshot. No effect in a single-member cluster.
     /// Default: 5,000.
@@ -208,7 +210,7 @@ pub struct Config {
     /// Let other processes of this user listen on the same ports (`SO_REUSEPORT`).
     pub socket_reuse_port: bool,
 
-    /// In etcd, clients that ping more often than this are disconnected. No effect here. Default: 5 s.
+    /// No effect. In etcd, clients that ping more often than this are disconnected. Default: 5 s.
     pub grpc_keepalive_min_time: Duration,
     /// How often an idle connection is pinged; zero disables pings. See [`Config::grpc_keepalive`]. Default: 2 h.
     pub grpc_keepalive_interval: Duration,
@@ -220,9 +222,9 @@ pub struct Config {
     /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0` retains everything. See
     /// [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
-    /// Revisions per compaction step. This has no effect, because steps are always short. Default: 1,000.
+    /// No effect. In etcd, the revisions per compaction step; here steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,
-    /// Pause between compaction steps. This has no effect, because compaction throttles itself. Default: 10 ms.
+    /// No effect. In etcd, the pause between compaction steps; here compaction throttles itself. Default: 10 ms.
     pub compaction_sleep_interval: Duration,
 
     /// Compare this member's data with its peers' data before serving, and refuse to start if it differs from the majority. The check

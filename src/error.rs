@@ -13,22 +13,20 @@
 //! assert_eq!(ApplyError::Compacted.code(), 11); // OutOfRange
 //! ```
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fmt, io};
 
 /// A result whose error defaults to the crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Everything that can go wrong with a server or a client.
-#[derive(Debug, Clone, thiserror::Error)]
+#[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Error {
     /// A setting is missing, malformed or contradicts another. The text names the setting and the value.
-    #[error("invalid configuration: {0}")]
     Config(String),
 
     /// An operating system call failed.
-    #[error("failed to {what} {}: {source}", path.display())]
     Io {
         /// The operation, such as "read".
         what: &'static str,
@@ -39,7 +37,6 @@ pub enum Error {
     },
 
     /// Data on disk is corrupt. Nothing was modified.
-    #[error("{} is damaged{}: {what}", path.display(), offset.map_or(String::new(), |offset| format!(" at byte {offset}")))]
     Corrupt {
         /// The damaged file.
         path: PathBuf,
@@ -50,7 +47,6 @@ pub enum Error {
     },
 
     /// A file or directory was written by a newer release, or by another program.
-    #[error("{}: {what}", path.display())]
     Format {
         /// The file or directory.
         path: PathBuf,
@@ -59,39 +55,32 @@ pub enum Error {
     },
 
     /// Another process, or another server in this process, holds the data directory. A start first waits five seconds for it.
-    #[error("{} is in use by another server", path.display())]
     Locked {
         /// The directory.
         path: PathBuf,
     },
 
     /// One of etcd's own errors.
-    #[error(transparent)]
-    Apply(#[from] ApplyError),
+    Apply(ApplyError),
 
-    /// The member has stopped or is stopping, and accepts no requests.
-    #[error("etcdserver: server stopped")]
+    /// The member has stopped or is stopping, and accepts no requests. A write that fails with this error was not executed: one that was
+    /// in flight fails with [`OutcomeUnknown`](Self::OutcomeUnknown).
     Stopped,
 
     /// The member stopped because it could no longer guarantee correctness; the text says what failed.
-    #[error("the member has failed: {0}")]
     Failed(String),
 
     /// The member was removed from its cluster. It cannot rejoin with its data directory.
-    #[error("the member has been permanently removed from the cluster")]
     Removed,
 
     /// The node belongs to no cluster. Either none exists yet and too few nodes are up to bootstrap one, or nodes of different clusters
     /// responded; the text names the nodes. The start can be retried.
-    #[error("the node belongs to no cluster yet: {0}")]
     Founding(String),
 
     /// The shutdown timed out before the named components stopped. Everything else was closed cleanly.
-    #[error("the shutdown timed out while waiting for {0}")]
     CutOff(String),
 
     /// A change to a cluster's servers was rejected, and nothing was changed.
-    #[error("{reason}: {what}")]
     Ineligible {
         /// A stable name; see [`embed::membership`](crate::embed::membership).
         reason: String,
@@ -100,19 +89,15 @@ pub enum Error {
     },
 
     /// The request could not be completed in time; a write may or may not have happened.
-    #[error("etcdserver: request timed out")]
     Timeout,
 
     /// No member could be reached, so nothing was done. The text names each endpoint that was tried, with its error.
-    #[error("no member can be reached: {0}")]
     Unavailable(String),
 
     /// The request was sent, but the response was lost with the connection or the member: a write may have happened, or may yet happen.
-    #[error("the outcome is unknown: {0}")]
     OutcomeUnknown(String),
 
     /// The server refused with an error that is not one of [`ApplyError`].
-    #[error("refused (gRPC code {code}): {message}")]
     Refused {
         /// The numeric gRPC status code.
         code: i32,
@@ -121,15 +106,12 @@ pub enum Error {
     },
 
     /// The session's lease has expired, or may have expired. Another session may now hold whatever this session held.
-    #[error("the session's lease is lost")]
     SessionLost,
 
     /// A [required condition](crate::client::Transaction::require) of a transaction was false, so nothing was written.
-    #[error("a required condition of the transaction does not hold")]
     ConditionFailed,
 
     /// A key does not hold a record of the expected type, or a value cannot be encoded and read back.
-    #[error("invalid record at key {key:?}: {reason}")]
     InvalidRecord {
         /// The key.
         key: String,
@@ -138,22 +120,69 @@ pub enum Error {
     },
 
     /// This key or prefix was requested from a [mirror](crate::client::Mirror), but is outside the mirrored prefixes.
-    #[error("{0:?} is not within a mirrored prefix")]
     NotMirrored(String),
 
     /// The keys of a [mirror](crate::client::Mirror) exceed its size limit. The mirror stays empty until they fit again.
-    #[error("the mirrored keys exceed the limit of {limit} bytes; mirror fewer keys, or raise the limit (KV_MIRROR_MAX_BYTES)")]
     MirrorTooLarge {
         /// The limit, in bytes.
         limit: usize,
     },
 
     /// A read of a mirror is older than its caller [allows](crate::client::MirrorRead::no_older_than).
-    #[error("the mirror is stale: it was {}", age.map_or("never confirmed".into(), |age| format!("last confirmed {age:.1?} ago")))]
     MirrorStale {
         /// The time since the mirror was confirmed to be current, if it ever was.
         age: Option<std::time::Duration>,
     },
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::Config(what) => write!(f, "invalid configuration: {what}"),
+            Error::Io { what, path, source } => write!(f, "failed to {what} {}: {source}", path.display()),
+            Error::Corrupt { path, offset: Some(offset), what } => write!(f, "{} is damaged at byte {offset}: {what}", path.display()),
+            Error::Corrupt { path, offset: None, what } => write!(f, "{} is damaged: {what}", path.display()),
+            Error::Format { path, what } => write!(f, "{}: {what}", path.display()),
+            Error::Locked { path } => write!(f, "{} is in use by another server", path.display()),
+            Error::Apply(err) => fmt::Display::fmt(err, f),
+            Error::Stopped => f.write_str("etcdserver: server stopped"),
+            Error::Failed(what) => write!(f, "the member has failed: {what}"),
+            Error::Removed => f.write_str("the member has been permanently removed from the cluster"),
+            Error::Founding(why) => write!(f, "the node belongs to no cluster yet: {why}"),
+            Error::CutOff(steps) => write!(f, "the shutdown timed out while waiting for {steps}"),
+            Error::Ineligible { reason, what } => write!(f, "{reason}: {what}"),
+            Error::Timeout => f.write_str("etcdserver: request timed out"),
+            Error::Unavailable(why) => write!(f, "no member can be reached: {why}"),
+            Error::OutcomeUnknown(why) => write!(f, "the outcome is unknown: {why}"),
+            Error::Refused { code, message } => write!(f, "refused (gRPC code {code}): {message}"),
+            Error::SessionLost => f.write_str("the session's lease is lost"),
+            Error::ConditionFailed => f.write_str("a required condition of the transaction does not hold"),
+            Error::InvalidRecord { key, reason } => write!(f, "invalid record at key {key:?}: {reason}"),
+            Error::NotMirrored(key) => write!(f, "{key:?} is not within a mirrored prefix"),
+            Error::MirrorTooLarge { limit } => write!(
+                f,
+                "the mirrored keys exceed the limit of {limit} bytes; mirror fewer keys, or raise the limit (KV_MIRROR_MAX_BYTES)"
+            ),
+            Error::MirrorStale { age: Some(age) } => write!(f, "the mirror is stale: it was last confirmed {age:.1?} ago"),
+            Error::MirrorStale { age: None } => f.write_str("the mirror is stale: it was never confirmed"),
+        }
+    }
+}
+
+// Not derived, because the derived source would be the `Arc`, which a caller cannot downcast to an `io::Error`.
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        match self {
+            Error::Io { source, .. } => Some(&**source),
+            _ => None,
+        }
+    }
+}
+
+impl From<ApplyError> for Error {
+    fn from(err: ApplyError) -> Self {
+        Error::Apply(err)
+    }
 }
 
 /// The category of an [`Error`]. The kinds are stable, and the same for in-process clients, remote clients and clients of etcd.
@@ -167,11 +196,12 @@ pub enum Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// No member is reachable, or none serves this request. Nothing was done.
+    /// No member is reachable, none serves this request, or the client has stopped. Nothing was done.
     Unavailable,
     /// The cluster has no leader, so it accepts no writes and no linearizable reads now. Nothing was done.
     NoLeader,
-    /// The response timed out or was lost, or the member stopped. A read can be retried; a write may have happened, or may yet happen.
+    /// The response timed out or was lost, or the member stopped meanwhile. A read can be retried; a write may have happened, or may yet
+    /// happen.
     OutcomeUnknown,
     /// The revision was compacted away.
     Compacted,
@@ -221,9 +251,9 @@ impl Error {
     pub fn kind(&self) -> ErrorKind {
         match self {
             Error::Apply(err) => err.kind(),
-            Error::Unavailable(_) | Error::MirrorStale { .. } => ErrorKind::Unavailable,
-            // A request that was in flight when the member stopped may be in its log.
-            Error::Timeout | Error::Stopped | Error::Removed | Error::OutcomeUnknown(_) => ErrorKind::OutcomeUnknown,
+            Error::Unavailable(_) | Error::Stopped | Error::MirrorStale { .. } => ErrorKind::Unavailable,
+            // A request that was in flight when the member was removed may be in its log.
+            Error::Timeout | Error::Removed | Error::OutcomeUnknown(_) => ErrorKind::OutcomeUnknown,
             Error::SessionLost => ErrorKind::SessionLost,
             Error::Corrupt { .. } => ErrorKind::Corrupt,
             Error::ConditionFailed => ErrorKind::FailedPrecondition,
@@ -259,6 +289,19 @@ impl Error {
     /// Whether an idempotent request may succeed if it is sent again.
     pub(crate) fn is_transient(&self) -> bool {
         self.kind().nothing_was_done() || self.kind() == ErrorKind::OutcomeUnknown
+    }
+
+    /// Whether a write may have been executed. Below the public API, `Stopped` also ends writes that are in flight.
+    pub(crate) fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Error::Stopped) || self.kind() == ErrorKind::OutcomeUnknown
+    }
+
+    /// Converts the error of a write that was in flight for the public API, where `Stopped` means that nothing was done.
+    pub(crate) fn in_flight(self) -> Self {
+        match self {
+            Error::Stopped => Error::OutcomeUnknown("the member or the client stopped before the response".into()),
+            other => other,
+        }
     }
 
     /// An [`Error::Io`] that names the operation and the path.
@@ -579,6 +622,13 @@ mod tests {
         assert_eq!(order.len(), 58, "errors that etcd has too");
         let ours = ApplyError::ALL.iter().copied().filter(|err| order.contains(err));
         assert_eq!(ours.collect::<Vec<_>>(), order, "the order is etcd's");
+    }
+
+    #[test]
+    fn source_of_an_io_error_can_be_downcast() {
+        let err = Error::io("read", "file", io::ErrorKind::NotFound.into());
+        let source = std::error::Error::source(&err).and_then(|source| source.downcast_ref::<io::Error>());
+        assert_eq!(source.map(io::Error::kind), Some(io::ErrorKind::NotFound));
     }
 
     /// Members identify errors to each other by text.

@@ -42,6 +42,7 @@ use std::time::{Duration, SystemTime};
 
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::{Semaphore, watch};
+use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
 use crate::member::background::{BackgroundWriter, Debt, WriterEvents};
@@ -360,6 +361,11 @@ impl Member {
     /// Stops the background tasks and rejects further requests.
     pub async fn stop(&self) {
         self.ctx.stop().await;
+    }
+
+    /// The token that [`stop`](Self::stop) cancels, before the runtime shuts down.
+    pub fn stop_token(&self) -> CancellationToken {
+        self.ctx.stop.clone()
     }
 
     pub fn health(&self) -> watch::Receiver<Health> {

@@ -31,10 +31,11 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(feature = "simulation")]
 use crate::api::Api;
 use crate::api::intercept::TestHooks;
 use crate::api::peer::{BootstrapHandler, StandaloneHandler};
-use crate::client::Client;
+use crate::client::{Anchor, Client};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
@@ -110,6 +111,7 @@ pub(crate) const DRAIN: Duration = Duration::from_secs(2);
 /// # })
 /// # }
 /// ```
+#[must_use = "dropping a server stops it"]
 pub struct Server {
     running: Arc<Running>,
     thread: Mutex<Option<JoinHandle<()>>>,
@@ -119,7 +121,7 @@ pub struct Server {
 /// State shared between the host's threads and the server's.
 struct Running {
     member: Arc<Member>,
-    api: Api,
+    anchor: Anchor,
     status: Arc<dyn StatusSource>,
     client_addrs: Vec<SocketAddr>,
     peer_addrs: Vec<SocketAddr>,
@@ -167,12 +169,16 @@ impl Server {
     /// see [`readiness`](Self::readiness).
     ///
     /// The configuration is [validated](Config::validate) first. A new data directory bootstraps a cluster, by default of one member. A
-    /// data directory of etcd is converted, as soon as a majority of its cluster runs quorate.
+    /// data directory of etcd is converted, as soon as a majority of its cluster runs quorate. Relative paths are resolved now, so the
+    /// host may change its working directory later.
     ///
     /// # Errors
     /// `Config`; `Locked`, `Format` or `Corrupt` for the data directory; `Io` for the disk and the listeners. After an error
     /// nothing is left running or open.
-    pub async fn start(config: Config) -> Result<Server> {
+    pub async fn start(mut config: Config) -> Result<Server> {
+        // The first check reports the settings as they were given.
+        config.validate()?;
+        config.resolve_paths();
         Server::start_with(config, None, CancellationToken::new(), Origin::Configured).await
     }
 
@@ -214,7 +220,7 @@ impl Server {
         let running = Running {
             member: api.member.clone(),
             status: status::MemberStatus::new(api.clone(), metrics.clone(), notes),
-            api,
+            anchor: Anchor::new(api),
             client_addrs: Vec::new(),
             peer_addrs: Vec::new(),
             metrics,
@@ -226,7 +232,7 @@ impl Server {
 
     /// An in-process client that calls this member directly, without a socket or encoding.
     pub fn client(&self) -> Client {
-        Client::local(self.running.member.clone(), self.running.api.clone())
+        self.running.anchor.client()
     }
 
     /// The bound client addresses. Where port 0 was configured, this has the port that the system chose.
@@ -423,7 +429,7 @@ async fn run(
 
     let running = Arc::new(Running {
         member: opened.member.clone(),
-        api: listeners.api.clone(),
+        anchor: Anchor::new(listeners.api.clone()),
         status: listeners.status.clone(),
         client_addrs: listeners.client_addrs.clone(),
         peer_addrs: listeners.peer_addrs.clone(),

@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod checksum;
 pub(crate) mod environment;
+pub(crate) mod executor;
 #[cfg(test)]
 pub(crate) mod golden;
 pub(crate) mod heavy_hitters;
@@ -11,6 +12,7 @@ pub(crate) mod listening;
 pub(crate) mod log_limiter;
 pub(crate) mod member_ids;
 pub(crate) mod progress;
+pub(crate) mod relay;
 pub(crate) mod setters;
 pub(crate) mod silence;
 pub(crate) mod stopwatch;

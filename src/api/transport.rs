@@ -253,7 +253,7 @@ impl Listener {
             }
         }
         let listener = UnixListener::bind(path).map_err(fault)?;
-        Ok(Listener::Unix(listener, Security::Plain, SocketPath(path.to_owned())))
+        Ok(Listener::Unix(listener, Security::Plain, SocketPath(crate::config::paths::absolute(path))))
     }
 
     /// The address that the listener is bound to; `None` for a Unix socket.

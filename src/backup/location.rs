@@ -22,7 +22,7 @@ use crate::storage::files;
 /// `Config` for an invalid location or option. A directory that is not shared can also fail with `Locked` or `Io`.
 pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     let keys = Keys::load(config.key_file.as_deref())?;
-    Ok(match parse_store(&config.dir)? {
+    Ok(match parse_store(config)? {
         BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path).with_keys(keys)),
         BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?.with_keys(keys)),
         BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, keys, stop)?,
@@ -35,7 +35,7 @@ pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationT
 /// `Config` for an invalid location, option or key file.
 pub(super) fn existing_store(config: &BackupConfig, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     let keys = Keys::load(config.key_file.as_deref())?;
-    Ok(match parse_store(&config.dir)? {
+    Ok(match parse_store(config)? {
         BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path).with_keys(keys)),
         BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, keys, stop)?,
     })
@@ -48,11 +48,11 @@ pub(super) fn store_to_restore(location: &Path, options: &RestoreOptions) -> Res
     existing_store(&config, &CancellationToken::new())
 }
 
-fn parse_store(location: &Path) -> Result<BackupLocation> {
-    if let Some(warning) = BackupLocation::likely_mistake(location) {
+fn parse_store(config: &BackupConfig) -> Result<BackupLocation> {
+    if let Some(warning) = config.likely_mistake() {
         tracing::warn!("{warning}");
     }
-    BackupLocation::parse(location)
+    BackupLocation::parse(&config.dir)
 }
 
 /// The store that holds a backup, and the time in the backup's name; `None` if the file is not named as in a store.

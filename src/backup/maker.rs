@@ -79,8 +79,9 @@ impl BackupMaker {
     ///
     /// # Errors
     /// As [`location::store`].
-    pub fn open(client: Client, config: BackupConfig, counters: Option<Arc<Counters>>, source: Source) -> Result<BackupMaker> {
+    pub fn open(client: Client, mut config: BackupConfig, counters: Option<Arc<Counters>>, source: Source) -> Result<BackupMaker> {
         config.validate()?;
+        config.resolve_paths();
         let stop = CancellationToken::new();
         let is_shared = !matches!(source, Source::Member { .. });
         let store = location::store(&config, is_shared, &stop)?;

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
+use tokio::task::coop::consume_budget;
 use tracing::Instrument;
 
-use super::in_process::InProcess;
+use super::local::LocalBackend;
 use super::remote::RemoteBackend;
-use super::runtime::Task;
+use super::runtime::{Task, Timers};
 use super::{LeaseTime, Result};
 use crate::api::methods::{self, CallKind};
 use crate::proto::etcdserverpb::{
@@ -23,7 +25,7 @@ use router::Router;
 
 #[derive(Clone)]
 pub(super) enum ClientBackend {
-    InProcess(InProcess),
+    InProcess(LocalBackend),
     Remote(RemoteBackend),
     Routed(Arc<Router>),
 }
@@ -33,6 +35,8 @@ pub(super) enum ClientBackend {
 ///
 /// A remote call runs in a task. Otherwise a caller that stops polling would leave its response unread, and a server delays a connection's
 /// other calls while it holds many unread bytes.
+///
+/// Each call uses some of the caller's tokio budget. An in-process call may complete at once, and a loop of those would never yield.
 macro_rules! calls {
     ($($(#[$doc:meta])* $call:ident($($arg:ident: $type:ty),*) -> $output:ty, $kind:expr;)*) => {
         impl ClientBackend {
@@ -40,20 +44,28 @@ macro_rules! calls {
             pub async fn $call(&self, $($arg: $type),*) -> Result<$output> {
                 // A function, so that the remote call is compiled here, and not in each crate that awaits this one.
                 #[inline(never)]
-                fn call_remote(remote: &RemoteBackend, $($arg: $type),*) -> Task<Result<$output>> {
+                fn call_remote(remote: &RemoteBackend, $($arg: $type),*) -> impl Future<Output = Result<$output>> + Send + use<> {
+                    // A client that has already stopped sends nothing.
+                    let may_write = !$kind.is_read && remote.timers.check().is_ok();
                     let owned = remote.clone();
-                    Task::call(remote.timers.runtime(), Box::pin(async move { owned.$call($($arg),*).await }))
+                    let call = Task::call(remote.timers.runtime(), Box::pin(async move { owned.$call($($arg),*).await }));
+                    call.map_err(move |err| if may_write { err.in_flight() } else { err })
                 }
 
+                consume_budget().await;
                 let span = crate::telemetry::spans::of_client_call(concat!("quorate.", stringify!($call)));
                 match self {
-                    ClientBackend::InProcess(member) => member.$call($($arg),*).instrument(span).await,
+                    ClientBackend::InProcess(local) => local.upgrade()?.$call($($arg),*).instrument(span).await,
                     ClientBackend::Remote(remote) => span.in_scope(|| call_remote(remote, $($arg),*)).await,
                     ClientBackend::Routed(router) => loop {
                         let route = router.route();
                         let call = async {
-                            if let Some(member) = route.local() {
-                                match member.$call($($arg.clone()),*).await {
+                            if let Some(local) = route.local() {
+                                let outcome = match local.upgrade() {
+                                    Ok(member) => member.$call($($arg.clone()),*).await,
+                                    Err(stopped) => Err(stopped),
+                                };
+                                match outcome {
                                     Err(err) if router.can_fall_back(&route, &err) => {}
                                     outcome => return outcome,
                                 }
@@ -107,7 +119,7 @@ calls! {
 
 /// A backend that a call can go to directly.
 pub(super) enum Target {
-    InProcess(InProcess),
+    InProcess(LocalBackend),
     Remote(RemoteBackend),
 }
 
@@ -133,19 +145,19 @@ impl ClientBackend {
     /// # Errors
     /// `Stopped` if the in-process member, or the node that owns the client, stops.
     pub async fn sleep(&self, duration: Duration) -> Result<()> {
-        match self {
-            ClientBackend::InProcess(local) => local.member.pause(duration).await,
-            ClientBackend::Remote(remote) => remote.timers.sleep(duration).await,
-            ClientBackend::Routed(router) => router.timers.sleep(duration).await,
-        }
+        self.timers().sleep(duration).await
     }
 
     /// A runtime with timers: the server's, or the one that the client was created on.
     pub fn runtime(&self) -> &tokio::runtime::Handle {
+        self.timers().runtime()
+    }
+
+    fn timers(&self) -> &Timers {
         match self {
-            ClientBackend::InProcess(local) => local.member.runtime(),
-            ClientBackend::Remote(remote) => remote.timers.runtime(),
-            ClientBackend::Routed(router) => router.timers.runtime(),
+            ClientBackend::InProcess(local) => local.timers(),
+            ClientBackend::Remote(remote) => &remote.timers,
+            ClientBackend::Routed(router) => &router.timers,
         }
     }
 

@@ -3,8 +3,8 @@
 use std::io;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::TryStreamExt;
+use futures_util::stream::BoxStream;
 
 use super::Client;
 use super::backend::{ClientBackend, Target};
@@ -19,10 +19,7 @@ impl Client {
     /// As [`get`](Self::get).
     pub async fn backup(&self) -> Result<Backup> {
         let chunks = match self.backend.target() {
-            Target::InProcess(member) => {
-                let backup = member.backup().await?;
-                stream::try_unfold(backup, |mut backup| async move { Ok(backup.next().await?.map(|chunk| (chunk, backup))) }).boxed()
-            }
+            Target::InProcess(local) => local.upgrade()?.backup().await?,
             Target::Remote(remote) => Box::pin(remote.backup()).await?,
         };
         Ok(Backup(Streamed::new(BackupSource { backend: self.backend.clone(), chunks, failure: None })))

@@ -4,18 +4,16 @@
 //! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in
 //!   its certificate applies.
 
-use std::sync::Arc;
-
 use futures_util::stream::BoxStream;
 use http::HeaderValue;
 use tonic::metadata::MetadataMap;
 
 use super::backend::ClientBackend;
+use super::local::LocalBackend;
 use super::remote::RemoteBackend;
 use super::{Client, Gate, Mirror, Watcher};
 use crate::api::methods::Method;
 use crate::error::{ApplyError, Result};
-use crate::member::Member;
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
@@ -103,26 +101,28 @@ impl Client {
     /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.
     pub(crate) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         match self.backend.target() {
-            super::Target::InProcess(local) => Some(local.member.header(revision)),
+            super::Target::InProcess(local) => Some(ResponseHeader { revision, ..local.header() }),
             super::Target::Remote(remote) => Some(ResponseHeader { revision, ..remote.last_header() }),
         }
     }
 
     /// The member in this process, if calls go to it with unlimited permissions.
-    pub(super) fn own_member(&self) -> Option<Arc<Member>> {
+    pub(super) fn own_member(&self) -> Option<LocalBackend> {
         match self.backend.target() {
-            super::Target::InProcess(local) if matches!(local.identity, super::Identity::Host) => Some(local.member),
+            super::Target::InProcess(local) if matches!(local.identity, super::Identity::Host) => Some(local),
             _ => None,
         }
     }
 
     /// Returns when [`own_member`](Self::own_member) differs from `member`.
-    pub(super) async fn own_member_changed(&self, member: Option<&Arc<Member>>) {
+    pub(super) async fn own_member_changed(&self, member: Option<&LocalBackend>) {
         let ClientBackend::Routed(router) = &self.backend else { return std::future::pending().await };
         loop {
             let replaced = router.route().replaced.clone();
-            if self.own_member().as_ref().map(Arc::as_ptr) != member.map(Arc::as_ptr) {
-                return;
+            match (self.own_member(), member) {
+                (None, None) => {}
+                (Some(current), Some(member)) if current.is_same_member(member) => {}
+                _ => return,
             }
             replaced.cancelled().await;
         }

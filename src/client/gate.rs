@@ -1,12 +1,13 @@
 //! Fails the calls of a node's client immediately while the store is known to be unreachable.
 
-use std::sync::OnceLock;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
 use super::{Mirror, READ_ONLY};
 use crate::error::{Error, Result};
+use crate::util::sync::lock;
 
 /// How long a serializable read waits for a server before the mirror answers it.
 pub(super) const MIRROR_DELAY: Duration = Duration::from_millis(500);
@@ -17,7 +18,7 @@ pub(crate) struct Gate {
     writes: watch::Sender<Option<String>>,
     linearizable_reads: watch::Sender<Option<String>>,
     /// Answers serializable reads while linearizable ones are refused, or no server answers in time.
-    pub mirror: OnceLock<Mirror>,
+    mirror: Mutex<Option<Mirror>>,
 }
 
 impl Gate {
@@ -27,6 +28,14 @@ impl Gate {
                 current.send_replace(reason.map(str::to_owned));
             }
         }
+    }
+
+    pub fn mirror(&self) -> Option<Mirror> {
+        lock(&self.mirror).clone()
+    }
+
+    pub fn set_mirror(&self, mirror: Option<Mirror>) {
+        *lock(&self.mirror) = mirror;
     }
 
     pub fn refuses_reads(&self) -> bool {
@@ -54,7 +63,7 @@ impl Gate {
             }
         }
         let reason = self.linearizable_reads.borrow().clone().unwrap_or_default();
-        let hint = match self.mirror.get() {
+        let hint = match self.mirror() {
             Some(_) => "read the mirror instead, with Node::mirror or a serializable read (etcdctl: --consistency=s)",
             None => "set KV_MIRROR to keep a mirror of the keys readable on this node",
         };

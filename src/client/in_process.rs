@@ -1,24 +1,27 @@
 //! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
 //!
 //! Most calls run in the caller's future, because they only wait for a reply. Those that hold one of the member's locks, or pin a revision,
-//! run in a [task](super::runtime).
+//! run in a [task](super::runtime), as do those that need tokio's timers.
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 pub(super) use self::remote_caller::RemoteCaller;
 use self::sampling::HostCall;
 use super::events::{WatchMessage, confirm_creation, message_of};
+use super::local::{Anchored, Kept};
 use super::runtime::Task;
 use super::{LeaseTime, Result};
 use crate::api::Api;
 use crate::api::kv::collect;
-use crate::api::maintenance::Backup;
 use crate::api::methods;
 use crate::api::request_keys::RequestKeys;
 use crate::error::{ApplyError, Error};
@@ -30,15 +33,15 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::internal::auth_change::Change;
 use crate::state::auth::Caller;
-use crate::state::mvcc::watch::{Session, WatchAnswer};
+use crate::state::mvcc::watch::Session;
 
 mod remote_caller;
 mod sampling;
 
+/// A client's hold on its member, for the duration of one call.
 #[derive(Clone)]
 pub(super) struct InProcess {
-    pub member: Arc<Member>,
-    pub api: Api,
+    pub anchored: Arc<Anchored>,
     pub identity: Identity,
 }
 
@@ -48,17 +51,25 @@ pub(super) enum Identity {
     /// The program that runs the member.
     Host,
     /// A user, without any credentials.
-    User(String),
+    User(Arc<str>),
     /// A remote caller of a member's service that is implemented on top of this client.
     Client(Arc<RemoteCaller>),
 }
 
 impl InProcess {
+    fn api(&self) -> &Api {
+        &self.anchored.api
+    }
+
+    pub fn member(&self) -> &Arc<Member> {
+        &self.api().member
+    }
+
     fn caller(&self) -> Caller {
         match &self.identity {
             Identity::Host => Caller::host(),
-            Identity::User(name) => Caller::user(name, self.member.auth().revision()),
-            Identity::Client(remote) => remote.current(&self.member),
+            Identity::User(name) => Caller::user(&**name, self.member().auth().revision()),
+            Identity::Client(remote) => remote.current(self.member()),
         }
     }
 
@@ -67,7 +78,7 @@ impl InProcess {
         let request = DeleteRangeRequest::key(key);
         loop {
             let caller = self.caller();
-            let outcome = self.member.auth().check_delete(&caller, &request);
+            let outcome = self.member().auth().check_delete(&caller, &request);
             if outcome != Err(ApplyError::AuthOldRevision) || self.caller() == caller {
                 return Ok(outcome?);
             }
@@ -97,7 +108,7 @@ impl InProcess {
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        Task::call(self.member.runtime(), call(self.clone()).boxed())
+        Task::call(self.member().runtime(), call(self.clone()).boxed())
     }
 
     /// The size is not limited, because nothing is transferred.
@@ -113,50 +124,51 @@ impl InProcess {
         if let Some(outcome) = (&mut read).now_or_never() {
             return outcome;
         }
-        Task::call(self.member.runtime(), read).await
+        Task::call(self.member().runtime(), read).await
     }
 
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse> {
         let call = HostCall::begin(self, methods::RANGE, &request, || request.key.clone());
-        let read =
-            |caller: Caller, request: RangeRequest| async move { collect(&self.member, self.member.range(&caller, &request).await?).await };
+        let read = |caller: Caller, request: RangeRequest| async move {
+            collect(self.member(), self.member().range(&caller, &request).await?).await
+        };
         call.end(self.as_caller(request, read).await)
     }
 
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse> {
         let call = HostCall::begin(self, methods::PUT, &request, || request.key.clone());
-        call.end(self.written(self.as_caller(request, |caller, request| self.member.put(caller, request))).await)
+        call.end(self.written(self.as_caller(request, |caller, request| self.member().put(caller, request))).await)
     }
 
     pub async fn delete_range(&self, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         let call = HostCall::begin(self, methods::DELETE_RANGE, &request, || request.key.clone());
-        call.end(self.written(self.as_caller(request, |caller, request| self.member.delete_range(caller, request))).await)
+        call.end(self.written(self.as_caller(request, |caller, request| self.member().delete_range(caller, request))).await)
     }
 
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         let call = HostCall::begin(self, methods::TXN, &request, || RequestKeys::of_txn(&request).key);
-        call.end(self.written(self.as_caller(request, |caller, request| self.member.txn(caller, request))).await)
+        call.end(self.written(self.as_caller(request, |caller, request| self.member().txn(caller, request))).await)
     }
 
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse> {
         let call = HostCall::without_key(self, methods::COMPACT, &request);
-        call.end(self.written(self.api.compact(&self.caller(), request)).await)
+        call.end(self.written(self.api().compact(&self.caller(), request)).await)
     }
 
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         let call = HostCall::without_key(self, methods::LEASE_GRANT, &request);
-        call.end(self.written(self.api.lease_grant(&self.caller(), request)).await)
+        call.end(self.written(self.api().lease_grant(&self.caller(), request)).await)
     }
 
     pub async fn lease_revoke(&self, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
         let call = HostCall::without_key(self, methods::LEASE_REVOKE, &request);
-        call.end(self.written(self.as_caller(request, |caller, request| self.api.lease_revoke(caller, request))).await)
+        call.end(self.written(self.as_caller(request, |caller, request| self.api().lease_revoke(caller, request))).await)
     }
 
     pub async fn lease_renew(&self, id: i64) -> Result<i64> {
         let request = etcdserverpb::LeaseKeepAliveRequest { id };
         let call = HostCall::without_key(self, methods::LEASE_KEEP_ALIVE, &request);
-        Ok(call.end(self.api.keep_alive(&self.caller(), request).await)?.ttl)
+        Ok(call.end(self.api().keep_alive(&self.caller(), request).await)?.ttl)
     }
 
     /// The member forwards the renewal to the leader, and retries every few milliseconds while there is no leader.
@@ -167,88 +179,88 @@ impl InProcess {
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
         let request = etcdserverpb::LeaseTimeToLiveRequest { id, keys: true };
         let call = HostCall::without_key(self, methods::LEASE_TIME_TO_LIVE, &request);
-        let lease = self.as_caller(request, |caller, request| async move { self.api.time_to_live(&caller, request).await }).await;
+        let lease = self.as_caller(request, |caller, request| async move { self.api().time_to_live(&caller, request).await }).await;
         let lease = call.end(lease)?;
         Ok((lease.ttl >= 0).then_some(LeaseTime { granted: lease.granted_ttl, remaining: lease.ttl, keys: lease.keys }))
     }
 
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let call = HostCall::without_key(self, methods::LEASE_LEASES, &());
-        self.member.reads.barrier().await?;
-        Ok(call.end(self.api.leases(&self.caller()))?.leases.into_iter().map(|lease| lease.id).collect())
+        self.member().reads.barrier().await?;
+        Ok(call.end(self.api().leases(&self.caller()))?.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
-        self.written(self.api.alarm(&self.caller(), request)).await
+        self.written(self.api().alarm(&self.caller(), request)).await
     }
 
     pub async fn member_list(&self) -> Result<Vec<etcdserverpb::Member>> {
-        Ok(self.api.member_list(&self.caller(), etcdserverpb::MemberListRequest { linearizable: true }).await?.members)
+        Ok(self.api().member_list(&self.caller(), etcdserverpb::MemberListRequest { linearizable: true }).await?.members)
     }
 
     pub async fn member_status(&self) -> Result<StatusResponse> {
         self.check_running()?;
-        self.api.status(&self.caller())
+        self.api().status(&self.caller())
     }
 
     pub async fn hash_kv(&self, request: HashKvRequest) -> Result<HashKvResponse> {
         let call = HostCall::without_key(self, methods::HASH_KV, &request);
-        call.end(self.in_task(|local| async move { local.api.hash_kv(&local.caller(), request).await }).await)
+        call.end(self.in_task(|local| async move { local.api().hash_kv(&local.caller(), request).await }).await)
     }
 
     pub async fn defragment(&self) -> Result<()> {
-        self.api.defragment(&self.caller()).await
+        self.api().defragment(&self.caller()).await
     }
 
-    pub async fn backup(&self) -> Result<Backup> {
-        self.api.backup(&self.caller(), true).await
+    /// Starts a backup, and returns its chunks.
+    pub async fn backup(&self) -> Result<BoxStream<'static, Result<Bytes>>> {
+        let backup = self.in_task(|local| async move { local.api().backup(&local.caller(), true).await }).await?;
+        let chunks = stream::try_unfold(backup, |mut backup| async move { Ok(backup.next().await?.map(|chunk| (chunk, backup))) });
+
+        let chunks: Kept<BoxStream<'static, Result<Bytes>>> = Kept::new(self, chunks.boxed());
+        Ok(stream::poll_fn(move |cx| chunks.with(|_, chunks| chunks.poll_next_unpin(cx))?).boxed())
     }
 
     pub async fn move_leader(&self, request: etcdserverpb::MoveLeaderRequest) -> Result<()> {
-        self.in_task(|local| async move { local.api.move_leader(&local.caller(), request).await }).await
+        self.in_task(|local| async move { local.api().move_leader(&local.caller(), request).await }).await
     }
 
     pub async fn change_auth(&self, change: Change) -> Result<()> {
         let call =
-            |local: InProcess| async move { local.as_caller(change, |caller, change| local.member.users.change(caller, change)).await };
+            |local: InProcess| async move { local.as_caller(change, |caller, change| local.member().users.change(caller, change)).await };
         self.written(async { self.in_task(call).await }).await
     }
 
     pub async fn auth_status(&self, _: etcdserverpb::AuthStatusRequest) -> Result<etcdserverpb::AuthStatusResponse> {
-        self.api.auth_status(self.caller()).await
+        self.api().auth_status(self.caller()).await
     }
 
     pub async fn user_get(&self, request: etcdserverpb::AuthUserGetRequest) -> Result<etcdserverpb::AuthUserGetResponse> {
-        self.api.user_get(self.caller(), request).await
+        self.api().user_get(self.caller(), request).await
     }
 
     pub async fn user_list(&self, _: etcdserverpb::AuthUserListRequest) -> Result<etcdserverpb::AuthUserListResponse> {
-        self.api.user_list(self.caller()).await
+        self.api().user_list(self.caller()).await
     }
 
     pub async fn role_get(&self, request: etcdserverpb::AuthRoleGetRequest) -> Result<etcdserverpb::AuthRoleGetResponse> {
-        self.api.role_get(self.caller(), request).await
+        self.api().role_get(self.caller(), request).await
     }
 
     pub async fn role_list(&self, _: etcdserverpb::AuthRoleListRequest) -> Result<etcdserverpb::AuthRoleListResponse> {
-        self.api.role_list(self.caller()).await
+        self.api().role_list(self.caller()).await
     }
 
-    fn is_running(&self) -> bool {
-        matches!(*self.member.health().borrow(), Health::Running)
+    /// # Errors
+    /// `Stopped`, also if the member has failed.
+    pub fn check_running(&self) -> Result<()> {
+        if matches!(*self.member().health().borrow(), Health::Running) { Ok(()) } else { Err(Error::Stopped) }
     }
 
-    fn check_running(&self) -> Result<()> {
-        if self.is_running() { Ok(()) } else { Err(Error::Stopped) }
-    }
-
-    /// Awaits a write. If the member stops during the write, the outcome is unknown; if it had already stopped, the write was rejected.
+    /// Awaits a write. If the member stops during the write, the outcome is unknown; if it has already stopped, the write is not begun.
     async fn written<T>(&self, write: impl Future<Output = Result<T>>) -> Result<T> {
-        let was_running = self.is_running();
-        match write.await {
-            Err(Error::Stopped) if was_running => Err(Error::OutcomeUnknown("the member stopped before it responded".into())),
-            outcome => outcome,
-        }
+        self.check_running()?;
+        write.await.map_err(Error::in_flight)
     }
 }
 
@@ -256,7 +268,7 @@ macro_rules! member_changes {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         impl InProcess {
             $(pub async fn $call(&self, request: etcdserverpb::$request) -> Result<etcdserverpb::$response> {
-                let call = |local: InProcess| async move { local.api.$call(&local.caller(), request).await };
+                let call = |local: InProcess| async move { local.api().$call(&local.caller(), request).await };
                 self.written(async { self.in_task(call).await }).await
             })*
         }
@@ -272,8 +284,8 @@ member_changes! {
 
 /// A watch on the member in this process.
 pub(super) struct InProcessWatch {
-    session: Session,
-    member: Arc<Member>,
+    session: Kept<Session>,
+    health: watch::Receiver<Health>,
     /// Ticks when a progress notification is due, if notifications were requested.
     progress_ticks: Option<Interval>,
 }
@@ -285,7 +297,7 @@ impl InProcessWatch {
     /// As [`Watcher::next`](super::Watcher::next).
     pub fn new(local: &InProcess, request: &WatchCreateRequest) -> Result<(Self, i64)> {
         local.check_running()?;
-        let member = local.member.clone();
+        let member = local.member();
         if member.is_quarantined() {
             return Err(ApplyError::Corrupt.into());
         }
@@ -295,33 +307,18 @@ impl InProcessWatch {
         let revision = confirm_creation(&mut session)?;
         let progress_ticks = request.progress_notify.then(|| {
             let _entered = member.runtime().enter();
-            let every = local.api.info.watch_progress_interval;
+            let every = local.api().info.watch_progress_interval;
             let mut ticks = interval_at(tokio::time::Instant::now() + every, every);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
-        Ok((InProcessWatch { session, member, progress_ticks }, revision))
+        Ok((InProcessWatch { session: Kept::new(local, session), health: member.health(), progress_ticks }, revision))
     }
 
     /// The next message of a watch that has not returned its last one. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchMessage> {
-        let answer = self.answer().await?;
-        if self.member.is_quarantined() {
-            return Err(ApplyError::Corrupt.into());
-        }
-        message_of(answer, self.session.store())
-    }
-
-    pub fn revision(&self) -> i64 {
-        self.member.store().revision()
-    }
-
-    async fn answer(&mut self) -> Result<WatchAnswer> {
-        let mut health = self.member.health();
+        let InProcessWatch { session, health, progress_ticks } = self;
         loop {
-            let session = &mut self.session;
-            let progress_ticks = &mut self.progress_ticks;
-            let member = &self.member;
             let tick = async {
                 match progress_ticks {
                     Some(ticks) => drop(ticks.tick().await),
@@ -331,18 +328,30 @@ impl InProcessWatch {
             tokio::select! {
                 biased;
                 _ = health.wait_for(|health| !matches!(health, Health::Running)) => return Err(Error::Stopped),
-                answer = poll_fn(|cx| match session.poll_next(cx) {
-                    // Checked only after polling, which registers the waker that is woken when the member is quarantined.
-                    Poll::Pending if member.is_quarantined() => Poll::Ready(Err(ApplyError::Corrupt.into())),
-                    polled => polled,
-                }) => return answer,
+                message = poll_fn(|cx| session.with(|member, session| poll_message(member, session, cx))?) => return message,
                 () = tick => {}
             }
-            self.session.notify_progress();
+            session.with(|_, session| session.notify_progress())?;
         }
     }
 
-    pub fn request_progress(&mut self) {
-        self.session.progress();
+    /// Requests a progress notification, and returns the member's revision.
+    ///
+    /// # Errors
+    /// `Stopped` if the member is gone.
+    pub fn request_progress(&mut self) -> Result<i64> {
+        self.session.with(|member, session| {
+            session.progress();
+            member.store().revision()
+        })
     }
+}
+
+fn poll_message(member: &Member, session: &mut Session, cx: &mut Context<'_>) -> Poll<Result<WatchMessage>> {
+    let answer = session.poll_next(cx)?;
+    // Checked only after polling, which registers the waker that is woken when the member is quarantined.
+    if member.is_quarantined() {
+        return Poll::Ready(Err(ApplyError::Corrupt.into()));
+    }
+    answer.map(|answer| message_of(answer, session.store()))
 }

@@ -23,18 +23,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::events::decode;
+use super::local::LocalBackend;
 use super::namespace::Namespace;
 use super::requests::copied;
 use super::runtime::Task;
 use super::{Client, prefix_end};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
-use crate::member::{Health, Member};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::state::mvcc::range::{self, RangeScan};
 use crate::state::mvcc::replica::Replica;
 use crate::state::mvcc::{Pin, Store};
 use crate::util::backoff::Backoff;
+use crate::util::environment;
+use crate::util::relay::Relay;
 use crate::util::sync::{lock, read};
 
 mod access;
@@ -103,6 +105,7 @@ struct Shared {
     updated: watch::Sender<()>,
     /// The revision of the last change to the keys, sent once the change is readable.
     changes: watch::Sender<i64>,
+    host_changes: Relay<i64>,
     /// Asks the follower to request progress notifications.
     refresh: Notify,
     /// The reason that the mirror is not being updated.
@@ -116,7 +119,7 @@ struct Shared {
 enum Source {
     Loading,
     Copy(Arc<LocalCopy>),
-    Member(Arc<Member>),
+    Member(LocalBackend),
     TooLarge,
 }
 
@@ -179,8 +182,9 @@ impl Mirror {
             return Err(Error::Config("a mirror needs a prefix; an empty prefix means all keys".into()));
         }
 
+        let changes = watch::Sender::default();
         let shared = Shared {
-            client: Client { backend: client.backend.clone(), namespace: None, gate: None },
+            client: Client::of(client.backend.clone()),
             prefixes,
             bytes_max,
             created: Instant::now(),
@@ -189,7 +193,8 @@ impl Mirror {
             fetches: AtomicU64::new(0),
             confirmed: AtomicU64::new(0),
             updated: watch::Sender::default(),
-            changes: watch::Sender::default(),
+            host_changes: Relay::new(changes.subscribe(), client.backend.runtime()),
+            changes,
             refresh: Notify::new(),
             error: Mutex::default(),
             checks_access,
@@ -266,13 +271,14 @@ impl Mirror {
     /// # Errors
     /// `MirrorTooLarge`; `PermissionDenied` if a missing permission prevents updates; `Stopped` if the client has stopped.
     pub async fn wait_for(&self, revision: i64) -> Result<()> {
+        tokio::task::coop::consume_budget().await;
         self.until(|| self.revision().is_ok_and(|current| current >= revision), false).await
     }
 
     /// Subscribes to the revision of the last change to the mirrored keys. The receiver is notified once a change is readable; changes in
     /// quick succession may be coalesced. [`watch`](Self::watch) reports the changes themselves.
     pub fn changes(&self) -> watch::Receiver<i64> {
-        self.shared.changes.subscribe()
+        self.shared.host_changes.subscribe()
     }
 
     /// Waits for a condition. A permanent error ends the wait; if `fails_early` is set, any error does.
@@ -318,11 +324,8 @@ impl Mirror {
         let confirmed = shared.confirmed();
         let (value, revision) = match &*read(&shared.source) {
             Source::Copy(copy) => read_store(copy.replica.store())?,
-            Source::Member(member) if member.is_quarantined() => return Err(ApplyError::Corrupt.into()),
-            Source::Member(member) if member.machine.is_halted() => return Err(Error::behind()),
-            Source::Member(member) if !matches!(*member.health().borrow(), Health::Running) => return Err(Error::Stopped),
-            Source::Member(member) => {
-                let (value, revision) = read_store(&member.store())?;
+            Source::Member(local) => {
+                let (value, revision) = read_store(&readable_store(local)?)?;
                 shared.member_revision.fetch_max(revision, Ordering::Relaxed);
                 (value, revision)
             }
@@ -388,7 +391,7 @@ impl Mirror {
             scan(&pin, request).ok()?
         } else {
             let request = request.clone();
-            self.shared.client.backend.runtime().spawn_blocking(move || scan(&pin, &request)).await.ok()?.ok()?
+            environment::spawn_blocking(self.shared.client.backend.runtime(), move || scan(&pin, &request)).await.ok()?.ok()?
         };
         Some(RangeResponse { header: self.shared.client.header(revision), ..response })
     }
@@ -470,6 +473,20 @@ impl MirrorView<'_> {
         }
         scan(&self.pin, &request)?.kvs.iter().map(|kv| Ok(self.mirror.strip(decode(kv)?))).collect()
     }
+}
+
+/// The store of a member, if it may be read.
+fn readable_store(local: &LocalBackend) -> Result<Arc<Store>> {
+    let local = local.upgrade()?;
+    let member = local.member();
+    if member.is_quarantined() {
+        return Err(ApplyError::Corrupt.into());
+    }
+    if member.machine.is_halted() {
+        return Err(Error::behind());
+    }
+    local.check_running()?;
+    Ok(member.store())
 }
 
 fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {

@@ -326,7 +326,7 @@ impl Client {
         if entry.first_at > entry.entered_at
             && let ClientBackend::InProcess(member) = &self.backend
         {
-            member.check_delete(&entry.own.key)?;
+            member.upgrade()?.check_delete(&entry.own.key)?;
         }
         entry.guard = None;
         Ok(FirstKey { own: entry.own.clone(), entered_at: entry.entered_at, first_at: entry.first_at })
@@ -355,7 +355,7 @@ impl Client {
         tokio::select! {
             biased;
             outcome = call => outcome,
-            () = member.api.stop.cancelled() => Err(Error::Stopped),
+            () = member.stopping() => Err(Error::Stopped),
         }
     }
 }

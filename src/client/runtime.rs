@@ -92,6 +92,11 @@ impl RuntimeShutdown {
         (shutdown, unused.cancelled_owned().map(move |()| drop(announcer)))
     }
 
+    /// For a member's runtime, which shuts down only after `token` is cancelled and the member's files are closed.
+    pub fn announced_by(token: CancellationToken) -> RuntimeShutdown {
+        RuntimeShutdown { announced: token, polling: Arc::default(), _in_use: None }
+    }
+
     /// When this returns, no timer of the clients is being polled, and none will be: the runtime may shut down.
     pub fn announce(&self) {
         self.announced.cancel();

@@ -25,6 +25,8 @@ struct Paced<S> {
 
 impl<S: Source> Paced<S> {
     async fn next(&mut self) -> Result<Option<S::Item>> {
+        // A source may have its next item, or its end, ready every time.
+        tokio::task::coop::consume_budget().await;
         let backend = self.source.backend();
         self.pause.wait(backend).await;
         self.source.next_item().await.inspect_err(|_| self.pause.record_error())

@@ -68,11 +68,13 @@ impl Tenure {
 /// A key that is kept in the store as long as this handle exists and the store is reachable. Created by [`Client::register`]. Dropping the
 /// handle deletes the key in the background, on a best-effort basis.
 #[derive(Debug)]
+#[must_use = "dropping a registration deletes its key"]
 pub struct Registration(Keeper, watch::Sender<Bytes>);
 
 /// A candidate that campaigns again whenever it has lost its leadership or its place in the queue. Created by [`Client::candidacy`].
 /// Dropping it resigns in the background, on a best-effort basis.
 #[derive(Debug)]
+#[must_use = "dropping a candidacy resigns"]
 pub struct Candidacy(Keeper);
 
 impl Client {

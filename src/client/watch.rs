@@ -19,7 +19,8 @@ use tokio::time::Instant;
 use crate::client::backend::ClientBackend;
 use crate::client::backend::router::Route;
 use crate::client::events::WatchMessage;
-use crate::client::in_process::{InProcess, InProcessWatch};
+use crate::client::in_process::InProcessWatch;
+use crate::client::local::LocalBackend;
 use crate::client::namespace::Namespace;
 use crate::client::remote::watch::RemoteWatch;
 use crate::client::resume::{Cursor, Inbox, Origin};
@@ -101,17 +102,14 @@ impl LocalWatch {
                 slept = due, if matches!(backend, ClientBackend::Routed(_)) => slept?,
             }
             self.progress_due = Instant::now() + PROGRESS_INTERVAL;
-            watch.request_progress();
+            watch.request_progress()?;
         }
     }
 
     /// Requests progress. Returns the notification if the store will not send it, because the watch starts right after its revision.
     fn request_progress(&mut self) -> Option<WatchMessage> {
         let revision = match &mut self.store {
-            LocalStore::Member(watch) => {
-                watch.request_progress();
-                watch.revision()
-            }
+            LocalStore::Member(watch) => watch.request_progress().ok()?,
             LocalStore::Copy(watch) => {
                 watch.request_progress();
                 watch.revision()
@@ -163,8 +161,8 @@ impl Watch {
         }
     }
 
-    fn open_locally(&mut self, member: &InProcess, cursor: Cursor) {
-        match InProcessWatch::new(member, &cursor.request) {
+    fn open_locally(&mut self, member: &LocalBackend, cursor: Cursor) {
+        match member.upgrade().and_then(|member| InProcessWatch::new(&member, &cursor.request)) {
             Ok((watch, revision)) => self.set_local(LocalWatch::new(LocalStore::Member(Box::new(watch)), cursor, revision)),
             Err(err) if self.can_recover_from(&err) => self.open(cursor, true),
             Err(Error::Stopped) => self.source = WatchSource::Stopped,

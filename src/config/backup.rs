@@ -71,12 +71,14 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Counts the bytes that backups write. Default: `None`.
     pub progress: Option<Progress>,
+    /// The [warning](Self::likely_mistake) about `dir` as it was given, once that has been made absolute.
+    pub(crate) misspelling: Option<String>,
 }
 
 impl fmt::Debug for BackupConfig {
     /// Redacts any credentials in the URL.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, continuous, key_file, progress } = self;
+        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, continuous, key_file, progress, misspelling: _ } = self;
         let mut fields = f.debug_struct("BackupConfig");
         fields.field("dir", &redacted_location(dir)).field("store_options", store_options).field("schedule", schedule);
         fields.field("jitter", jitter).field("keep", keep).field("keep_for", keep_for);
@@ -99,7 +101,13 @@ impl BackupConfig {
             continuous: None,
             key_file: None,
             progress: None,
+            misspelling: None,
         }
+    }
+
+    /// See [`BackupLocation::likely_mistake`].
+    pub(crate) fn likely_mistake(&self) -> Option<String> {
+        self.misspelling.clone().or_else(|| BackupLocation::likely_mistake(&self.dir))
     }
 
     /// Checks the settings.
@@ -192,6 +200,10 @@ impl StoreOptions {
     /// Creates options from names and values. For a repeated name the last value wins.
     pub fn new<K: Into<String>, V: Into<String>>(options: impl IntoIterator<Item = (K, V)>) -> StoreOptions {
         StoreOptions(options.into_iter().map(|(name, value)| (name.into().to_ascii_lowercase(), value.into())).collect())
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&String, &mut String)> {
+        self.0.iter_mut()
     }
 
     /// Returns the names with their values, which may be secret.

@@ -48,7 +48,7 @@ pub struct TransportSecurity {
     /// In the peer settings, the certificate for connections to other members; if `None`, `cert_file` is used. It has no effect in the
     /// client settings, where etcd uses it to connect its JSON gateway to the gRPC port.
     pub client_cert_file: Option<PathBuf>,
-    /// The private key of `client_cert_file`.
+    /// The private key of `client_cert_file`. Like that, it has no effect in the client settings.
     pub client_key_file: Option<PathBuf>,
     /// Peers only: do not check that a certificate is valid for the address that its owner connects from.
     pub skip_client_san_verification: bool,

@@ -548,7 +548,7 @@ impl Cluster {
         F: Future<Output = T> + Send + 'static,
     {
         let (ready, process, terminated) = self.ready_member(member)?;
-        run_in(&process, &terminated, call(Client::local(ready.member, ready.api))).await
+        run_in(&process, &terminated, call(Client::local(ready.api))).await
     }
 
     async fn call_at<T, F>(&self, member: usize, call: impl FnOnce(Arc<Member>) -> F) -> Option<T>

@@ -35,6 +35,7 @@ use crate::net::tls::NodeKey;
 use crate::proto::founding::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode, Outcome};
+use crate::util::executor::with_runtime;
 
 #[cfg(feature = "cli")]
 mod access;
@@ -152,6 +153,10 @@ impl Admin {
             return Err(not_embedded());
         }
 
+        let mut config = config.clone();
+        config.resolve_paths();
+        let config = &config;
+
         let mut security = Security::open(config)?;
         if config.uses_own_ca() {
             // This client is not a node, so it uses a key of its own that is never stored.
@@ -242,6 +247,10 @@ impl Admin {
     /// # Errors
     /// As [`Node::drain`](super::Node::drain).
     pub async fn drain(&self, name: &str) -> Result<()> {
+        with_runtime(self.drain_and_wait(name)).await
+    }
+
+    async fn drain_and_wait(&self, name: &str) -> Result<()> {
         let address = address(name, self.peer_port).unwrap_or_default();
         let mut nodes = self.nodes().await?;
         nodes.retain(|node| node.name == name || node.id == name || node.address == address);
@@ -273,6 +282,10 @@ impl Admin {
     /// # Errors
     /// `Unavailable` after the timeout, with the remaining problem.
     pub async fn wait_until_redundant(&self, timeout: Duration) -> Result<()> {
+        with_runtime(self.poll_redundancy(timeout)).await
+    }
+
+    async fn poll_redundancy(&self, timeout: Duration) -> Result<()> {
         let began = Instant::now();
         let mut redundant_since = None;
         loop {
@@ -323,6 +336,10 @@ impl Admin {
 
     /// Finds a server and sends it the request. Tries the configured addresses first, then the server addresses that those nodes report.
     async fn send_to_server(&self, request: &Request) -> Result<Outcome> {
+        with_runtime(self.try_addresses(request)).await
+    }
+
+    async fn try_addresses(&self, request: &Request) -> Result<Outcome> {
         let mut tried = Vec::new();
         let mut cluster = self.cluster;
         let mut next: VecDeque<String> = self.first_urls(LOOKUP_TIMEOUT).await.into();

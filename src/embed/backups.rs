@@ -30,7 +30,6 @@ use std::time::Duration;
 
 use crate::backup::{BackupConfig, BackupInfo, Backups, NodeSite, Status};
 use crate::client::Client;
-use crate::config::BackupLocation;
 use crate::error::Result;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::status::{NodeWarning, unix_ms};
@@ -61,7 +60,7 @@ impl NodeBackups {
     /// `Config`.
     pub fn start(client: Client, config: &BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<NodeBackups> {
         let backups = Backups::of_node(client, config.clone(), counters.clone(), node)?;
-        Ok(NodeBackups { backups, counters, misspelled: BackupLocation::likely_mistake(&config.dir) })
+        Ok(NodeBackups { backups, counters, misspelled: config.likely_mistake() })
     }
 
     pub async fn back_up(&self) -> Result<BackupInfo> {

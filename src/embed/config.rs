@@ -57,7 +57,7 @@
 //! | `KV_RESTORE` | `never` | `auto`: nodes that would bootstrap an empty cluster restore the latest state in `KV_BACKUP_STORE` instead |
 //! | `KV_PROMOTE_TIMEOUT` | `5m` | how long a node that was promoted to server may make no progress before it reverts to a client. Formerly `KV_ENLIST_TIMEOUT` |
 //! | `KV_REPLACE_AFTER` | never | how long a server may be silent before a client replaces it automatically: seconds, or a time such as `3m`, which is a good value; 30 s or more. Set the same value on all nodes |
-//! | `ETCD_NAMESPACE` | | a prefix for every key, in the nodes themselves and in an external etcd |
+//! | `ETCD_NAMESPACE` | | a prefix for every key of the host, with either backend; see [`EmbedConfig::namespace`] |
 //! | `TLS_ETCD_CA`, `TLS_ETCD_CLIENT_CERT`, `TLS_ETCD_CLIENT_KEY` | | with `etcd` and `https://` in `KV_ADDR`: the CA of etcd's certificate, and this client's certificate and key. Also as `ETCD_TLS_CLIENT_CA` and so on |
 //! | `ETCD_USERNAME`, `ETCD_PASSWORD` | | with `etcd`: the user to log in as |
 //!
@@ -90,7 +90,7 @@ use super::bootstrap::paxos::JOIN_MAX;
 use super::bootstrap::token::Token;
 use super::bootstrap::wire::is_name;
 use crate::client::{Secret, TlsFiles};
-use crate::config::{AutoCompactionMode, BackupConfig, BackupLocation, Config, Url, redacted_location, source_ip, without_user};
+use crate::config::{AutoCompactionMode, BackupConfig, BackupLocation, Config, Url, paths, redacted_location, source_ip, without_user};
 use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::error::{Error, Result};
 
@@ -231,7 +231,8 @@ pub struct EmbedConfig {
     pub username: String,
     /// The password of that user.
     pub password: Secret,
-    /// A prefix for every key of [`Node::client`](super::Node::client), with either backend.
+    /// A prefix for every key of [`Node::client`](super::Node::client), its channel and its mirror, with either backend. Callers of the
+    /// local endpoint and of the servers' client ports see the full keys.
     pub namespace: String,
     /// The prefixes of the node's [mirror](super::Node::mirror), within the namespace. An empty prefix means all keys. Without prefixes the
     /// node has no mirror, and no local etcd endpoint.
@@ -246,8 +247,11 @@ pub struct EmbedConfig {
     /// In any doubt they wait. It has no effect on a node that has or finds a cluster. [`Node::start`](super::Node::start) refuses it.
     pub auto_restore: bool,
     /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
-    /// members and certificate files. The default differs from [`Config::default`] in that history is compacted: a thousand revisions are
-    /// kept. Defragmentation needs no schedule: the server reclaims space automatically.
+    /// members and certificate files, so these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
+    /// `listen_peer_urls`, `advertise_client_urls`, and those that begin with `initial_cluster` or `initial_advertise`.
+    ///
+    /// The default differs from [`Config::default`] in that history is compacted: a thousand revisions are kept. Defragmentation needs no
+    /// schedule: the server reclaims space automatically.
     pub server: Config,
     /// The settings that keep the reading of an earlier release, each with a warning. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
@@ -365,6 +369,18 @@ impl EmbedConfig {
             Backend::Etcd => self.validate_etcd(),
             Backend::Embedded => self.validate_embedded(),
         }
+    }
+
+    /// See [`paths`].
+    pub(super) fn resolve_paths(&mut self) {
+        paths::resolve(self.wal_dir.iter_mut().chain([&mut self.data_dir]));
+        for files in [&mut self.tls, &mut self.peer_tls, &mut self.etcd_tls] {
+            files.resolve_paths();
+        }
+        if let Some(backup) = &mut self.backup {
+            backup.resolve_paths();
+        }
+        self.server.resolve_paths();
     }
 
     fn validate_etcd(&self) -> Result<()> {

@@ -21,6 +21,7 @@ use crate::embed::cluster::refusal::not_embedded;
 use crate::error::{Error, Result};
 use crate::proxy;
 use crate::telemetry::metrics::Metrics;
+use crate::util::relay::Relay;
 use crate::util::sync::lock;
 
 /// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits
@@ -28,14 +29,38 @@ use crate::util::sync::lock;
 const BLOCKING_THREADS: usize = 4;
 
 /// A running node. Dropping it stops it without waiting; [`shutdown`](Self::shutdown) waits. See the [module](super).
+///
+/// Each watch receiver that it returns starts with the current value, and gets later ones a moment after the node. While the host keeps a
+/// value borrowed from a receiver, that receiver is not updated; the node is not affected.
+#[must_use = "dropping a node stops it"]
 pub struct Node {
     running: RunningNode,
+    relays: Box<Relays>,
     control: Arc<Control>,
     drain_timeout: Duration,
     /// The limits of a [channel](Self::channel).
     server_config: Box<Config>,
     thread: Mutex<Option<JoinHandle<()>>>,
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
+}
+
+/// The sources of the host's receivers.
+struct Relays {
+    role: Relay<Role>,
+    endpoints: Relay<Vec<String>>,
+    availability: Relay<Availability>,
+    promoted: Relay<bool>,
+}
+
+impl Relays {
+    fn of(running: &RunningNode) -> Box<Relays> {
+        Box::new(Relays {
+            role: Relay::new(running.role.clone(), &running.runtime),
+            endpoints: Relay::new(running.endpoints.clone(), &running.runtime),
+            availability: Relay::new(running.availability.clone(), &running.runtime),
+            promoted: Relay::new(running.promoted.clone(), &running.runtime),
+        })
+    }
 }
 
 impl std::fmt::Debug for Node {
@@ -80,6 +105,7 @@ impl Node {
 
     async fn start_thread(mut config: EmbedConfig, is_supervised: bool) -> Result<Node> {
         config.validate()?;
+        config.resolve_paths();
 
         let control = Arc::new(Control { is_supervised, ..Control::default() });
         // Dropping this future cancels the start.
@@ -123,7 +149,8 @@ impl Node {
         };
 
         let _ = guard.disarm();
-        Ok(Node { running, control, drain_timeout, server_config, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
+        let relays = Relays::of(&running);
+        Ok(Node { running, relays, control, drain_timeout, server_config, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
     /// The role of this node. It changes only if the node is [supervised](Self::supervise).
@@ -133,7 +160,7 @@ impl Node {
 
     /// The [`role`](Self::role), as it changes.
     pub fn roles(&self) -> watch::Receiver<Role> {
-        self.running.role.clone()
+        self.relays.role.subscribe()
     }
 
     /// The id of the cluster that the nodes have agreed on, or `None` with an external etcd.
@@ -172,12 +199,12 @@ impl Node {
 
     /// The client URLs of all servers, as they change.
     pub fn endpoints(&self) -> watch::Receiver<Vec<String>> {
-        self.running.endpoints.clone()
+        self.relays.endpoints.subscribe()
     }
 
     /// Whether the store can be written, and read, as it changes.
     pub fn availability(&self) -> watch::Receiver<Availability> {
-        self.running.availability.clone()
+        self.relays.availability.subscribe()
     }
 
     /// The current [availability](Self::availability) as JSON for a health page, see [`Availability::to_json`], with these keys:
@@ -202,9 +229,17 @@ impl Node {
 
     /// Whether the node is ready, for a service manager. A server is [ready](crate::Server::readiness) once it has a leader, or can write
     /// through the other servers. A client, and a node with a mirror, are ready from their start: a host must be able to start during an
-    /// outage.
+    /// outage. No node is ready once it has [stopped](Self::stopped).
     pub fn readiness(&self) -> crate::Readiness {
-        self.running.report.readiness()
+        let failed = &self.running.failed;
+        let failure = failed.borrow().clone();
+        let reason = match failure {
+            Some(err) => format!("the node has stopped: {err}"),
+            // The sender belongs to the node's thread.
+            None if failed.has_changed().is_err() => "the node has stopped".to_owned(),
+            None => return self.running.report.readiness(),
+        };
+        crate::Readiness { is_ready: false, reason: Some(reason) }
     }
 
     /// Returns the latency of each server except the server in this process. Latencies are measured every two seconds, and the list is
@@ -249,7 +284,7 @@ impl Node {
     /// Whether this client was promoted to a server. The node becomes a server at its next start, so the host must [shut it
     /// down](Self::shutdown) and start it again. Always false on a [supervised](Self::supervise) node.
     pub fn promoted(&self) -> watch::Receiver<bool> {
-        self.running.promoted.clone()
+        self.relays.promoted.subscribe()
     }
 
     /// Promotes clients to servers, so that there are three or five: see [`membership`](super::membership). The clients are named by
@@ -299,17 +334,17 @@ impl Node {
     pub async fn drain(&self) -> Result<()> {
         self.request(HostChange::Drain).await?;
 
-        let mut roles = self.roles();
+        let mut roles = self.running.role.clone();
         tokio::select! {
             biased;
             Ok(_) = roles.wait_for(|role| *role == Role::Client) => Ok(()),
             stopped = self.stopped() => match stopped {
                 // An unsupervised node stops like this once its server has been removed.
                 Err(Error::Removed) => Ok(()),
-                stopped => stopped.and(Err(Error::Stopped)),
+                stopped => stopped.and(Err(Error::Stopped.in_flight())),
             },
             slept = self.client().sleep(self.drain_timeout) => {
-                slept.and(Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout))))
+                slept.map_err(Error::in_flight).and(Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout))))
             }
         }
     }
@@ -324,7 +359,7 @@ impl Node {
         }
         let (answer, wait) = oneshot::channel();
         self.running.requests.send((request, answer)).await.map_err(|_| Error::Stopped)?;
-        wait.await.unwrap_or(Err(Error::Stopped))
+        wait.await.unwrap_or_else(|_| Err(Error::Stopped.in_flight()))
     }
 
     /// As [`Server::ping`](crate::Server::ping), for the node's own thread and its server's thread.

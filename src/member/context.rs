@@ -164,7 +164,7 @@ pub(super) struct MemberContext {
     /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
     reported_commit: AtomicU64,
     tasks: TaskTracker,
-    stop: CancellationToken,
+    pub stop: CancellationToken,
 }
 
 impl MemberContext {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
@@ -14,16 +15,19 @@ use crate::error::{Error, Result};
 use crate::net::tls::{self, Tls};
 use crate::proto::etcdserverpb::{Member, MemberListResponse};
 use crate::server::bind_all;
+use crate::util::executor::{Executor, with_runtime};
 
 /// How long calls may take to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(1);
 
-/// A running proxy. It runs on the runtime on which it was started, and closes its ports when dropped.
+/// A running proxy. It runs on the tokio runtime on which it was started or, outside tokio, on a thread of its own.
+#[must_use = "dropping a proxy closes its ports"]
 pub struct GrpcProxy {
     ports: ProxyPorts,
     addrs: Vec<SocketAddr>,
     saver: Option<MirrorSaver>,
     registration: Option<Registration>,
+    _executor: Executor,
 }
 
 impl GrpcProxy {
@@ -38,11 +42,15 @@ impl GrpcProxy {
 
     #[inline(never)]
     fn start_boxed(config: ProxyConfig) -> BoxFuture<'static, Result<GrpcProxy>> {
-        Box::pin(GrpcProxy::listen(config))
+        Box::pin(async move {
+            let executor = Executor::current()?;
+            executor.run(Box::pin(GrpcProxy::listen(config, executor.clone()))).await
+        })
     }
 
-    async fn listen(config: ProxyConfig) -> Result<GrpcProxy> {
+    async fn listen(mut config: ProxyConfig, executor: Executor) -> Result<GrpcProxy> {
         config.validate()?;
+        config.resolve_paths();
         if let Some(name) = config.tls.cert.as_deref().and_then(tls::common_name_in).filter(|name| !name.is_empty()) {
             let why = "the store would authenticate every caller as that user; use a certificate without a Common Name";
             return Err(Error::Config(format!("cert has non empty Common Name ({name}): {why}")));
@@ -81,7 +89,7 @@ impl GrpcProxy {
         let proxy = Proxy { proxies, orders_reads, ..Proxy::new(client, mirror) };
         let ports = proxy.serve(&config.server, listeners, monitoring)?;
         tracing::info!(address = ?addrs, "started gRPC proxy");
-        Ok(GrpcProxy { ports, addrs, saver, registration })
+        Ok(GrpcProxy { ports, addrs, saver, registration, _executor: executor })
     }
 
     /// The addresses at which clients are served.
@@ -91,6 +99,11 @@ impl GrpcProxy {
 
     /// Withdraws the registration, closes the ports, and saves the mirror.
     pub async fn shutdown(self) {
+        // Without a runtime the proxy is dropped, which closes it without waiting.
+        let _ = with_runtime(self.close().map(Ok)).await;
+    }
+
+    async fn close(self) {
         if let Some(registration) = self.registration {
             // If this fails, the registration expires on its own.
             let _ = tokio::time::timeout(DRAIN, registration.close()).await;

@@ -33,7 +33,7 @@ pub(crate) trait Endpoint: Send + Sync {
 
 impl Endpoint for Api {
     fn client(&self, call: CallInfo) -> Client {
-        Client::local_for(call.credentials(), self.member.clone(), self.clone())
+        Client::local_for(call.credentials(), self.clone())
     }
 }
 

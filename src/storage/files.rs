@@ -78,6 +78,14 @@ pub(crate) fn lock_dir_itself(dir: &Path) -> Result<DirLock> {
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockExclusive, dir, dir)
 }
 
+/// Keeps [`lock_dir_itself`] from locking a directory, together with any other such locks.
+///
+/// # Errors
+/// `Locked`, `Io`.
+pub(super) fn share_dir(dir: &Path) -> Result<DirLock> {
+    lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockShared, dir, dir)
+}
+
 /// Keeps [`lock_dir`] from locking a directory. Needs no write access, so it works on a read-only disk and on NFS, which grants an
 /// exclusive lock only to a writer. Returns `None` if the directory has never been locked.
 ///

@@ -72,6 +72,7 @@ mod retired;
 mod rewrite;
 mod salvage;
 mod scrub;
+mod stale_lock;
 #[cfg(test)]
 mod tests;
 mod values;
@@ -417,6 +418,7 @@ impl Backend for Sled {
             // A replaced store is not written to any more, and a failed replacement is rebuilt from scratch.
             return Err(Error::Stopped);
         }
+        stale_lock::remove(&self.dir.join(directory_name(GENERATION, number)))?;
         let opened = Generation::open(&self.dir, number, self.fsync)?;
         self.load_pointers(&opened)?;
         self.write().live = Ok(opened);

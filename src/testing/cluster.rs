@@ -17,7 +17,7 @@ use super::certificates::{Certificates, TestTls};
 use super::controls::{Controls, block_on};
 use super::partition::Partition;
 use super::port::Port;
-use crate::client::{Client, RemoteOptions, RuntimeShutdown, Secret};
+use crate::client::{Client, RemoteOptions, Secret};
 use crate::config::{BCRYPT_COSTS, Config, TlsFiles, TransportSecurity, Url};
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
@@ -25,6 +25,7 @@ use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUser
 use crate::proto::internal::auth_change::Change;
 use crate::server::{ClientPort, MemoryData, MemoryMember, Origin, Server};
 use crate::state::auth::Caller;
+use crate::util::executor::Executor;
 use crate::util::listening::Listening;
 use crate::util::tasks::join_few;
 
@@ -172,7 +173,8 @@ impl TestCluster {
             remote.username = ROOT.into();
             remote.password = password.clone();
         }
-        let client = client_on_own_thread(endpoints.clone(), remote)?;
+        // The client must depend neither on the lifetime of the caller's runtime, nor on its clock.
+        let client = Client::remote_on(Executor::start()?, endpoints.clone().into(), remote)?;
 
         // The first reset starts the members. Later ones have to bring `root` back, so they restore a checkpoint.
         let mut cluster =
@@ -453,24 +455,6 @@ impl Slot {
             drop(server.shutdown_by(Some(Instant::now().into())).await);
         }
     }
-}
-
-/// Creates a client that depends neither on the lifetime of the caller's runtime, nor on its clock. Its thread ends with its last clone.
-fn client_on_own_thread(endpoints: Vec<Url>, options: RemoteOptions) -> Result<Client> {
-    let failed = |err| Error::io("start the thread of", "the test cluster's client", err);
-    let (shutdown, sentinel) = RuntimeShutdown::with_sentinel();
-    let (sender, started) = std::sync::mpsc::channel();
-    // The runtime is built on its own thread, because dropping it in the caller's async context would panic.
-    let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(async {
-            let _ = sender.send(Client::remote_with_shutdown(endpoints, options, shutdown));
-            sentinel.await;
-        }),
-        Err(err) => drop(sender.send(Err(failed(err)))),
-    };
-
-    std::thread::Builder::new().name("quorate-test-client".into()).spawn(run).map_err(failed)?;
-    started.recv().map_err(Error::failed)?
 }
 
 fn name(member: usize) -> String {

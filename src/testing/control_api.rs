@@ -24,6 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::{Checkpoint, Fault, TestCluster};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
+use crate::util::executor::Executor;
 use crate::util::sync::lock;
 
 const BODY_BYTES_MAX: usize = 1 << 20;
@@ -50,6 +51,7 @@ pub struct ControlApi<'a> {
     listener: TcpListener,
     url: Url,
     checkpoints: Mutex<BTreeMap<String, Arc<Checkpoint>>>,
+    executor: Executor,
 }
 
 impl<'a> ControlApi<'a> {
@@ -59,9 +61,10 @@ impl<'a> ControlApi<'a> {
     /// `Io`.
     pub async fn bind(cluster: &'a TestCluster) -> Result<ControlApi<'a>> {
         let failed = |err| Error::io("listen on", "127.0.0.1", err);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;
+        let executor = Executor::current()?;
+        let listener = executor.run(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).await.map_err(failed)?;
         let url = Url::http("127.0.0.1", listener.local_addr().map_err(failed)?.port());
-        Ok(ControlApi { cluster, listener, url, checkpoints: Mutex::default() })
+        Ok(ControlApi { cluster, listener, url, checkpoints: Mutex::default(), executor })
     }
 
     /// The base URL of the API.
@@ -71,6 +74,10 @@ impl<'a> ControlApi<'a> {
 
     /// Serves requests until the future is dropped.
     pub async fn serve(&self) -> Infallible {
+        self.executor.run(self.accept()).await
+    }
+
+    async fn accept(&self) -> Infallible {
         let mut connections = FuturesUnordered::new();
         loop {
             tokio::select! {

@@ -306,9 +306,7 @@ impl Controls {
             let transfer = leader.runtime().clone().spawn(async move { leader.transfer.move_leader(to).await });
             match transfer.await.unwrap_or(Err(Error::Stopped)) {
                 // The leader does not yet know that the target is up to date, so retry.
-                Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) if Instant::now() < deadline => {
-                    tokio::time::sleep(POLL_INTERVAL).await
-                }
+                Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) if Instant::now() < deadline => pause().await,
                 moved => return moved.and(self.leader().await.map(drop)),
             }
         }
@@ -392,10 +390,19 @@ impl Controls {
             if began.elapsed() > TIMEOUT {
                 return Err(Error::Unavailable(format!("timed out after {TIMEOUT:?} while waiting for {goal}")));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            pause().await;
         }
         Ok(())
     }
+}
+
+/// Waits between two polls, on any executor. Outside tokio there is no timer, and the wait is short enough to block for.
+async fn pause() {
+    if tokio::runtime::Handle::try_current().is_ok() {
+        return tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    std::thread::sleep(POLL_INTERVAL);
+    tokio::task::yield_now().await;
 }
 
 /// Runs a shutdown future to completion from `drop`. This needs a separate thread, because the calling thread may be driving a runtime.

@@ -35,6 +35,21 @@ fn node_config(cluster: &TestCluster, dir: &TempDir) -> (EmbedConfig, Url) {
     (config.with_mirror(["a/"]).with_listen_ip(own.ip()).with_client_port(own.port()), url(own))
 }
 
+/// The endpoint stands in for the store. A server on loopback even takes its port over.
+#[tokio::test]
+async fn endpoint_shows_the_full_keys_of_a_namespace() {
+    let server = TestServer::start().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (config, endpoint) = node_config(&server, &dir);
+    let node = Node::supervise(config.with_namespace("app/")).await.unwrap();
+    let caller = remote(&[endpoint]);
+
+    put(&caller, "app/a/1", "x").await;
+    until_mirrored(node.mirror().unwrap(), "a/", "a/1=x").await;
+    assert_eq!(read_stale(&caller, "app/a/").await.unwrap(), "app/a/1=x");
+    node.shutdown().await.unwrap();
+}
+
 #[tokio::test]
 async fn endpoint_hides_the_mirror_once_the_store_has_users() {
     let (server, dir) = (TestServer::start().await.unwrap(), tempfile::tempdir().unwrap());

@@ -50,7 +50,7 @@ async fn keys_are_written_read_and_survive_a_restart() {
 }
 
 /// A minimal executor: it polls, and sleeps until it is woken.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {
         fn wake(self: std::sync::Arc<Self>) {

@@ -14,6 +14,7 @@ mod endpoint;
 mod entrances;
 mod etcd;
 mod faults;
+mod habits;
 mod library;
 mod mirror;
 mod parking;

@@ -19,7 +19,7 @@ use crate::{TIMEOUT, login, put, remote, start_member, url, with_client_port, wi
 const TTL: i64 = 600;
 
 /// Some use of a client that runs to its end. The second argument is a name for keys and locks that no other run uses.
-type Scenario = for<'a> fn(&'a Client, &'a str) -> LocalBoxFuture<'a, Result<()>>;
+pub type Scenario = for<'a> fn(&'a Client, &'a str) -> LocalBoxFuture<'a, Result<()>>;
 
 macro_rules! scenarios {
     (|$client:ident, $name:ident| $($title:literal => $body:expr,)*) => {
@@ -32,7 +32,7 @@ macro_rules! scenarios {
 }
 
 /// Every public stream, and every kind of call that waits.
-const SCENARIOS: &[(&str, Scenario)] = scenarios! { |client, name|
+pub const SCENARIOS: &[(&str, Scenario)] = scenarios! { |client, name|
     "Changes of records" => {
         let mut changes = client.records::<u8>(name).watch();
         changes.next().await?;

@@ -4,6 +4,8 @@
 //! Only the ends of the chain are checked, so that an idle cluster stays cheap. [Maintenance](super::maintenance) finds a lost segment in
 //! between.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
@@ -13,6 +15,7 @@ use super::Shipper;
 use crate::backup::heartbeat;
 use crate::backup::maker::join_error;
 use crate::config::BackupLocation;
+use crate::config::paths::absolute;
 use crate::error::Result;
 use crate::member::Member;
 use crate::storage::files::write_whole;
@@ -35,7 +38,9 @@ pub(super) struct ChainEnds {
 
 /// Whether a member has used this directory before.
 pub(super) fn has_used(member: &Member, store: &Path) -> bool {
-    member.dir().and_then(|dir| std::fs::read(dir.join(STORE_FILE)).ok()).is_some_and(|path| path == store.as_os_str().as_encoded_bytes())
+    let recorded = member.dir().and_then(|dir| std::fs::read(dir.join(STORE_FILE)).ok());
+    // Releases up to 0.1.5 recorded a relative path as it was given.
+    recorded.is_some_and(|path| absolute(Path::new(OsStr::from_bytes(&path))) == absolute(store))
 }
 
 impl Shipper {

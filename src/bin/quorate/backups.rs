@@ -115,6 +115,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
         }
     }
 
+    let dir = config.dir.clone();
     let made = with_progress("saving", |progress| {
         config.progress = progress;
         super::block_on(async {
@@ -124,7 +125,10 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
             made
         })
     })?;
-    Ok((format!("{}\n", made.path.display()), true))
+
+    // The library makes a relative directory absolute. Scripts expect it as they gave it.
+    let as_given = std::path::absolute(&dir).ok().and_then(|absolute| Some(dir.join(made.path.strip_prefix(absolute).ok()?)));
+    Ok((format!("{}\n", as_given.unwrap_or(made.path).display()), true))
 }
 
 pub fn restore(mut command: RestoreCommand) -> ExitCode {

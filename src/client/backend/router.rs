@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::ClientBackend;
 use crate::client::Client;
-use crate::client::in_process::InProcess;
+use crate::client::local::LocalBackend;
 use crate::client::remote::RemoteBackend;
 use crate::client::runtime::Timers;
 use crate::error::{ApplyError, Error};
@@ -31,7 +31,7 @@ pub(crate) struct Router {
 
 #[derive(Clone)]
 pub(in crate::client) struct Route {
-    pub member: Option<InProcess>,
+    pub member: Option<LocalBackend>,
     uses_member: bool,
     /// The other servers.
     pub remote: RemoteBackend,
@@ -43,9 +43,9 @@ pub(in crate::client) struct Route {
 
 impl Route {
     /// The member in this process, if calls go to it.
-    pub fn local(&self) -> Option<&InProcess> {
+    pub fn local(&self) -> Option<&LocalBackend> {
         let local = self.member.as_ref()?;
-        let is_leaving = local.member.membership.is_leaving() && self.remote.has_endpoints();
+        let is_leaving = local.inspect(|api| api.member.membership.is_leaving(), |_| false) && self.remote.has_endpoints();
         (self.uses_member && !is_leaving).then_some(local)
     }
 
@@ -86,7 +86,7 @@ impl Router {
     }
 
     pub fn client(self: &Arc<Self>) -> Client {
-        Client { backend: ClientBackend::Routed(self.clone()), namespace: None, gate: None }
+        Client::of(ClientBackend::Routed(self.clone()))
     }
 
     /// Replaces the remote clients: that of the other servers, and that of all servers with this node's first.

@@ -38,11 +38,11 @@ struct SampledCall<'a> {
 impl<'a> HostCall<'a> {
     pub fn begin(local: &'a InProcess, method: Method, request: &impl Message, key: impl FnOnce() -> Bytes) -> Self {
         // The calls that the Lock and Election services make are parts of a network call, which is counted by itself.
-        if !local.member.sampler.is_on() || matches!(local.identity, Identity::Client(_)) {
+        if !local.member().sampler.is_on() || matches!(local.identity, Identity::Client(_)) {
             return HostCall(None);
         }
 
-        let began = local.member.machine.now();
+        let began = local.member().machine.now();
         let call = SampledCall { local, method: method.name, key: key(), request_bytes: request.encoded_len(), response_bytes: 0, began };
         HostCall(Some(Box::new(call)))
     }
@@ -62,7 +62,7 @@ impl<'a> HostCall<'a> {
 
 impl Drop for SampledCall<'_> {
     fn drop(&mut self) {
-        let member = &self.local.member;
+        let member = self.local.member();
         let load = Load::of_request(self.request_bytes, self.response_bytes, member.machine.now().saturating_sub(self.began));
         member.sampler.record(&self.local.client_id(), self.method, &self.key, &load);
     }

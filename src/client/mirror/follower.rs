@@ -27,13 +27,14 @@ use tokio::time::Instant;
 
 use super::access::keep_checked;
 use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
+use crate::client::local::LocalBackend;
 use crate::client::resume::SeenHistory;
 use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
 use crate::error::{Error, ErrorKind, Result};
-use crate::member::Member;
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::state::mvcc::replica::{Replica, ReplicaLoader, size_of_pair};
+use crate::util::environment;
 use crate::util::sync::{read, write};
 use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 
@@ -82,7 +83,7 @@ async fn keep_following(shared: &Shared) {
 }
 
 /// Follows the store until the keys have to be fetched again.
-async fn follow(shared: &Shared, member: Option<Arc<Member>>) -> Result<()> {
+async fn follow(shared: &Shared, member: Option<LocalBackend>) -> Result<()> {
     let began = SystemTime::now();
     let (source, seen) = match member {
         Some(member) => (Source::Member(member), vec![SeenHistory::default(); shared.prefixes.len()]),
@@ -152,7 +153,7 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
 }
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::failed(err) })?
+    environment::blocking(work).await.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::failed(err) })?
 }
 
 /// Trims a copy's history after changes. Returns only with an error.
@@ -394,7 +395,7 @@ impl Source {
     fn store_revision(&self) -> i64 {
         match self {
             Source::Copy(copy) => copy.replica.store().revision(),
-            Source::Member(member) => member.store().revision(),
+            Source::Member(member) => member.header().revision,
             Source::Loading | Source::TooLarge => 0,
         }
     }

@@ -6,6 +6,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::client::backend::ClientBackend;
 use crate::client::changes::Changes;
 use crate::client::events::{WatchMessage, confirm_creation, message_of};
 use crate::client::list::{ListUpdate, Listing};
+use crate::client::local::Kept;
 use crate::client::requests::copied;
 use crate::error::Result;
 use crate::proto::KeyValue;
@@ -42,7 +44,7 @@ impl Mirror {
     }
 
     pub(in crate::client) fn updates(&self, prefix: Bytes) -> BoxStream<'static, Result<ListUpdate>> {
-        let updates = Updates { mirror: self.clone(), prefix, changes: self.changes(), followed: None };
+        let updates = Updates { mirror: self.clone(), prefix, changes: self.shared.changes.subscribe(), followed: None };
         let next = |mut updates: Updates| async move {
             let update = updates.next().await;
             if update.is_err() {
@@ -60,7 +62,24 @@ struct Updates {
     /// Also signals a new source.
     changes: watch::Receiver<i64>,
     /// The source that was listed last, and the watch that continues that listing. `None` if a new listing is due.
-    followed: Option<(Source, Session)>,
+    followed: Option<(Source, SourceWatch)>,
+}
+
+/// A watch on a mirror's source.
+enum SourceWatch {
+    Copy(Box<Session>),
+    Member(Kept<Session>),
+}
+
+impl SourceWatch {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchMessage>> {
+        let mut poll = |session: &mut Session| session.poll_next(cx).map(|answer| message_of(answer?, session.store()));
+        match self {
+            SourceWatch::Copy(session) => poll(session),
+            // If the member is gone, the mirror gets another source, or its client stops. Either ends the wait.
+            SourceWatch::Member(session) => session.with(|_, session| poll(session)).unwrap_or(Poll::Pending),
+        }
+    }
 }
 
 impl Updates {
@@ -94,9 +113,12 @@ impl Updates {
         let mirror = &self.mirror;
         mirror.wait_for(0).await?;
         let source = read(&mirror.shared.source).clone();
-        let mut session = match &source {
-            Source::Copy(copy) => copy.replica.watch(),
-            Source::Member(member) => member.watch(),
+        let (mut session, member) = match &source {
+            Source::Copy(copy) => (copy.replica.watch(), None),
+            Source::Member(local) => {
+                let Ok(local) = local.upgrade() else { return Ok(None) };
+                (local.member().watch(), Some(local))
+            }
             Source::Loading | Source::TooLarge => return Ok(None),
         };
 
@@ -110,21 +132,24 @@ impl Updates {
         confirm_creation(&mut session)?;
 
         let kvs = MirrorView { mirror, pin }.list(&self.prefix)?;
-        self.followed = Some((source, session));
+        let watch = match member {
+            Some(member) => SourceWatch::Member(Kept::new(&member, session)),
+            None => SourceWatch::Copy(Box::new(session)),
+        };
+        self.followed = Some((source, watch));
         Ok(Some(ListUpdate::Snapshot(Listing { revision, kvs })))
     }
 
     /// Waits for events, or for a sign that the source may have changed.
     async fn receive(&mut self) -> Result<Option<ListUpdate>> {
-        let Some((_, session)) = &mut self.followed else { return Ok(None) };
-        let answer = tokio::select! {
+        let Some((_, watch)) = &mut self.followed else { return Ok(None) };
+        let mut message = tokio::select! {
             biased;
-            answer = poll_fn(|cx| session.poll_next(cx)) => answer?,
+            message = poll_fn(|cx| watch.poll_next(cx)) => message?,
             _ = self.changes.changed() => return Ok(None),
             slept = self.mirror.shared.client.sleep(IDLE_SLEEP) => return slept.map(|()| None),
         };
 
-        let mut message = message_of(answer, session.store())?;
         if let Some(namespace) = &self.mirror.namespace {
             message = namespace.strip_message(message);
         }
@@ -140,7 +165,7 @@ impl Updates {
 fn is_same(a: &Source, b: &Source) -> bool {
     match (a, b) {
         (Source::Copy(a), Source::Copy(b)) => Arc::ptr_eq(a, b),
-        (Source::Member(a), Source::Member(b)) => Arc::ptr_eq(a, b),
+        (Source::Member(a), Source::Member(b)) => a.is_same_member(b),
         _ => false,
     }
 }

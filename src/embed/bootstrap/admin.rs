@@ -69,7 +69,9 @@ impl AdminRequests {
     /// The change was refused, or its outcome is unknown.
     pub async fn submit(&self, change: MembershipChange) -> Result<()> {
         let outcome = self.enqueue(change)?.await;
-        outcome.unwrap_or_else(|_| Err(Error::OutcomeUnknown("the server stopped while applying the change".into())))
+        outcome
+            .unwrap_or_else(|_| Err(Error::OutcomeUnknown("the server stopped while applying the change".into())))
+            .map_err(Error::in_flight)
     }
 
     fn enqueue(&self, change: MembershipChange) -> Result<oneshot::Receiver<Result<()>>> {

@@ -3,7 +3,7 @@
 //! except those of a [recovery](crate::embed::admin::Admin::plan_recovery).
 
 use crate::embed::bootstrap::paxos::Refusal;
-use crate::error::{Error, ErrorKind};
+use crate::error::Error;
 use crate::member::membership::promotion::ineligible;
 
 pub(in crate::embed) const UNREACHABLE: &str = "Unreachable";
@@ -32,7 +32,7 @@ pub(in crate::embed) fn not_embedded() -> Error {
 pub(in crate::embed) fn refusal(err: Error) -> Refusal {
     match err {
         Error::Ineligible { reason, what } => Refusal { reason, what },
-        err if err.kind() == ErrorKind::OutcomeUnknown => Refusal { reason: String::new(), what: err.to_string() },
+        err if err.is_outcome_unknown() => Refusal { reason: String::new(), what: err.to_string() },
         err => Refusal { reason: FAILED.into(), what: err.to_string() },
     }
 }

@@ -182,7 +182,8 @@ impl Outputs {
 
         let saver = MirrorSaver::open(&mirror, config.data_dir.join(MIRROR), store).await.map_err(|err| err.of_setting("KV_DATA_DIR"))?;
         *lock(&self.mirror_saver) = Some(saver);
-        self.report.set(|facts| facts.mirror = Some(self.publisher.gate.mirror.get_or_init(|| mirror).clone()));
+        self.publisher.gate.set_mirror(Some(mirror.clone()));
+        self.report.set(|facts| facts.mirror = Some(mirror));
         Ok(())
     }
 
@@ -191,8 +192,8 @@ impl Outputs {
     /// # Errors
     /// As [`endpoint::open`].
     pub async fn open_endpoint(&self, config: &EmbedConfig, own_ca: Option<&NodeTls>) -> Result<Option<ProxyPorts>> {
-        let Some(mirror) = self.publisher.gate.mirror.get() else { return Ok(None) };
-        let proxy = Proxy::new(self.store()?.gated(self.publisher.gate.clone()), Some(mirror.clone()));
+        let Some(mirror) = self.publisher.gate.mirror() else { return Ok(None) };
+        let proxy = Proxy::new(self.store()?.gated(self.publisher.gate.clone()), Some(mirror));
         endpoint::open(config, own_ca, proxy.with_node_pages(self.report.paths(), self.report.clone())).await.map(Some)
     }
 
@@ -232,7 +233,7 @@ impl Outputs {
         self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
 
         let Some(started) = started.take() else { return };
-        let mirror = self.publisher.gate.mirror.get().cloned();
+        let mirror = self.publisher.gate.mirror();
         if let Some(mirror) = &mirror {
             mirror.start();
         }
@@ -385,6 +386,8 @@ impl Outputs {
     pub fn close(&self) {
         self.targets.send_replace(None);
         self.publisher.gate.set(None, None);
+        // A client that the host keeps must not keep the mirror's keys in memory.
+        self.publisher.gate.set_mirror(None);
         self.runtime_end.announce();
     }
 }

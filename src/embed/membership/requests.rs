@@ -17,7 +17,7 @@ use crate::embed::cluster::roster::Contact;
 use crate::embed::config::address;
 use crate::embed::exchange;
 use crate::embed::probe::nodes::PeerAnswer;
-use crate::error::{ApplyError, Error, ErrorKind, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::member::MemberInfo;
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
@@ -142,7 +142,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
 async fn remove_member(server: &Server, id: u64) -> Result<()> {
     let membership = &server.member().membership;
     let outcome = membership.remove(id).await;
-    if outcome.as_ref().is_err_and(|err| err.kind() != ErrorKind::OutcomeUnknown) {
+    if outcome.as_ref().is_err_and(|err| !err.is_outcome_unknown()) {
         return outcome;
     }
 

@@ -61,7 +61,7 @@ use super::retained::RetainedCopy;
 use super::retired::Retired;
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, length_if_existing, retry_read};
-use crate::storage::files::{check_in_place, free_bytes, list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::storage::files::{DirLock, check_in_place, free_bytes, list_with_prefix, make_dir, remove_tree, share_dir, sync_dir};
 use crate::system;
 use crate::util::throttle::yield_if_throttled;
 
@@ -92,8 +92,8 @@ const PLACEHOLDER_COST: usize = 128;
 
 /// Attempts, 10 ms apart, to open a database that its previous owner in this process is still closing. After that, opening fails with
 /// `Error::Locked`.
-const LOCK_TRIES: usize = 300;
-const LOCK_PAUSE: Duration = Duration::from_millis(10);
+pub(super) const LOCK_TRIES: usize = 300;
+pub(super) const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// The timeout of a flush. When it expires, sled's I/O thread is considered dead, and the handle is leaked with its memory and lock so that
 /// the calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
@@ -132,6 +132,8 @@ struct Handle {
     db: Db,
     /// Set when sled has stopped responding; dropping it would then block forever too.
     stalled: OnceLock<()>,
+    /// Shows that sled's lock is not [stale](super::stale_lock).
+    _in_use: DirLock,
 }
 
 /// A chunk of consecutive entries from a key range.
@@ -178,6 +180,7 @@ impl Generation {
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
         let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;
+        super::stale_lock::remove(&path)?;
         // sled's own errors do not tell a failed read from a failed write.
         for file in small_files(&path) {
             retry_read(|| fs::read(&file).map_err(|err| Error::io("read", &file, err)))?;
@@ -228,6 +231,7 @@ impl Generation {
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(&db_path).map_err(|e| Error::io("open", &db_path, e))?;
         system::disable_copy_on_write(&file);
+        let in_use = share_dir(path)?;
         let mut tries = 0;
         let mut reserve_released = false;
         let db = loop {
@@ -267,7 +271,13 @@ impl Generation {
         Ok(Generation {
             number,
             path: path.to_owned(),
-            handle: Some(Handle { tree: Tree::clone(&db), trimmer: CacheTrimmer::new(trim), db, stalled: OnceLock::new() }),
+            handle: Some(Handle {
+                tree: Tree::clone(&db),
+                trimmer: CacheTrimmer::new(trim),
+                db,
+                stalled: OnceLock::new(),
+                _in_use: in_use,
+            }),
             file,
             failed: OnceLock::new(),
             applied: AtomicU64::new(0),

@@ -277,6 +277,22 @@ fn missing_database_is_not_recreated() {
     assert_corrupt(&open_error(dir.path()), "gen-0000001/db");
 }
 
+/// The test's lock stands for the copy of sled's descriptor that a child keeps if it was forked without an exec.
+#[test]
+fn store_opens_although_a_forked_child_keeps_its_lock() {
+    let dir = tempdir();
+    let store = Sled::open(dir.path()).unwrap();
+    let mut batch = WriteBatch::default();
+    batch.put(b"key".to_vec(), "value".into());
+    store.apply(&batch).unwrap();
+    store.sync().unwrap();
+    drop(store);
+
+    let inherited = fs::File::open(dir.path().join("gen-0000001/db")).unwrap();
+    inherited.lock().unwrap();
+    assert_eq!(Sled::open(dir.path()).unwrap().get(b"key").unwrap().unwrap(), "value");
+}
+
 #[test]
 fn store_is_locked_until_dropped() {
     let dir = tempdir();

@@ -1,0 +1,166 @@
+//! The connection of in-process clients to their member, which does not keep the member alive.
+//!
+//! A host may keep a client, a watcher, a mirror or a backup long after the shutdown. None of them owns anything of the member:
+//!
+//! ```text
+//! Server --owns--> Anchor --owns--> the member, and the state of each watch and backup
+//!                                      ^ weak                   ^ weak
+//!                                 LocalBackend                 Kept
+//! ```
+//!
+//! # Invariants
+//! - Only a call in flight holds the member, as an [`InProcess`]. A stream that waits for its next item does not.
+//! - The member's last status is stored before the member becomes unreachable.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+
+use tokio_util::sync::CancellationToken;
+
+use super::Client;
+use super::backend::ClientBackend;
+use super::in_process::{Identity, InProcess};
+use super::remote::LastKnown;
+use super::runtime::{RuntimeShutdown, Timers};
+use crate::api::Api;
+use crate::error::{Error, Result};
+use crate::member::Member;
+use crate::proto::etcdserverpb::ResponseHeader;
+use crate::util::sync::lock;
+
+/// Keeps a member reachable for the host's clients. Once it is dropped, their calls fail with `Stopped`.
+pub(crate) struct Anchor {
+    anchored: Arc<Anchored>,
+    backend: LocalBackend,
+}
+
+/// A member, and the values that are [kept](Kept) with it, by their addresses.
+pub(super) struct Anchored {
+    pub api: Api,
+    kept: Mutex<BTreeMap<usize, Arc<dyn Any + Send + Sync>>>,
+}
+
+impl Anchor {
+    pub fn new(api: Api) -> Anchor {
+        let (anchored, backend) = connect(api, Identity::Host);
+        Anchor { anchored, backend }
+    }
+
+    pub fn client(&self) -> Client {
+        Client::of(ClientBackend::InProcess(self.backend.clone()))
+    }
+}
+
+impl Drop for Anchor {
+    fn drop(&mut self) {
+        let api = &self.anchored.api;
+        let last = LastKnown { members: api.members(), alarms: api.member.machine.alarms(), status: api.status_now() };
+        self.backend.link.last.get_or_init(|| last);
+    }
+}
+
+/// The backend of an in-process client.
+#[derive(Clone)]
+pub(super) struct LocalBackend {
+    link: Arc<Link>,
+    pub identity: Identity,
+    /// Set if the client has no [`Anchor`].
+    _owned: Option<Arc<Anchored>>,
+}
+
+/// The part of a member that outlives it.
+struct Link {
+    anchored: Weak<Anchored>,
+    timers: Timers,
+    /// Cancelled when the member begins to shut down.
+    stopping: CancellationToken,
+    last: OnceLock<LastKnown>,
+}
+
+fn connect(api: Api, identity: Identity) -> (Arc<Anchored>, LocalBackend) {
+    let timers = Timers::new(api.member.runtime().clone(), RuntimeShutdown::announced_by(api.member.stop_token()));
+    let stopping = api.stop.clone();
+    let anchored = Arc::new(Anchored { api, kept: Mutex::default() });
+    let link = Link { anchored: Arc::downgrade(&anchored), timers, stopping, last: OnceLock::new() };
+    (anchored, LocalBackend { link: Arc::new(link), identity, _owned: None })
+}
+
+impl LocalBackend {
+    /// A backend that keeps the member alive, for the member's own services.
+    pub fn owning(api: Api, identity: Identity) -> LocalBackend {
+        let (anchored, backend) = connect(api, identity);
+        LocalBackend { _owned: Some(anchored), ..backend }
+    }
+
+    pub fn acting_as(&self, identity: Identity) -> LocalBackend {
+        LocalBackend { identity, ..self.clone() }
+    }
+
+    /// Takes hold of the member for one call.
+    ///
+    /// # Errors
+    /// `Stopped` if the member is gone.
+    pub fn upgrade(&self) -> Result<InProcess> {
+        Ok(InProcess { anchored: self.link.anchored.upgrade().ok_or(Error::Stopped)?, identity: self.identity.clone() })
+    }
+
+    pub fn is_same_member(&self, other: &LocalBackend) -> bool {
+        Arc::ptr_eq(&self.link, &other.link)
+    }
+
+    pub fn timers(&self) -> &Timers {
+        &self.link.timers
+    }
+
+    /// Returns when the member begins to shut down.
+    pub async fn stopping(&self) {
+        self.link.stopping.cancelled().await;
+    }
+
+    /// Reads something from the member or, if that is gone, from its last state.
+    pub fn inspect<T: Default>(&self, live: impl FnOnce(&Api) -> T, last: impl FnOnce(&LastKnown) -> T) -> T {
+        match self.link.anchored.upgrade() {
+            Some(anchored) => live(&anchored.api),
+            None => self.link.last.get().map(last).unwrap_or_default(),
+        }
+    }
+
+    /// A header with the member's newest revision.
+    pub fn header(&self) -> ResponseHeader {
+        self.inspect(|api| api.member.header_now(), |last| last.status.header.unwrap_or_default())
+    }
+}
+
+/// A value that holds files or memory of a member. It is dropped with this handle or with the member, whichever comes first.
+pub(super) struct Kept<T> {
+    value: Weak<Mutex<T>>,
+    anchored: Weak<Anchored>,
+}
+
+impl<T: Send + 'static> Kept<T> {
+    /// `value` must not hold an [`InProcess`], which would keep the member alive.
+    pub fn new(local: &InProcess, value: T) -> Kept<T> {
+        let value = Arc::new(Mutex::new(value));
+        let kept = Kept { value: Arc::downgrade(&value), anchored: Arc::downgrade(&local.anchored) };
+        lock(&local.anchored.kept).insert(kept.value.as_ptr().addr(), value);
+        kept
+    }
+
+    /// # Errors
+    /// `Stopped` if the member is gone.
+    pub fn with<R>(&self, access: impl FnOnce(&Member, &mut T) -> R) -> Result<R> {
+        let (anchored, value) = self.anchored.upgrade().zip(self.value.upgrade()).ok_or(Error::Stopped)?;
+        let mut value = lock(&value);
+        Ok(access(&anchored.api.member, &mut value))
+    }
+}
+
+impl<T> Drop for Kept<T> {
+    fn drop(&mut self) {
+        if let Some(anchored) = self.anchored.upgrade() {
+            // The value is dropped after the lock is released.
+            let _value = lock(&anchored.kept).remove(&self.value.as_ptr().addr());
+        }
+    }
+}

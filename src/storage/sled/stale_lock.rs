@@ -1,0 +1,41 @@
+//! Frees a generation whose lock has outlived its owner.
+//!
+//! sled locks its file `db`, and releases the lock only by closing the file. A child that the host has forked without an exec has a copy of
+//! that descriptor, and so keeps the lock for as long as it lives. sled does not expose the descriptor, so it cannot be unlocked. The
+//! generation is replaced with a copy instead, and the child keeps the old file.
+//!
+//! # Invariants
+//! - An open generation has a shared lock on its directory, which is released explicitly. If that lock is free, sled's has no owner that
+//!   could write. Owners of earlier releases lack it, and are excluded by the lock on the data directory.
+
+use std::fs::File;
+use std::path::Path;
+use std::thread;
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use super::generation::{LOCK_PAUSE, LOCK_TRIES};
+use super::retained::RetainedCopy;
+use crate::error::Result;
+use crate::storage::files::lock_dir_itself;
+
+/// Replaces the closed generation in `path` with a copy, if sled's lock stays held without an owner.
+///
+/// # Errors
+/// `Locked` if the generation is open; `Io`.
+pub(super) fn remove(path: &Path) -> Result<()> {
+    // Opening the generation reports this error.
+    let Ok(db) = File::open(path.join("db")) else { return Ok(()) };
+    for _ in 0..LOCK_TRIES {
+        if flock(&db, FlockOperation::NonBlockingLockShared) != Err(Errno::WOULDBLOCK) {
+            let _ = flock(&db, FlockOperation::Unlock);
+            return Ok(());
+        }
+        thread::sleep(LOCK_PAUSE);
+    }
+
+    let _unused = lock_dir_itself(path)?;
+    tracing::warn!(path = %path.display(), "another process, such as a forked child, has kept the state's lock: copying the database");
+    RetainedCopy::make(path)?.restore()
+}
