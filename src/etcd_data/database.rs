@@ -24,7 +24,6 @@ use std::time::SystemTime;
 use bytes::{Buf, Bytes};
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
-use sha2::{Digest, Sha256};
 
 use super::members::{EtcdMembers, parse_id, parse_json};
 use crate::error::{Error, Result};
@@ -39,6 +38,7 @@ use crate::state::lease::Lease;
 use crate::state::mvcc::META_COMPACTED;
 use crate::state::snapshot::{Header, ITEM_MAX, Item, Summary};
 use crate::storage::bolt::{BoltFile, Cursor};
+use crate::util::checksum::Sha256;
 
 /// The path of the database in an etcd data directory.
 pub(crate) const DATABASE: &str = "member/snap/db";
@@ -301,7 +301,7 @@ impl Checksum {
 
     fn finish(&mut self, path: &Path) -> Result<[u8; 32]> {
         self.advance(u64::MAX).map_err(|err| Error::io("read", path, err))?;
-        let found = self.digest.clone().finalize().into();
+        let found = self.digest.hash();
         if self.expected.is_some_and(|expected| expected != found) { Err(corrupt(path, "its checksum is wrong")) } else { Ok(found) }
     }
 }

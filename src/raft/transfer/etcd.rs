@@ -23,7 +23,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use prost::Message;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::Member;
@@ -37,6 +36,7 @@ use crate::state::snapshot::CHUNK;
 use crate::storage::Revision;
 use crate::storage::bolt::{BoltWriter, BucketSize};
 use crate::storage::history::RECORD_OVERHEAD;
+use crate::util::checksum::Sha256;
 
 use super::write::STEP_BYTES;
 
@@ -123,7 +123,7 @@ impl EtcdSnapshotWriter {
 
     /// The size of all chunks together.
     pub fn size(&self) -> u64 {
-        self.bolt.size() + Sha256::output_size() as u64
+        self.bolt.size() + Sha256::BYTES as u64
     }
 
     /// Whether all chunks have been produced.
@@ -155,7 +155,7 @@ impl EtcdSnapshotWriter {
             chunks.push_back(chunk);
         }
         if self.is_finished() {
-            chunks.push_back(Bytes::copy_from_slice(&self.sum.clone().finalize()));
+            chunks.push_back(Bytes::copy_from_slice(&self.sum.hash()));
         }
         Ok(chunks)
     }
