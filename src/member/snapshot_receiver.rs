@@ -108,7 +108,8 @@ impl SnapshotReceiver {
     /// Stores a chunk of a snapshot.
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
-        let refused = |reason: String| Ok(PutSnapshotResponse { have: 0, refused: reason });
+        let refused = |reason: String| Ok(PutSnapshotResponse { refused: reason, ..PutSnapshotResponse::default() });
+        let have = |have| Ok(PutSnapshotResponse { have, refused: String::new(), is_sha256_optional: true });
 
         // Recorded even if the chunk is refused, so that `repair` waits for the leader's snapshot instead of fetching one.
         *lock(&self.offered) = Some(Instant::now());
@@ -139,7 +140,7 @@ impl SnapshotReceiver {
                     return refused(format!("the leader of term {} is already sending a snapshot", incoming.term));
                 }
                 // The transfer began before this member restarted, or was replaced by another transfer.
-                _ if request.offset > 0 => return Ok(PutSnapshotResponse::default()),
+                _ if request.offset > 0 => return have(0),
                 _ => {}
             }
             let old = slot.take();
@@ -150,7 +151,6 @@ impl SnapshotReceiver {
         incoming.last_chunk = Instant::now();
 
         // Only the next chunk is stored. Any other request just learns how many bytes have arrived.
-        let have = |have| Ok(PutSnapshotResponse { have, refused: String::new() });
         let file = match &incoming.progress {
             Progress::Receiving { file, .. } if request.offset == incoming.have && !request.bytes.is_empty() => file.clone(),
             _ => return have(incoming.have),

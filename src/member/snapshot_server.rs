@@ -28,6 +28,7 @@ use crate::proto::peer::{GetSnapshotRequest, GetSnapshotResponse};
 use crate::raft::log_id_to_proto;
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::transfer::OutgoingSnapshot;
+use crate::state::snapshot::Trailer;
 use crate::util::checksum::crc32c;
 
 /// How long a snapshot waits for the next chunk request before it is dropped.
@@ -78,7 +79,8 @@ impl SnapshotServer {
             *slot = None;
             let start = self.begin().await?;
             let Some(last) = start.position.log_id else { return refused("it has no state yet") };
-            let snapshot = OutgoingSnapshot::new(self.ctx.identity.cluster_id, self.ctx.id(), start)?;
+            let trailer = Trailer::for_transfer(request.is_sha256_optional);
+            let snapshot = OutgoingSnapshot::new(self.ctx.identity.cluster_id, self.ctx.id(), start, trailer)?;
             tracing::info!(id = %format_args!("{:x}", request.id), entry = last.index, "serving a snapshot to a member that has lost its state");
             *slot = Some(ServedSnapshot { id: request.id, snapshot, last_request: Instant::now() });
         }

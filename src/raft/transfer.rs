@@ -6,7 +6,8 @@
 //! | a member's state is lost or unusable | that member [fetches](fetch), from any other | `GetSnapshot` | that member, without Raft |
 //!
 //! Both cases use chunks with a checksum. The leader keeps several in flight. A fetching member cannot know the offsets of later chunks, so
-//! it is sent larger ones instead. Both adapt to the link, so that a chunk is answered within [`CHUNK_LATENCY`].
+//! it is sent larger ones instead. Both adapt to the link, so that a chunk is answered within [`CHUNK_LATENCY`]. The snapshot's SHA-256 is
+//! computed only for a receiver of 0.1.5 or earlier, which requires it.
 //!
 //! ```text
 //! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
@@ -23,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
+use crate::state::snapshot::Trailer;
 use crate::storage::dir;
 use crate::system::{self, TransientPath};
 use crate::util::environment;
@@ -65,11 +67,11 @@ pub(crate) struct OutgoingSnapshot {
 impl OutgoingSnapshot {
     /// # Errors
     /// `Failed` if the metadata does not fit the format.
-    pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart) -> Result<OutgoingSnapshot> {
+    pub fn new(cluster_id: u64, member_id: u64, start: SnapshotStart, trailer: Trailer) -> Result<OutgoingSnapshot> {
         let last = start.position.log_id;
         let transfer = RunningTransfer::new(start.transfers.clone());
         // The creation time is recorded only for backups.
-        let writer = Some(SnapshotWriter::new(cluster_id, member_id, 0, start)?);
+        let writer = Some(SnapshotWriter::with_trailer(cluster_id, member_id, 0, start, trailer)?);
         Ok(OutgoingSnapshot { last, piece: Bytes::new(), offset: 0, end: false, writer, _transfer: transfer })
     }
 

@@ -57,6 +57,12 @@
 //! The total size is thus a multiple of 512 plus 32 bytes, with a sha256 at the end, as `etcdctl snapshot save` requires. The magic is
 //! modelled on that of PNG: its first byte is not a text character, and a transfer in text mode alters its last two bytes.
 //!
+//! # Transfers
+//!
+//! A snapshot that goes from one member to another is never kept, and each of its chunks has a checksum in addition to those of the frames.
+//! Its sender may therefore skip the sha256, which would be half of the work. Such a stream has the format number `0x8000_0001`, and ends
+//! in 32 zeros. Only [`Decoder::for_transfer`] accepts it, and a member sends it only to one that asks for it.
+//!
 //! # Example
 //!
 //! ```text
@@ -115,6 +121,7 @@ const FRAME_MAX: usize = 64 << 10;
 
 const MAGIC: [u8; 8] = *b"\x89QSNAP\r\n";
 const FORMAT: u32 = 1;
+const FORMAT_WITHOUT_SHA: u32 = 0x8000_0001;
 const BLOCK: u64 = 512;
 const FRAME_HEAD: usize = 17;
 const META_HEAD: usize = 9;
@@ -135,6 +142,21 @@ mod tag {
     pub const META: u8 = 1;
     pub const RECORD: u8 = 2;
     pub const TOMBSTONE: u8 = 3;
+}
+
+/// The last 32 bytes of a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trailer {
+    Sha256,
+    /// For a transfer to a member that has asked for it.
+    Zeros,
+}
+
+impl Trailer {
+    /// The cheapest trailer that the receiver of a transfer accepts.
+    pub fn for_transfer(is_sha256_optional: bool) -> Trailer {
+        if is_sha256_optional { Trailer::Zeros } else { Trailer::Sha256 }
+    }
 }
 
 /// The header at the start of a snapshot.
@@ -255,9 +277,9 @@ impl Header {
         Ok(())
     }
 
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, format: u32) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_FIXED + self.version.len());
-        out.put_u32_le(FORMAT);
+        out.put_u32_le(format);
         out.put_u64_le(self.cluster_id);
         out.put_u64_le(self.member_id);
         out.put_i64_le(self.revision);

@@ -36,7 +36,7 @@ impl Handler for Member {
         Box::pin(async move {
             let request = PutSnapshotRequest::decode(request).unwrap();
             sleep(Duration::from_millis(request.offset)).await;
-            Ok(PutSnapshotResponse { have: request.bytes.len() as u64, refused: String::new() }.encode_to_vec().into())
+            Ok(PutSnapshotResponse { have: request.bytes.len() as u64, ..PutSnapshotResponse::default() }.encode_to_vec().into())
         })
     }
 

@@ -11,7 +11,7 @@
 //! # Invariants
 //! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, or from another cluster, or that ends
 //!   at a different entry than its sender claims, yields an error that names the file. The new store's files are then removed.
-//! - The new store is checked three times: each frame and the whole file against their checksums, the store against its own checksums when
+//! - The new store is checked three times: each frame against its checksum and the file against its counts, the store against its own checksums when
 //!   it is read back, and its revision against the recorded revision.
 //! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was
 //!   interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
@@ -57,7 +57,7 @@ impl StateBuilder {
     /// `Format` or `Corrupt`, naming the file; `Io`.
     pub fn begin(path: &Path, machine: &StateMachine, cluster_id: u64, last: LogId) -> Result<StateBuilder> {
         let file = File::open(path).map_err(|err| Error::io("open", path, err))?;
-        let decoder = Decoder::new(BufReader::with_capacity(READ_BYTES, file), path)?;
+        let decoder = Decoder::for_transfer(BufReader::with_capacity(READ_BYTES, file), path)?;
         let header = decoder.header();
         check(header, cluster_id, last).map_err(|what| Error::Format { path: path.to_owned(), what })?;
         let applied = internal::Applied { log_id: Some(log_id_to_proto(last)), revision: header.revision };
@@ -148,6 +148,7 @@ pub(in crate::raft) mod tests {
     use crate::raft::transfer::write::SnapshotWriter;
     use crate::raft::{Membership, Payload, Proposal, RaftEntry};
     use crate::state::lease::{Lessor, LessorOptions};
+    use crate::state::snapshot::Trailer;
     use crate::storage::sled::Sled;
     use crate::util::sync::lock;
 
@@ -245,7 +246,7 @@ pub(in crate::raft) mod tests {
 
     pub fn write(start: SnapshotStart, to: &Path) -> LogId {
         let last = start.position.log_id.unwrap();
-        let mut writer = SnapshotWriter::new(CLUSTER, 1, 0, start).unwrap();
+        let mut writer = SnapshotWriter::with_trailer(CLUSTER, 1, 0, start, Trailer::Zeros).unwrap();
         let mut bytes = Vec::new();
         while !writer.is_finished() {
             bytes.extend(writer.step().unwrap().into_iter().flatten());

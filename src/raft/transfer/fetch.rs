@@ -71,7 +71,7 @@ impl MemberClient {
                 return Err(Error::Stopped.into());
             }
 
-            let request = GetSnapshotRequest { id, offset };
+            let request = GetSnapshotRequest { id, offset, is_sha256_optional: true };
             let response = self.call(request, CHUNK_TIMEOUT).await;
             let (why, is_final) = match response {
                 Ok(chunk) if !chunk.refused.is_empty() => (chunk.refused, true),

@@ -18,6 +18,7 @@ use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest, PutSnapshot
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::state::snapshot::Trailer;
 use crate::util::checksum::crc32c;
 use crate::util::environment;
 
@@ -70,24 +71,28 @@ impl MemberClient {
     /// The cause of the failure; a retry needs a new snapshot. If the member is down, the error is returned only once it is up again,
     /// however long that takes.
     pub(in crate::raft) async fn send_snapshot(&self, vote: &Vote, start: SnapshotStart) -> Result<Vote, Status> {
-        if let Err(status) = self.check_accepts_snapshots().await {
-            drop(start);
-            let peer = format!("{:x}", self.id());
-            tracing::warn!(peer, error = status.message(), "a member needs a snapshot; it is sent when the member accepts one");
-            loop {
-                sleep(DOWN_RETRY).await;
-                if self.check_accepts_snapshots().await.is_ok() {
-                    return Err(status);
+        let trailer = match self.check_accepts_snapshots().await {
+            Ok(trailer) => trailer,
+            Err(status) => {
+                drop(start);
+                let peer = format!("{:x}", self.id());
+                tracing::warn!(peer, error = status.message(), "a member needs a snapshot; it is sent when the member accepts one");
+                loop {
+                    sleep(DOWN_RETRY).await;
+                    if self.check_accepts_snapshots().await.is_ok() {
+                        return Err(status);
+                    }
                 }
             }
-        }
+        };
+
         let counters = self.network.transport.counters().clone();
         let transfer = counters.peers.get(self.id()).map(|peer| peer.begin_sending());
         let peer = format!("{:x}", self.id());
         let id = environment::random();
         let revision = start.pin.at();
         let identity = self.network.transport.identity();
-        let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start).map_err(internal)?;
+        let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start, trailer).map_err(internal)?;
         let index = snapshot.last.map_or(0, |id| id.index);
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
         tokio::select! {
@@ -112,12 +117,15 @@ impl MemberClient {
         }
     }
 
-    /// Whether the member is up, and accepts snapshots.
-    async fn check_accepts_snapshots(&self) -> Result<(), Status> {
+    /// Checks that the member is up, and accepts snapshots. Returns the trailer that it needs.
+    async fn check_accepts_snapshots(&self) -> Result<Trailer, Status> {
         // A chunk at this offset belongs to no snapshot, so the call has no effect.
         let request = PutSnapshotRequest { offset: u64::MAX, ..PutSnapshotRequest::default() };
         let response = self.call(request, CHUNK_TIMEOUT).await?;
-        if response.refused.is_empty() { Ok(()) } else { Err(Status::unavailable(response.refused)) }
+        if !response.refused.is_empty() {
+            return Err(Status::unavailable(response.refused));
+        }
+        Ok(Trailer::for_transfer(response.is_sha256_optional))
     }
 
     /// Sends all chunks. After a failure, the chunks that the member has not acknowledged are sent again.
@@ -158,7 +166,7 @@ impl MemberClient {
             }
 
             let Some((range, sent, reply)) = in_flight.pop_front() else { return Ok(()) };
-            let PutSnapshotResponse { have, refused } = reply.await.map_err(|err| Failure::Temporary(err.into()))?;
+            let PutSnapshotResponse { have, refused, .. } = reply.await.map_err(|err| Failure::Temporary(err.into()))?;
             if !refused.is_empty() {
                 return Err(Failure::Temporary(Status::unavailable(refused)));
             }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use crate::error::Result;
 use crate::state::mvcc::Pin;
-use crate::state::snapshot::{Encoder, Header, Item, LogPosition};
+use crate::state::snapshot::{Encoder, Header, Item, LogPosition, Trailer};
 use crate::storage::Revision;
 
 use crate::raft::machine::snapshots::SnapshotStart;
@@ -53,6 +53,11 @@ impl SnapshotWriter {
     /// # Errors
     /// Returns the encoder's errors.
     pub fn new(cluster_id: u64, member_id: u64, created: u64, start: SnapshotStart) -> Result<SnapshotWriter> {
+        SnapshotWriter::with_trailer(cluster_id, member_id, created, start, Trailer::Sha256)
+    }
+
+    /// As [`new`](Self::new), for a transfer to another member.
+    pub fn with_trailer(cluster_id: u64, member_id: u64, created: u64, start: SnapshotStart, trailer: Trailer) -> Result<SnapshotWriter> {
         let SnapshotStart { pin, floor, compacted, position, metas, .. } = start;
         let applied = position.log_id;
         let header = Header {
@@ -64,7 +69,7 @@ impl SnapshotWriter {
             created_unix_s: created,
             version: env!("CARGO_PKG_VERSION").into(),
         };
-        let encoder = Encoder::new(&header)?;
+        let encoder = Encoder::with_trailer(&header, trailer)?;
         let metas = metas.into_iter().map(|(key, value)| (key.into(), value)).collect();
         Ok(SnapshotWriter { encoder, metas, pin, compacted, floor, next: Revision::default(), last: Bytes::new(), finished: false })
     }

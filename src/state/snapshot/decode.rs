@@ -5,13 +5,13 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, Bytes};
-use sha2::{Digest, Sha256};
 
 use super::{
-    BLOCK, END_LEN, FORMAT, FRAME_HEAD, FRAME_MAX, HEADER_FIXED, Header, ITEM_MAX, Item, ItemChecker, MAGIC, META_HEAD, RECORD_HEAD,
-    SHA_LEN, Summary, VERSION_MAX, frame_head, kind, tag,
+    BLOCK, END_LEN, FORMAT, FORMAT_WITHOUT_SHA, FRAME_HEAD, FRAME_MAX, HEADER_FIXED, Header, ITEM_MAX, Item, ItemChecker, MAGIC, META_HEAD,
+    RECORD_HEAD, SHA_LEN, Summary, VERSION_MAX, frame_head, kind, tag,
 };
 use crate::error::{Error, Result};
+use crate::util::checksum::Sha256;
 
 /// Reads a snapshot item by item, and verifies it along the way.
 pub struct Decoder<R> {
@@ -39,7 +39,16 @@ impl<R: Read> Decoder<R> {
     /// `Error::Format` if the source is not a snapshot or has a newer format, `Error::Corrupt` if it is damaged, and `Error::Io` if a read
     /// fails.
     pub fn new(source: R, path: &Path) -> Result<Self> {
-        let mut frames = FrameReader { source, path: path.to_owned(), offset: 0, sequence: 0, sha: Sha256::new() };
+        Decoder::open(source, path, false)
+    }
+
+    /// As [`new`](Self::new), for a snapshot from another member, which may lack the sha256.
+    pub(crate) fn for_transfer(source: R, path: &Path) -> Result<Self> {
+        Decoder::open(source, path, true)
+    }
+
+    fn open(source: R, path: &Path, is_transfer: bool) -> Result<Self> {
+        let mut frames = FrameReader { source, path: path.to_owned(), offset: 0, sequence: 0, sha: Some(Sha256::new()) };
         let mut magic = [0; MAGIC.len()];
         frames.fill(&mut magic)?;
         if magic != MAGIC {
@@ -51,6 +60,7 @@ impl<R: Read> Decoder<R> {
         }
         match payload.try_get_u32_le() {
             Ok(FORMAT) => {}
+            Ok(FORMAT_WITHOUT_SHA) if is_transfer => frames.sha = None,
             Ok(other) => {
                 return Err(Error::Format { path: frames.path, what: format!("snapshot format {other}; this release reads {FORMAT}") });
             }
@@ -137,7 +147,7 @@ impl<R: Read> Decoder<R> {
             return Err(self.frames.corrupt(at, "invalid padding after the end frame"));
         }
         let at = self.frames.offset;
-        let sha256: [u8; SHA_LEN] = self.frames.sha.clone().finalize().into();
+        let sha256 = self.frames.sha.as_ref().map_or([0; SHA_LEN], Sha256::hash);
         let mut stored = [0; SHA_LEN];
         self.frames.fill(&mut stored)?;
         if stored != sha256 {
@@ -166,8 +176,8 @@ pub(super) struct FrameReader<R> {
     /// Bytes read so far.
     pub(super) offset: u64,
     pub(super) sequence: u64,
-    /// The hash of all bytes read so far.
-    pub(super) sha: Sha256,
+    /// The hash of all bytes read so far; `None` if the stream ends in zeros.
+    pub(super) sha: Option<Sha256>,
 }
 
 impl<R: Read> FrameReader<R> {
@@ -217,7 +227,9 @@ impl<R: Read> FrameReader<R> {
     pub(super) fn read_up_to(&mut self, len: usize) -> Result<Vec<u8>> {
         let mut found = Vec::with_capacity(len.min(FRAME_MAX));
         (&mut self.source).take(len as u64).read_to_end(&mut found).map_err(|e| Error::io("read", &self.path, e))?;
-        self.sha.update(&found);
+        if let Some(sha) = &mut self.sha {
+            sha.update(&found);
+        }
         self.offset += found.len() as u64;
         Ok(found)
     }

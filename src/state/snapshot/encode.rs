@@ -1,13 +1,13 @@
 //! Writing a snapshot.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use sha2::{Digest, Sha256};
 
 use super::{
-    BLOCK, CHUNK, END_LEN, FRAME_HEAD, FRAME_MAX, Header, Item, ItemChecker, MAGIC, META_HEAD, RECORD_HEAD, SHA_LEN, Summary, frame_head,
-    kind, refused, tag,
+    BLOCK, CHUNK, END_LEN, FORMAT, FORMAT_WITHOUT_SHA, FRAME_HEAD, FRAME_MAX, Header, Item, ItemChecker, MAGIC, META_HEAD, RECORD_HEAD,
+    SHA_LEN, Summary, Trailer, frame_head, kind, refused, tag,
 };
 use crate::error::Result;
+use crate::util::checksum::Sha256;
 
 /// Encodes a snapshot, item by item.
 ///
@@ -33,7 +33,8 @@ pub struct Encoder {
     out: BytesMut,
     sequence: u64,
     size: u64,
-    sha: Sha256,
+    /// `None` if the stream ends in zeros.
+    sha: Option<Sha256>,
     summary: Option<Summary>,
 }
 
@@ -43,11 +44,20 @@ impl Encoder {
     /// # Errors
     /// `Error::Failed` if the header is inconsistent or its version is too long.
     pub fn new(header: &Header) -> Result<Encoder> {
-        Encoder::with_frame_max(header, FRAME_MAX)
+        Encoder::with_trailer(header, Trailer::Sha256)
     }
 
-    pub(super) fn with_frame_max(header: &Header, frame_max: usize) -> Result<Encoder> {
+    pub(crate) fn with_trailer(header: &Header, trailer: Trailer) -> Result<Encoder> {
+        Encoder::with_frame_max(header, trailer, FRAME_MAX)
+    }
+
+    pub(super) fn with_frame_max(header: &Header, trailer: Trailer, frame_max: usize) -> Result<Encoder> {
         header.check().map_err(refused)?;
+        let (format, sha) = match trailer {
+            Trailer::Sha256 => (FORMAT, Some(Sha256::new())),
+            Trailer::Zeros => (FORMAT_WITHOUT_SHA, None),
+        };
+
         let mut encoder = Encoder {
             header: header.clone(),
             checker: ItemChecker { revision: header.revision, ..ItemChecker::default() },
@@ -56,11 +66,11 @@ impl Encoder {
             out: BytesMut::with_capacity(2 * CHUNK),
             sequence: 0,
             size: 0,
-            sha: Sha256::new(),
+            sha,
             summary: None,
         };
         encoder.emit(&MAGIC);
-        encoder.emit_frame(kind::HEADER, &header.encode());
+        encoder.emit_frame(kind::HEADER, &header.encode(format));
         Ok(encoder)
     }
 
@@ -118,7 +128,7 @@ impl Encoder {
         self.emit_frame(kind::END, &end);
         let padding = padding(self.size + FRAME_HEAD as u64);
         self.emit_frame(kind::PADDING, &[0; BLOCK as usize][..padding]);
-        let sha256: [u8; SHA_LEN] = self.sha.clone().finalize().into();
+        let sha256 = self.sha.as_ref().map_or([0; SHA_LEN], Sha256::hash);
         self.out.put_slice(&sha256);
         let summary = self.checker.summary(&self.header, self.size + SHA_LEN as u64, sha256);
         self.summary.insert(summary).clone()
@@ -148,7 +158,9 @@ impl Encoder {
     }
 
     fn emit(&mut self, bytes: &[u8]) {
-        self.sha.update(bytes);
+        if let Some(sha) = &mut self.sha {
+            sha.update(bytes);
+        }
         self.size += bytes.len() as u64;
         self.out.put_slice(bytes);
     }

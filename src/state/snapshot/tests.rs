@@ -47,7 +47,7 @@ fn sample() -> Vec<Item> {
 
 /// Encodes `items` with a frame size of `frame_max` bytes, so that a small sample can have many frames.
 fn stream_with(header: &Header, items: &[Item], frame_max: usize) -> Vec<u8> {
-    let mut encoder = Encoder::with_frame_max(header, frame_max).unwrap();
+    let mut encoder = Encoder::with_frame_max(header, Trailer::Sha256, frame_max).unwrap();
     let mut out = vec![];
     for item in items {
         encoder.push(item).unwrap();
@@ -260,12 +260,12 @@ fn forged_content_is_refused() {
 #[test]
 fn wrong_length_does_not_allocate() {
     let mut bytes = stream()[..MAGIC.len()].to_vec();
-    bytes.extend(frame_head(kind::HEADER, 0, &header().encode()));
-    bytes.extend(header().encode());
+    bytes.extend(frame_head(kind::HEADER, 0, &header().encode(FORMAT)));
+    bytes.extend(header().encode(FORMAT));
     let mut head = frame_head(kind::ITEMS, 1, b"");
     head[..4].copy_from_slice(&(ITEM_MAX as u32).to_le_bytes());
     bytes.extend(head);
-    let mut frames = FrameReader { source: &bytes[..], path: "backup".into(), offset: 0, sequence: 0, sha: Sha256::new() };
+    let mut frames = FrameReader { source: &bytes[..], path: "backup".into(), offset: 0, sequence: 0, sha: None };
     let found = frames.read_up_to(ITEM_MAX).unwrap();
     assert_eq!(found, bytes);
     assert!(found.capacity() <= 2 * FRAME_MAX, "{}", found.capacity());
@@ -424,5 +424,29 @@ proptest! {
         }
         prop_assume!(bytes != valid);
         error(&bytes);
+    }
+}
+
+#[test]
+fn transfer_without_sha256_is_verified_and_is_no_backup() {
+    let mut encoder = Encoder::with_frame_max(&header(), Trailer::Zeros, 40).unwrap();
+    sample().iter().for_each(|item| encoder.push(item).unwrap());
+    let written = encoder.finish();
+    let bytes = encoder.next_chunk().unwrap().to_vec();
+    let receive = |bytes: &[u8]| Decoder::for_transfer(bytes, Path::new("incoming"))?.finish();
+
+    assert!(bytes.ends_with(&[0; SHA_LEN]));
+    assert_eq!(receive(&bytes).unwrap(), written);
+    assert_eq!(error(&bytes), "snapshot format 2147483649; this release reads 1");
+
+    // An earlier release sends the sha256, which is then verified too.
+    for sound in [bytes, stream()] {
+        receive(&sound).unwrap();
+        for at in 0..sound.len() {
+            let mut changed = sound.clone();
+            changed[at] ^= 1;
+            assert!(receive(&changed).is_err(), "byte {at} is changed");
+            assert!(receive(&sound[..at]).is_err(), "truncated to {at} bytes");
+        }
     }
 }
