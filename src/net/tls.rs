@@ -101,7 +101,7 @@ pub(crate) fn system_verifier() -> Option<std::sync::Arc<dyn rustls::client::dan
     if certificates.is_empty() {
         return None;
     }
-    let trusted = Some(chain::TrustedCertificates(certificates));
+    let trusted = Some(chain::TrustedCertificates::new(certificates));
     Some(std::sync::Arc::new(verify::ServerVerifier { trusted, domain: None, allowed: Default::default() }))
 }
 

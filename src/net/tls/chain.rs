@@ -12,6 +12,7 @@
 //! - Certificates must be strict DER, and may have only the critical extensions that Go knows.
 
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -57,11 +58,36 @@ pub(super) enum Purpose {
     Server,
 }
 
-/// The certificates from a CA file, or from the system's trust store.
+/// The certificates from a CA file, or from the system's trust store. They are indexed by subject, so that the cost of a verification does
+/// not depend on their number.
 #[derive(Debug)]
-pub(super) struct TrustedCertificates(pub Vec<CertificateDer<'static>>);
+pub(super) struct TrustedCertificates {
+    by_subject: BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>,
+}
 
 impl TrustedCertificates {
+    /// Indexes the certificates, and skips those that cannot be parsed.
+    pub fn new(certificates: Vec<CertificateDer<'static>>) -> TrustedCertificates {
+        let mut by_subject = BTreeMap::<_, Vec<_>>::new();
+        for der in certificates {
+            let Some(subject) = parse(&der).map(|certificate| certificate.subject().as_raw().to_vec()) else { continue };
+            by_subject.entry(subject).or_default().push(der);
+        }
+        TrustedCertificates { by_subject }
+    }
+
+    /// The distinct subjects, in DER.
+    pub fn subjects(&self) -> impl Iterator<Item = &[u8]> {
+        self.by_subject.keys().map(Vec::as_slice)
+    }
+
+    /// Parses the certificates that can end a chain: the leaf itself, or the issuer of a presented certificate.
+    pub fn candidates(&self, leaf: &X509Certificate<'_>, intermediates: &[X509Certificate<'_>]) -> Vec<X509Certificate<'_>> {
+        let mut subjects = BTreeSet::from([leaf.subject().as_raw(), leaf.issuer().as_raw()]);
+        subjects.extend(intermediates.iter().map(|certificate| certificate.issuer().as_raw()));
+        subjects.into_iter().filter_map(|subject| self.by_subject.get(subject)).flatten().filter_map(|der| parse(der)).collect()
+    }
+
     /// Checks that a chain leads from `leaf` through some of `intermediates` to a trusted certificate.
     ///
     /// # Errors
@@ -88,7 +114,7 @@ impl TrustedCertificates {
         // The validator builds chains and checks signatures. Its error lacks the reason, which `GoRules` leaves in `refusal`.
         let refusal = Cell::new(None);
         let signatures = Signatures(AtomicUsize::new(0));
-        let trusted = self.0.iter().filter_map(|der| parse(der)).collect();
+        let trusted = self.candidates(leaf, intermediates).into_iter().collect();
         let validator = Validator::with_policy_and_backend(trusted, GoRules { purpose, now, refusal: &refusal }, &signatures);
         let chain = validator.validate(leaf, &intermediates.iter().cloned().collect::<CertificateStore<'_>>());
         chain.map(drop).map_err(|_| refusal.take().unwrap_or(CertificateError::UnknownIssuer))

@@ -54,7 +54,7 @@ pub fn certificate_chain(mut input: &[u8]) {
     }
     let [root, intermediate, leaf] = chain.each_ref().map(|der| CertificateDer::from(der.clone()));
     let now = UnixTime::since_unix_epoch(Duration::from_secs(2_000_000_000));
-    if TrustedCertificates(vec![root]).verify(&leaf, &[intermediate], Purpose::Client, now).is_ok() {
+    if TrustedCertificates::new(vec![root]).verify(&leaf, &[intermediate], Purpose::Client, now).is_ok() {
         assert!(chain[2] == signed[2], "an edited leaf was accepted");
         let leaf = certificate::parse(&leaf).expect("an accepted leaf can be parsed");
         assert!(encoding::is_well_formed(&leaf));

@@ -162,8 +162,7 @@ impl Settings {
         // Name the CAs to clients only if they come from a file, and not from the system.
         let mut hints = Vec::new();
         if self.files.trusted_ca_file.is_some() {
-            let authorities = trusted.0.iter().filter_map(|der| certificate::parse(der));
-            hints.extend(authorities.map(|authority| DistinguishedName::from(authority.subject().as_raw().to_vec())));
+            hints.extend(trusted.subjects().map(|subject| DistinguishedName::from(subject.to_vec())));
         }
         Ok(Arc::new(ClientVerifier { trusted, hints, allowed: self.allowed.clone(), revoked: self.revoked()? }))
     }
@@ -269,8 +268,8 @@ impl Settings {
     /// The certificates in the CA file or, if no CA file is configured, in the system's trust store.
     fn trusted(&self) -> Result<TrustedCertificates> {
         match &self.files.trusted_ca_file {
-            Some(path) => self.certificates("trusted-ca-file", path).map(TrustedCertificates),
-            None => Ok(TrustedCertificates(rustls_native_certs::load_native_certs().certs)),
+            Some(path) => self.certificates("trusted-ca-file", path).map(TrustedCertificates::new),
+            None => Ok(TrustedCertificates::new(rustls_native_certs::load_native_certs().certs)),
         }
     }
 

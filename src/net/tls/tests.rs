@@ -100,7 +100,7 @@ fn trusted_certificate_is_checked_for_validity_and_purpose() {
     use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject};
     let signed = Ca::self_signed("alice", &[], rcgen::ExtendedKeyUsagePurpose::ClientAuth);
     let der = CertificateDer::from_pem_slice(signed.cert.as_bytes()).unwrap();
-    let trusted = chain::TrustedCertificates(vec![der.clone()]);
+    let trusted = chain::TrustedCertificates::new(vec![der.clone()]);
     let at =
         |seconds, purpose| trusted.verify(&der, &[], purpose, UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))).is_ok();
     // rcgen's certificates are valid from 1975 until 4096.
@@ -201,7 +201,7 @@ fn name_constraints_are_enforced_in_full_or_refuse_the_chain() {
         params.distinguished_name.push(rcgen::DnType::CommonName, "a CA");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.custom_extensions.push(CustomExtension::from_oid_content(&[2, 5, 29, 30], der(0x30, &[&lists.concat()])));
-        let trusted = chain::TrustedCertificates(vec![params.self_signed(&key).unwrap().der().clone()]);
+        let trusted = chain::TrustedCertificates::new(vec![params.self_signed(&key).unwrap().der().clone()]);
         let leaf = CertificateParams::new(["db.test".into()]).unwrap();
         let leaf = leaf.signed_by(&KeyPair::generate().unwrap(), &Issuer::new(params, key)).unwrap();
         let verdict = trusted.verify(leaf.der(), &[], chain::Purpose::Client, rustls::pki_types::UnixTime::now());
@@ -224,13 +224,30 @@ fn oversized_key_is_refused_even_if_it_is_not_needed() {
     }
     let der = |tag: u8, content: &[u8]| [&[tag, 0x82][..], &(content.len() as u16).to_be_bytes(), content].concat();
     let ca = Ca::new("a CA");
-    let trusted = chain::TrustedCertificates(vec![CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()]);
+    let trusted = chain::TrustedCertificates::new(vec![CertificateDer::from_pem_slice(ca.pem.as_bytes()).unwrap()]);
     let leaf = CertificateDer::from_pem_slice(ca.sign("a", &[]).cert.as_bytes()).unwrap();
     for (bytes, is_accepted) in [(1024, true), (1025, false)] {
         let key = Rsa(der(0x30, &[der(2, &vec![0x7f; bytes]), vec![2, 1, 3]].concat()));
         let issuer = rcgen::Issuer::new(rcgen::CertificateParams::default(), rcgen::KeyPair::generate().unwrap());
         let other = rcgen::CertificateParams::default().signed_by(&key, &issuer).unwrap();
         assert_eq!(trusted.verify(&leaf, &[other.der().clone()], chain::Purpose::Client, UnixTime::now()).is_ok(), is_accepted);
+    }
+}
+
+#[test]
+fn verification_parses_only_the_cas_that_are_named() {
+    use rustls::pki_types::pem::PemObject;
+    use rustls::pki_types::{CertificateDer, UnixTime};
+
+    // The last two have one name, as during the rotation of a key.
+    let cas: Vec<Ca> = (0..50).chain([49]).map(|number| Ca::new(&format!("CA {number}"))).collect();
+    let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+    let trusted = chain::TrustedCertificates::new(cas.iter().map(|ca| der(&ca.pem)).collect());
+
+    for (ca, parsed, is_accepted) in [(&cas[7], 1, true), (&cas[49], 2, true), (&cas[50], 2, true), (&Ca::new("other"), 0, false)] {
+        let leaf = der(&ca.sign("client", &[]).cert);
+        assert_eq!(trusted.candidates(&certificate::parse(&leaf).unwrap(), &[]).len(), parsed);
+        assert_eq!(trusted.verify(&leaf, &[], chain::Purpose::Client, UnixTime::now()).is_ok(), is_accepted);
     }
 }
 
