@@ -20,12 +20,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use bytes::Bytes;
+use rustix::io::{Errno, pwritev};
 
 use self::ledger::Ledger;
 pub(super) use self::ledger::{Step, StepLimits};
@@ -195,16 +196,19 @@ impl ValueFiles {
     }
 
     fn write(&self, file: &File, mut offset: u64, values: &[&[u8]]) -> io::Result<()> {
-        let mut buffer = Vec::with_capacity(WRITE_BYTES + VALUE_BYTES_MAX);
+        let mut slices = Vec::new();
+        let mut bytes = 0;
         for (index, value) in values.iter().enumerate() {
-            buffer.extend_from_slice(value);
-            if buffer.len() >= WRITE_BYTES || index + 1 == values.len() {
-                file.write_all_at(&buffer, offset)?;
+            slices.push(IoSlice::new(value));
+            bytes += value.len();
+            if bytes >= WRITE_BYTES || index + 1 == values.len() {
+                write_all_vectored_at(file, &mut slices, offset)?;
                 if self.fsync && index + 1 < values.len() {
-                    system::start_writeback(file, offset, buffer.len() as u64);
+                    system::start_writeback(file, offset, bytes as u64);
                 }
-                offset += buffer.len() as u64;
-                buffer.clear();
+                offset += bytes as u64;
+                bytes = 0;
+                slices.clear();
                 yield_if_throttled();
             }
         }
@@ -267,5 +271,37 @@ impl ValueFiles {
 
     fn damaged(&self, pointer: Pointer, what: &str) -> Error {
         Error::Corrupt { path: self.path(pointer.file), offset: Some(pointer.offset), what: what.to_owned() }
+    }
+}
+
+/// Writes the slices one after the other, without joining them in memory first.
+fn write_all_vectored_at(file: &File, mut slices: &mut [IoSlice<'_>], mut offset: u64) -> io::Result<()> {
+    while !slices.is_empty() {
+        match pwritev(file, slices, offset) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => {
+                IoSlice::advance_slices(&mut slices, written);
+                offset += written as u64;
+            }
+            Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_values_than_one_system_call_takes_are_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = ValueFiles::new(dir.path().join("values"), false);
+        let values: Vec<Vec<u8>> = (0..3000_u32).map(|number| number.to_be_bytes().repeat(70)).collect();
+
+        let pointers = files.append(&values.iter().map(Vec::as_slice).collect::<Vec<_>>()).unwrap();
+        let read: Vec<Bytes> = pointers.into_iter().map(|pointer| files.read(pointer).unwrap()).collect();
+        assert_eq!(read, values);
     }
 }

@@ -66,8 +66,10 @@ const SERVED_MAX: usize = 4096;
 /// Maximum bytes queued for the socket. Beyond it, calls fail instead of being queued.
 const OUTPUT_BYTES_MAX: usize = 4 * MESSAGE_BYTES_MAX;
 
-/// An output buffer that has grown beyond this size is freed once its content has been written.
+/// An output buffer that has grown beyond this size is freed after [`SMALL_WRITES_MAX`] smaller writes in a row, pings included. Freeing it
+/// at once would make each batch of large entries grow a new one, and touch fresh pages.
 const KEPT_BUFFER_BYTES: usize = 256 << 10;
+const SMALL_WRITES_MAX: usize = 16;
 
 type Reply = Result<Bytes, CallError>;
 
@@ -389,6 +391,7 @@ impl Driver<'_> {
     /// Writes queued frames. All frames that have accumulated are sent in one write.
     async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
         let mut buffer = BytesMut::new();
+        let mut small_writes = 0_usize;
         loop {
             poll_fn(|cx| {
                 let mut state = lock(&self.stream.state);
@@ -408,8 +411,9 @@ impl Driver<'_> {
             }
             writer.write_all(&buffer).await?;
             writer.flush().await?;
+            small_writes = if buffer.len() > KEPT_BUFFER_BYTES { 0 } else { small_writes.saturating_add(1) };
             buffer.clear();
-            if buffer.capacity() > KEPT_BUFFER_BYTES {
+            if small_writes >= SMALL_WRITES_MAX && buffer.capacity() > KEPT_BUFFER_BYTES {
                 buffer = BytesMut::new();
             }
         }
