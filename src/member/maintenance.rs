@@ -168,8 +168,8 @@ impl Maintenance {
             // There is no time limit, because the client has its own deadline. Give up only if a stalled read blocks the compaction, or the
             // background writer has stopped.
             loop {
-                let steps = self.ctx.store().read_steps();
-                let is_blocked = || self.ctx.store().is_held(wanted) && self.ctx.store().read_steps() == steps;
+                let step = self.ctx.store().last_blocking_step(wanted);
+                let is_blocked = || self.ctx.store().is_held(wanted) && self.ctx.store().last_blocking_step(wanted) == step;
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
                     Ok(_) => break,
                     Err(Error::Timeout) if !is_blocked() && self.background.is_running() => {}

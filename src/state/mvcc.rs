@@ -58,6 +58,7 @@ pub(crate) mod intervals;
 #[cfg(any(test, fuzzing))]
 pub mod model;
 mod own_reads;
+mod page_counts;
 mod pin;
 pub(crate) mod range;
 pub(crate) mod read_txn;
@@ -70,10 +71,12 @@ pub(crate) mod watch;
 use claims::Claims;
 use hash::{HashScan, KvHash};
 use index::{KeyIndex, KeyState, Meta};
+use page_counts::PageCounts;
 use pin::Pins;
 pub(crate) use pin::{Pin, PinnedHistory};
 use tree::{Bound, Edit, Tree};
 use txn::Tally;
+use watch::SharedLookups;
 
 /// The number of keys that one step of a long read or of a compaction visits before it releases the lock. A step takes some tens of
 /// microseconds. A longer walk takes more steps, so other threads wait for one step at most. Tests use a small value to exercise many
@@ -89,6 +92,9 @@ const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 
 /// The bytes of records that one step of a compaction's hash reads. The limit may be exceeded by one record.
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
+
+/// The maximum length of the two keys of a range whose results are cached. Requests for longer keys do the work each time.
+const CACHED_RANGE_BYTES_MAX: usize = 4096;
 
 /// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below the mark are refused immediately.
 /// Background tasks remove the records later, and resume that work after a restart.
@@ -115,10 +121,27 @@ impl KeyRange {
         }
     }
 
+    /// A range for a cache to keep: it shares no memory with a request. `None` if the keys exceed [`CACHED_RANGE_BYTES_MAX`].
+    fn copied(start: &[u8], end: Option<&[u8]>) -> Option<KeyRange> {
+        if start.len() + end.map_or(0, <[u8]>::len) > CACHED_RANGE_BYTES_MAX {
+            return None;
+        }
+        let start = Bytes::copy_from_slice(start);
+        Some(match end {
+            Some(end) => KeyRange::Span(start, Bytes::copy_from_slice(end)),
+            None => KeyRange::From(start),
+        })
+    }
+
     pub fn start(&self) -> &Bytes {
         match self {
             KeyRange::Key(key) | KeyRange::Span(key, _) | KeyRange::From(key) => key,
         }
+    }
+
+    /// The key after a span; `None` for the other kinds.
+    fn end(&self) -> Option<&[u8]> {
+        if let KeyRange::Span(_, end) = self { Some(end) } else { None }
     }
 
     /// The first key, and the end of the range; `None` for a single key.
@@ -161,6 +184,7 @@ struct StoreState {
     compacted: i64,
     /// The sum of the [`deletion_cost`] of all live keys.
     deletion_bytes: u64,
+    page_counts: PageCounts,
 }
 
 /// Progress of the background compaction.
@@ -198,6 +222,7 @@ pub(crate) struct Store {
     /// The compaction mark found in storage at startup; -1 if there was no mark.
     restored: i64,
     pins: Pins,
+    lookups: SharedLookups,
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
     hashes: Mutex<VecDeque<KvHash>>,
@@ -274,10 +299,17 @@ impl Store {
 
         leased_keys(&index).for_each(|(key, lease)| attached(lease, key));
         let store = Store {
-            state: RwLock::new(StoreState { index, revision: revision.max(compacted), compacted, deletion_bytes }),
+            state: RwLock::new(StoreState {
+                index,
+                revision: revision.max(compacted),
+                compacted,
+                deletion_bytes,
+                page_counts: PageCounts::default(),
+            }),
             history,
             restored: compacted,
             pins: Pins::default(),
+            lookups: SharedLookups::default(),
             // A crash may have interrupted a compaction, so run one more pass to remove any remaining records.
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),

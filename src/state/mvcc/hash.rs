@@ -17,7 +17,11 @@
 //! # Cached hashes
 //! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
 //! revision. Members compare these hashes, which are equal no matter when each member compacts. HashKV at revision *C* then returns the
-//! cached hash. To keep compactions cheap, large records contribute their stored checksums instead of being read; the result is the same.
+//! cached hash.
+//!
+//! # Cost
+//! No hash reads a large record. It contributes its stored checksum, with the same result, and a walk over the index tells
+//! [which records are kept](kept) without their keys. Finding damage on the disk is left to the scrubber.
 //!
 //! # Source
 //! etcd's `server/storage/mvcc/hash.go`; `tests/api/differential.rs` compares the results with those of a running etcd.
@@ -34,15 +38,22 @@ use crate::util::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 use crate::util::throttle::yield_if_throttled;
 
+use self::kept::KeptRevisions;
+use super::index::KeyIndex;
 use super::tree::Bound;
 use super::{Pin, PinnedHistory, STEP_KEYS, Store};
 use crate::util::checksum::{crc32c, crc32c_append};
+
+mod kept;
 
 /// The number of cached compaction hashes, as in etcd; beyond this number the oldest hash is dropped.
 pub(super) const CACHED_HASHES_MAX: usize = 10;
 
 /// Every hash begins with these bytes, the name of etcd's bucket.
 const SEED: &[u8] = b"key";
+
+/// The bytes that a step is charged for each key and record that it visits, in addition to those that it reads.
+const VISIT_BYTES: usize = 32;
 
 /// The result of HashKV.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,19 +78,40 @@ enum Keep {
     Left,
 }
 
+impl Keep {
+    /// The one revision of a key that a hash up to `upto` includes even if it is compacted.
+    fn revision(self, entry: &KeyIndex, upto: i64, compacted: i64) -> Option<Revision> {
+        match self {
+            Keep::Live => entry.at(upto).map(|found| found.revision),
+            Keep::LiveAndLast => entry.kept_at(upto),
+            Keep::Left => entry.kept_at(compacted),
+        }
+    }
+}
+
+/// The first possible revision after the main revision `main`.
+fn after(main: i64) -> Revision {
+    Revision { main: main.saturating_add(1).max(0), sub: 0 }
+}
+
 /// An unfinished hash, computed in steps.
 #[derive(Debug)]
 pub(super) struct HashScan {
     upto: i64,
     compacted: i64,
     keep: Keep,
+    /// The records before this revision are compacted, and are hashed only if they are in `kept`.
+    compacted_end: Revision,
+    kept: KeptRevisions,
     next: Revision,
     crc: u32,
 }
 
 impl HashScan {
     fn new(upto: i64, compacted: i64, keep: Keep) -> Self {
-        HashScan { upto, compacted, keep, next: Revision::default(), crc: crc32c(SEED) }
+        let next = Revision::default();
+        let compacted_end = after(compacted.min(upto));
+        HashScan { upto, compacted, keep, compacted_end, kept: KeptRevisions::new(next..compacted_end), next, crc: crc32c(SEED) }
     }
 
     /// The hash that a compaction at `upto` caches; `compacted` is the previous compaction.
@@ -87,24 +119,39 @@ impl HashScan {
         HashScan::new(upto, compacted, Keep::LiveAndLast)
     }
 
-    /// Hashes up to `max` records, or fewer once those that were read reach `max_bytes`. Returns whether more records remain. After an
-    /// error the caller can repeat the step.
+    /// Visits about `max` keys and records, or fewer once their cost reaches `max_bytes`. Returns whether more remain. After an error the
+    /// caller can repeat the step.
     pub fn step(&mut self, store: &Store, max: usize, max_bytes: usize) -> Result<bool> {
         let mut visited = 0;
         let mut bytes = 0;
+        let from = self.next;
+
+        if from < self.compacted_end && !self.kept.covers(from) {
+            self.kept = KeptRevisions::new(from..self.compacted_end);
+        }
+        let HashScan { upto, compacted, keep, .. } = *self;
+        while !self.kept.is_complete() {
+            if visited >= max || bytes >= max_bytes {
+                return Ok(true);
+            }
+            let keys = self.kept.collect_step(store, |entry| keep.revision(entry, upto, compacted));
+            visited += keys;
+            bytes += keys * VISIT_BYTES;
+            yield_if_throttled();
+        }
+
         let mut more = None;
         let mut crc = self.crc;
-        let from = self.next;
-        let end = Revision { main: self.upto.saturating_add(1).max(0), sub: 0 };
-
-        store.history.scan_lazy(from, end, &mut |revision, lazy| {
-            if visited == max || bytes >= max_bytes {
+        store.history.scan_lazy(from, after(upto), &mut |revision, lazy| {
+            let is_compacted = revision < self.compacted_end;
+            if visited >= max || bytes >= max_bytes || (is_compacted && !self.kept.covers(revision)) {
                 more = Some(revision);
                 return Ok(false);
             }
             yield_if_throttled();
             visited += 1;
-            if revision.main <= self.compacted && !self.keeps(store, revision, lazy)? {
+            bytes += VISIT_BYTES;
+            if is_compacted && !self.kept.contains(revision) {
                 return Ok(true);
             }
 
@@ -115,9 +162,7 @@ impl HashScan {
             key[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
             key[17] = b't';
             let with_key = crc32c_append(crc, &key[..if lazy.tombstone { 18 } else { 17 }]);
-            if self.keep == Keep::LiveAndLast
-                && let Some(extended) = lazy.append_to_crc(with_key)
-            {
+            if let Some(extended) = lazy.append_to_crc(with_key) {
                 crc = extended;
             } else if let Some(record) = lazy.read()? {
                 bytes += record.bytes.len();
@@ -129,17 +174,6 @@ impl HashScan {
         self.crc = crc;
         self.next = more.unwrap_or(from);
         Ok(more.is_some())
-    }
-
-    fn keeps(&self, store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -> Result<bool> {
-        let Some(key) = key_of(store, revision, lazy)? else { return Ok(false) };
-        let state = store.state();
-        let Some(entry) = state.index.get(&key) else { return Ok(false) };
-        Ok(match self.keep {
-            Keep::Live => entry.at(self.upto).is_some_and(|found| found.revision == revision),
-            Keep::LiveAndLast => entry.kept_at(self.upto) == Some(revision),
-            Keep::Left => entry.kept_at(self.compacted) == Some(revision),
-        })
     }
 
     fn finish(self, revision: i64) -> KvHash {

@@ -133,6 +133,15 @@ impl KeyIndex {
         older.get(older.partition_point(|past| past.main <= at).checked_sub(1)?).copied()
     }
 
+    /// The revisions of the writes at `from` or later, ascending.
+    pub fn writes_since(&self, from: i64) -> impl Iterator<Item = Revision> + '_ {
+        // Most keys have none, and their list of older writes need not be touched.
+        let is_written = self.main >= from;
+        let older = self.older.as_deref().filter(|_| is_written).map(Vec::as_slice).unwrap_or_default();
+        let older = &older[older.partition_point(|past| past.main < from)..];
+        older.iter().map(|past| past.revision()).chain(is_written.then(|| self.revision()))
+    }
+
     /// The one revision up to `at` that [`compact`](Self::compact) at `at` would keep.
     pub fn kept_at(&self, at: i64) -> Option<Revision> {
         let (revision, tombstone) = if self.main <= at {

@@ -21,13 +21,21 @@ struct PinKey {
     is_revocable: bool,
 }
 
+/// The pins that have one key.
+#[derive(Default)]
+struct Holders {
+    count: usize,
+    /// The number of the last step that one of them has validated; 0 if there was none.
+    last_step: u64,
+}
+
 /// All pins of a store.
 #[derive(Default)]
 pub(super) struct Pins {
-    counts: Mutex<BTreeMap<PinKey, usize>>,
+    counts: Mutex<BTreeMap<PinKey, Holders>>,
     /// Revocable pins below this revision are revoked, and not in `counts`. It changes only while `counts` is locked.
     revoked_below: AtomicI64,
-    /// The number of validated steps.
+    /// Numbers the validated steps of all reads.
     steps: AtomicU64,
 }
 
@@ -44,14 +52,20 @@ impl Pins {
     fn add(&self, key: PinKey) {
         let mut counts = lock(&self.counts);
         if !self.is_revoked(key) {
-            *counts.entry(key).or_default() += 1;
+            counts.entry(key).or_default().count += 1;
+        }
+    }
+
+    fn record_step(&self, key: PinKey) {
+        if let Some(holders) = lock(&self.counts).get_mut(&key) {
+            holders.last_step = self.steps.fetch_add(1, Ordering::Relaxed) + 1;
         }
     }
 
     fn remove(&self, key: PinKey) {
         let mut counts = lock(&self.counts);
         match counts.get_mut(&key) {
-            Some(count) if *count > 1 => *count -= 1,
+            Some(holders) if holders.count > 1 => holders.count -= 1,
             _ => drop(counts.remove(&key)),
         }
     }
@@ -94,7 +108,7 @@ impl Pin {
     /// # Errors
     /// `Compacted`, or the read's own error.
     pub fn validate<T>(&self, outcome: Result<T>) -> Result<T> {
-        self.store.pins.steps.fetch_add(1, Ordering::Relaxed);
+        self.store.pins.record_step(self.key);
         if self.store.pins.is_revoked(self.key) { Err(ApplyError::Compacted.into()) } else { outcome }
     }
 }
@@ -148,13 +162,39 @@ impl Store {
         counts.extract_if(.., |key, _| self.pins.is_revoked(*key)).count() > 0
     }
 
-    /// The number of steps that reads with revocable pins have taken. It stands still while all of them are stalled.
-    pub fn read_steps(&self) -> u64 {
-        self.pins.steps.load(Ordering::Relaxed)
+    /// The number of the last step of the reads that [hold up](Self::is_held) a compaction at `upto`. It grows only while one of them makes
+    /// progress, whatever other reads do.
+    pub fn last_blocking_step(&self, upto: i64) -> u64 {
+        let counts = lock(&self.pins.counts);
+        counts.iter().take_while(|(key, _)| key.at < upto).map(|(_, holders)| holders.last_step).max().unwrap_or(0)
     }
 
     /// The number of reads that have pinned a revision.
     pub fn open_reads(&self) -> usize {
-        lock(&self.pins.counts).values().sum()
+        lock(&self.pins.counts).values().map(|holders| holders.count).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use crate::state::mvcc::watch::LIMITS;
+    use crate::state::mvcc::watch::tests::{furnished, put};
+
+    #[test]
+    fn only_steps_of_blocking_reads_count_as_progress() {
+        let (_, store, hub) = furnished(LIMITS);
+        (0..4).for_each(|_| put(&store, &hub, ["key".to_owned()], &Bytes::new()));
+        let blocking = store.pin(2).unwrap().revocable();
+        let harmless = store.pin(4).unwrap().revocable();
+
+        blocking.validate(Ok(())).unwrap();
+        let step = store.last_blocking_step(4);
+        harmless.validate(Ok(())).unwrap();
+        assert_eq!(store.last_blocking_step(4), step);
+
+        blocking.validate(Ok(())).unwrap();
+        assert!(store.last_blocking_step(4) > step);
     }
 }

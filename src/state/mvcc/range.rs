@@ -1,9 +1,9 @@
 //! Range: reads the keys of a range as of one revision, in steps.
 //!
 //! A Range has three phases. The *walk* iterates over the index and collects the revision of each key's record. At the newest revision, a
-//! walk with a limit stops as soon as it has enough keys, because the index can count the remaining keys without visiting them. The
-//! *choose* phase filters, sorts and applies the limit, and reads records only for fields that the index lacks. The *fetch* phase reads the
-//! values of the chosen keys.
+//! walk with a limit stops as soon as it has enough keys, because the index can count the remaining keys without visiting them. At an older
+//! revision it stops if an [earlier page](super::page_counts) has counted them. The *choose* phase filters, sorts and applies the limit, and
+//! reads records only for fields that the index lacks. The *fetch* phase reads the values of the chosen keys.
 //!
 //! ```text
 //! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, by the tree
@@ -12,9 +12,9 @@
 //! ```
 //!
 //! The walk takes bounded steps, and [`RangeScan::start`] leaves long work to another thread, so that a Range over millions of keys neither
-//! holds the lock for long nor blocks an I/O thread. Until the values are fetched, the scan holds a [`Hit`] of 56 bytes per key. It holds
-//! at most `hold_bytes` of values. Beyond that limit it keeps only the sizes, and the values are fetched a second time when the response is
-//! written. A huge response thus needs memory for its list of revisions, but not for all its values.
+//! holds the lock for long nor blocks an I/O thread. Until the values are fetched, the scan holds a [`Hit`] for each key. It holds
+//! at most `hold_bytes` of values. Beyond that limit it keeps only the sizes, and the values are fetched when the response is written.
+//! A huge response thus needs memory for its list of revisions, but not for all its values.
 
 use bytes::Bytes;
 use prost::Message;
@@ -28,6 +28,7 @@ use crate::storage::{Record, Revision};
 
 use super::budget::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::index::{KeyIndex, KeyState, Meta};
+use super::page_counts::PageCount;
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
 /// The maximum total size of the values that one Range holds in memory, in bytes. Values beyond this limit are fetched again when the
@@ -126,6 +127,9 @@ pub(crate) struct Hit {
     pub kv: Option<EncodedKv>,
     /// Size of the pair in bytes, once it has been fetched.
     pub len: usize,
+    /// Whether [`fetch`](Self::fetch) caches a large record. A list caches only as many as fit, because its later values would evict the
+    /// earlier ones before the next list needs them.
+    fills_cache: bool,
 }
 
 /// Lower and upper bounds on revisions; 0 is no bound.
@@ -152,7 +156,12 @@ impl Hit {
     pub fn fetch(self, pin: Option<&Pin>, keys_only: bool) -> Result<EncodedKv> {
         match (self.kv, pin) {
             (Some(kv), _) => Ok(kv),
-            (None, Some(pin)) => pin.validate(answer(pin.store(), self.revision, keys_only)),
+            (None, Some(pin)) => {
+                let history = pin.store().history();
+                let record = history.get_with(self.revision, self.fills_cache);
+                let record = record.and_then(|record| record.ok_or_else(|| history.missing(self.revision)));
+                pin.validate(record.and_then(|record| answer_of(pin.store(), self.revision, record, keys_only)))
+            }
             (None, None) => Err(Error::Failed(format!("failed to fetch record {:?}: it is neither in memory nor pinned", self.revision))),
         }
     }
@@ -177,6 +186,7 @@ pub(crate) struct RangeScan {
     cursor: Option<Vec<u8>>,
     hits: Vec<Hit>,
     count: i64,
+    page: PageCount,
     /// Whether the walk is still in progress.
     walking: bool,
     /// Whether `choose` is complete, and whether the limit removed any keys.
@@ -216,7 +226,7 @@ impl RangeResult {
         let Some(found) = found else { return Some((RangeResult { held: true, ..RangeResult::default() }, revision)) };
         // A compaction may have removed the record since the first lookup. In that case the caller takes the full path.
         let kv = EncodedKv::from_encoded(store.history().get_cached(found.revision)?.bytes);
-        let hit = Hit { revision: found.revision, meta: found.meta, len: kv.encoded_len(), kv: Some(kv) };
+        let hit = Hit { revision: found.revision, meta: found.meta, len: kv.encoded_len(), kv: Some(kv), fills_cache: true };
         Some((RangeResult { at: revision, hits: vec![hit], more: false, count: 1, held: true }, revision))
     }
 }
@@ -252,6 +262,7 @@ impl RangeScan {
             cursor: None,
             hits: Vec::new(),
             count: 0,
+            page: PageCount::default(),
             walking: true,
             chosen: false,
             more: false,
@@ -304,10 +315,21 @@ impl RangeScan {
 
         let wanted = self.wanted();
         let from = self.cursor.take();
+        let is_old_page = self.at < newest && wanted != usize::MAX;
+        if is_old_page && from.is_none() {
+            self.page = state.page_counts.find(self.at, &self.range);
+        }
+
         for (visited, (key, entry)) in state.index.range(from.as_deref().unwrap_or(start), end).enumerate() {
             if self.hits.len() >= wanted && self.at == newest {
                 self.count = i64::try_from(state.index.count_live(start, end)).unwrap_or(i64::MAX);
                 return false;
+            }
+            if let Some(total) = self.page.total(key, self.count)
+                && self.hits.len() >= wanted
+            {
+                self.count = total;
+                break;
             }
             if visited == max {
                 self.cursor = Some(key.to_vec());
@@ -318,8 +340,15 @@ impl RangeScan {
                 if self.hits.len() < wanted {
                     let name = if self.keys_only { key.to_vec().into() } else { Bytes::new() };
                     self.hits.push(hit(name, found, self.keys_only));
+                    if is_old_page && self.hits.len() == wanted {
+                        self.page.set_next_page(key, self.count - 1);
+                    }
                 }
             }
+        }
+
+        if is_old_page {
+            state.page_counts.remember(self.at, &self.range, &self.page, self.count);
         }
         false
     }
@@ -405,7 +434,20 @@ impl RangeScan {
         let mut reader = store.history().reader();
         let mut reads = 0;
         let mut bytes = 0;
+        let mut cache_bytes = None;
         while let Some(hit) = self.hits.get_mut(self.fetched) {
+            // A pair that will not be held is read when it is sent. Until then its size is enough.
+            if self.held >= self.hold_bytes
+                && !self.keys_only
+                && let Some(len) = reader.cached_size(hit.revision)
+            {
+                hit.len = len;
+                self.held += len;
+                hit.fills_cache = self.held <= *cache_bytes.get_or_insert_with(|| store.history().large_cache_bytes());
+                self.fetched += 1;
+                continue;
+            }
+
             let kv = match hit.kv.take() {
                 Some(kv) => kv,
                 None => {
@@ -581,5 +623,5 @@ fn hit(key: Bytes, found: KeyState, keys_only: bool) -> Hit {
             lease: meta.lease,
         })
     });
-    Hit { revision: found.revision, meta: found.meta, kv, len: 0 }
+    Hit { revision: found.revision, meta: found.meta, kv, len: 0, fills_cache: true }
 }

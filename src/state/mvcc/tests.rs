@@ -18,6 +18,7 @@ use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp
 use crate::storage::mem::Mem;
 
 mod commands;
+mod costs;
 mod interleavings;
 mod read_txns;
 
@@ -56,6 +57,8 @@ const LIMITS: WatchLimits = WatchLimits {
     catch_up_records: 1000,
     catch_up_bytes: 1 << 20,
     catch_up_events: 1000,
+    // The scripts show the steps of a scan.
+    lookup_entries: 0,
 };
 
 /// The state of a script: a store, a set of lease ids, and streams of watches by name.

@@ -12,6 +12,7 @@
 //! | `session` | creating, canceling and polling the watches of a stream |
 //! | `answer` | one response, and its size |
 //! | `catch_up` | one bounded step of reading the history |
+//! | `lookup` | finding a step's records through the index |
 //!
 //! # Two states
 //! A watch is either *synced*, and receives published events, or *behind*, and reads the history from its own `next` revision. It starts
@@ -39,6 +40,9 @@
 //! sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take
 //! turns, so that requests are served in between: see `member/catch_up_queue.rs`.
 //!
+//! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) its own in the index. A
+//! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
+//!
 //! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
 //! last short step runs on the polling thread, where no commit can overtake it.
 //!
@@ -57,6 +61,7 @@ mod answer;
 mod catch_up;
 mod events;
 mod hub;
+mod lookup;
 mod queue;
 mod sampling;
 mod session;
@@ -67,6 +72,7 @@ pub(crate) use self::answer::{WatchAnswer, encode_answer};
 pub(crate) use self::catch_up::PendingStep;
 pub(crate) use self::events::Batch;
 pub(crate) use self::hub::WatchHub;
+pub(super) use self::lookup::SharedLookups;
 pub(crate) use self::session::Session;
 
 /// The bounds of queues, responses and steps.
@@ -90,6 +96,8 @@ pub(crate) struct WatchLimits {
     /// events, only one of the matching groups finishes the current revision; the other groups defer that revision, and all later
     /// revisions, to the next step.
     pub catch_up_events: usize,
+    /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.
+    pub lookup_entries: usize,
 }
 
 impl WatchLimits {
@@ -108,6 +116,7 @@ pub(crate) const LIMITS: WatchLimits = WatchLimits {
     catch_up_records: 512,
     catch_up_bytes: 256 << 10,
     catch_up_events: 64 << 10,
+    lookup_entries: 1 << 20,
 };
 
 /// Maximum number of watches per server. Beyond this limit a new watch is canceled at once, with a reason.

@@ -248,6 +248,16 @@ pub(super) enum StoredRecord {
     Large { tombstone: bool, large: LargeRecord },
 }
 
+impl StoredRecord {
+    /// The size of the record in bytes, wherever they are.
+    pub fn size(&self) -> usize {
+        match self {
+            StoredRecord::Whole(record) => record.bytes.len(),
+            StoredRecord::Large { large, .. } => large.length as usize,
+        }
+    }
+}
+
 impl Block {
     /// Builds a block of 1 to [`BLOCK_RECORDS`] items, keyed by the first item's revision. Returns the block and its checksum.
     pub fn build(items: &[BlockItem]) -> (Block, u32) {

@@ -34,6 +34,10 @@ impl LargeRecords {
         self.bytes
     }
 
+    pub fn capacity(&self) -> usize {
+        self.capacity
+    }
+
     pub fn get(&mut self, rev: Revision) -> Option<Bytes> {
         let cached = self.records.get_mut(&rev)?;
         cached.used = true;

@@ -29,6 +29,9 @@ const NEAR_BLOCKS: usize = 8;
 /// Records that a scan copies out of the tail under one lock. A longer scan takes the lock again.
 const SCAN_TAIL_RECORDS: usize = 64;
 
+/// A scan of listed records passes over this many others before it seeks to the next listed one.
+const LISTED_GAP_RECORDS: usize = 8;
+
 impl History {
     /// The record of a revision, or `None` if there is no such record. A dead record may or may not be found.
     ///
@@ -39,7 +42,7 @@ impl History {
     }
 
     /// Like [`get`](Self::get), but caches a large record only if `cache` is set. Scans pass false, because they read each record once.
-    fn get_with(&self, rev: Revision, cache: bool) -> Result<Option<Record>> {
+    pub(crate) fn get_with(&self, rev: Revision, cache: bool) -> Result<Option<Record>> {
         if let Some(record) = self.in_tail(rev) {
             return Ok(Some(record));
         }
@@ -151,6 +154,35 @@ impl History {
         Ok(())
     }
 
+    /// As [`scan_lazy`](Self::scan_lazy), but visits only the `listed` records, which must ascend. Missing and dead ones are skipped.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get).
+    pub(crate) fn scan_listed(
+        &self,
+        mut listed: &[Revision],
+        visit: &mut dyn FnMut(Revision, &LazyRecord<'_>) -> Result<bool>,
+    ) -> Result<()> {
+        while let (Some(&first), Some(&last)) = (listed.first(), listed.last()) {
+            let mut gap = 0;
+            let mut is_cut = false;
+            self.scan_lazy(first, successor(last), &mut |rev, record| {
+                listed = &listed[listed.partition_point(|listed| *listed < rev)..];
+                if listed.first() == Some(&rev) {
+                    gap = 0;
+                    return visit(rev, record);
+                }
+                gap += 1;
+                is_cut = gap == LISTED_GAP_RECORDS;
+                Ok(!is_cut)
+            })?;
+            if !is_cut {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// As [`Reader::get_cached`], for a single record.
     pub fn get_cached(&self, rev: Revision) -> Option<Record> {
         if let Some(record) = self.in_tail(rev) {
@@ -170,6 +202,11 @@ impl History {
             StoredRecord::Whole(record) => Some(record),
             StoredRecord::Large { tombstone, .. } => lock(&self.large).get(rev).map(|bytes| Record { bytes, tombstone }),
         }
+    }
+
+    /// The capacity of the cache of large records, in bytes.
+    pub(crate) fn large_cache_bytes(&self) -> usize {
+        lock(&self.large).capacity()
     }
 
     /// Returns a reader for looking up several records.
@@ -340,20 +377,30 @@ pub struct Reader<'a> {
 impl Reader<'_> {
     /// The record of a revision, if it is in memory: never does I/O. `None` does not mean that the record does not exist.
     pub fn get_cached(&mut self, rev: Revision) -> Option<Record> {
+        let stored = self.find_cached(rev)?;
+        self.history.in_memory(rev, stored)
+    }
+
+    /// The size of a record, if it is known without I/O. The size of a large record is in its block.
+    pub(crate) fn cached_size(&mut self, rev: Revision) -> Option<usize> {
+        self.find_cached(rev).map(|stored| stored.size())
+    }
+
+    fn find_cached(&mut self, rev: Revision) -> Option<StoredRecord> {
         if let Some((first, last, block)) = &self.block
             && *first <= rev
             && rev <= *last
-            && let Some(record) = block.find(rev).and_then(|index| self.history.in_memory(rev, block.record(index)))
+            && let Some(index) = block.find(rev)
         {
-            return Some(record);
+            return Some(block.record(index));
         }
         if let Some(record) = lock(&self.history.tail).get(rev) {
-            return Some(record.clone());
+            return Some(StoredRecord::Whole(record.clone()));
         }
         let block = read(&self.history.map).find(rev)?.1.block()?.clone();
-        let record = self.history.in_memory(rev, block.record(block.find(rev)?))?;
+        let stored = block.record(block.find(rev)?);
         self.block = Some((block.entry(0).rev, block.entry(block.count() - 1).rev, block));
-        Some(record)
+        Some(stored)
     }
 
     /// Whether the record is known to be large. Checks only cached blocks, so it does no I/O.
@@ -426,10 +473,7 @@ pub struct LazyRecord<'a> {
 impl LazyRecord<'_> {
     /// The size of the record in bytes, without reading it.
     pub(crate) fn size(&self) -> u64 {
-        match &self.stored {
-            StoredRecord::Whole(record) => record.bytes.len() as u64,
-            StoredRecord::Large { large, .. } => u64::from(large.length),
-        }
+        self.stored.size() as u64
     }
 
     /// Returns the beginning of the record: a small record in full, or at most 16 KiB (one read) of a large record. Returns `None` if the

@@ -41,6 +41,10 @@ impl<'a> TreeKey<'a> {
     pub fn to_vec(self) -> Vec<u8> {
         self.keys.key(self.i).to_vec()
     }
+
+    pub fn is_before(self, other: &[u8]) -> bool {
+        self.keys.key(self.i).cmp_bytes(other).is_lt()
+    }
 }
 
 /// The bytes of a key: the prefix of its leaf, and the rest.
@@ -55,7 +59,6 @@ impl<'a> Parts<'a> {
         [self.prefix, self.rest].concat()
     }
 
-    #[cfg(any(test, fuzzing))]
     pub(super) fn cmp_bytes(self, other: &[u8]) -> Ordering {
         match other.split_at_checked(self.prefix.len()) {
             Some((front, back)) => self.prefix.cmp(front).then_with(|| self.rest.cmp(back)),

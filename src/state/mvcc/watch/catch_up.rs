@@ -8,6 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::events::Batch;
+use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
 use crate::error::{Error, Result};
@@ -15,6 +16,7 @@ use crate::proto::{EncodedKv, leading_key};
 use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Event, KeyRange, Store, deleted};
 use crate::storage::Revision;
+use crate::storage::history::LazyRecord;
 use crate::util::sync::lock;
 
 /// The watches that a catch-up step serves, indexed by key range.
@@ -25,6 +27,8 @@ pub(super) struct BehindWatches {
     pub(super) groups: Vec<usize>,
     /// For each group its filter, and whether any of its watches wants previous key-values.
     pub(super) options: Vec<(EventFilter, bool)>,
+    /// The range of each group.
+    pub(super) ranges: Vec<KeyRange>,
     /// The groups, indexed by single key (`keys`) or by key range (`spans`).
     pub(super) keys: BTreeMap<Bytes, Vec<usize>>,
     pub(super) spans: Intervals<Vec<usize>>,
@@ -34,9 +38,9 @@ impl BehindWatches {
     pub(super) fn new(watches: Vec<(i64, u64)>, ranges: Vec<(KeyRange, EventFilter, bool)>) -> Self {
         let keys = BTreeMap::new();
         let spans = Intervals::new();
-        let mut watches_behind = BehindWatches { watches, groups: Vec::new(), options: Vec::new(), keys, spans };
+        let mut watches_behind = BehindWatches { watches, groups: Vec::new(), options: Vec::new(), ranges: Vec::new(), keys, spans };
         for (range, filters, prev_kv) in ranges {
-            let here = match range {
+            let here = match range.clone() {
                 KeyRange::Key(key) => watches_behind.keys.entry(key).or_default(),
                 KeyRange::Span(start, end) => watches_behind.spans.entry(start, Some(end)),
                 KeyRange::From(start) => watches_behind.spans.entry(start, None),
@@ -48,6 +52,7 @@ impl BehindWatches {
             } else {
                 here.push(group);
                 watches_behind.options.push((filters, prev_kv));
+                watches_behind.ranges.push(range);
             }
             watches_behind.groups.push(group);
         }
@@ -74,6 +79,7 @@ pub(super) struct CatchUpStep {
     pub(super) nexts: Vec<i64>,
     pub(super) from: i64,
     pub(super) upto: i64,
+    pub(super) credit: Credit,
 }
 
 /// The events that a step has read.
@@ -85,6 +91,8 @@ pub(super) struct CatchUpResult {
     /// The revision up to which the history was read, and whether that was the newest revision.
     pub(super) position: i64,
     pub(super) whole: bool,
+    /// The credit for the next step.
+    pub(super) credit: Credit,
 }
 
 /// The events that a step has read for one group of watches, by revision.
@@ -98,7 +106,7 @@ pub(super) struct GroupHistory<T> {
 
 impl CatchUpStep {
     pub(super) fn read(self) -> Result<CatchUpResult> {
-        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto } = self;
+        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit } = self;
         let watches_behind = watches_behind.unwrap_or_else(|| Arc::new(BehindWatches::new(watches, ranges)));
 
         // Each group is read from the position of its watch that is furthest behind.
@@ -110,17 +118,21 @@ impl CatchUpStep {
             }
         }
 
+        let starts = watches_behind.ranges.iter().zip(histories.iter().map(|history| history.from));
+        let listed = credit.look_up(&store, starts, upto, &limits);
+
         let history = store.history();
         let mut matching = Vec::new();
         let mut records = 0;
+        let mut unwatched = 0;
         let mut read = 0;
         let mut matched = 0;
         let mut events = 0;
         let mut last = from - 1;
-        let mut whole = true;
+        let mut is_cut = false;
         // The one group that always gets the complete revision, however large, so that each step makes progress.
         let mut first = None;
-        history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut |revision, lazy| {
+        let mut visit = |revision: Revision, lazy: &LazyRecord<'_>| -> Result<bool> {
             let main = revision.main;
             if main != last {
                 // Stop only between two revisions, and never before the first revision.
@@ -129,7 +141,7 @@ impl CatchUpStep {
                     || matched >= limits.response_bytes
                     || events >= limits.catch_up_events;
                 if enough && records > 0 {
-                    whole = false;
+                    is_cut = true;
                     return Ok(false);
                 }
                 last = main;
@@ -149,6 +161,7 @@ impl CatchUpStep {
             };
 
             watches_behind.matching(&key, &mut matching);
+            unwatched += usize::from(matching.is_empty());
             let mut event: Option<Event> = None;
             for &group in &matching {
                 let (Some(group_history), Some((filters, _))) = (histories.get_mut(group), watches_behind.options.get(group)) else {
@@ -189,7 +202,23 @@ impl CatchUpStep {
                 }
             }
             Ok(true)
-        })?;
+        };
+        match &listed {
+            Some(listed) => history.scan_listed(&listed.revisions, &mut visit)?,
+            None => history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut visit)?,
+        }
+
+        let position = if is_cut { last } else { listed.as_ref().map_or(upto, |listed| listed.upto) };
+        let whole = position == upto;
+        if whole {
+            credit = Credit::default();
+        } else if listed.is_some() {
+            // The next lookup will probably save as many records as this one, unless fewer are left.
+            let saved = (position + 1 - from - records as i64).min(upto - position);
+            credit = Credit::new(usize::try_from(saved).unwrap_or(0));
+        } else {
+            credit.add(unwatched);
+        }
 
         // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk reads.
         let mut done = Vec::with_capacity(histories.len());
@@ -213,7 +242,7 @@ impl CatchUpStep {
             }
             done.push(encoded);
         }
-        Ok(CatchUpResult { watches_behind, nexts, histories: done, position: if whole { upto } else { last }, whole })
+        Ok(CatchUpResult { watches_behind, nexts, histories: done, position, whole, credit })
     }
 }
 

@@ -14,6 +14,7 @@ use super::answer::WatchAnswer;
 use super::catch_up::{BehindWatches, CatchUpResult, CatchUpStep, GroupHistory, PendingResult, PendingStep};
 use super::events::Batch;
 use super::hub::WatchHub;
+use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, WATCHES_MAX, sampling};
 use crate::error::{ApplyError, Result};
@@ -70,6 +71,8 @@ pub(crate) struct Session {
     last_step_revisions: Option<i64>,
     /// The revision that the last step has read up to, if that was the newest one, and a commit has since kept its watches from syncing.
     missed_sync_at: Option<i64>,
+    /// The work that the next step may spend on finding its records through the index.
+    credit: Credit,
     /// The events of the last step, for the next step to free.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
     /// Responses that are sent before all queued events: creations, cancellations, and events that have left the queue.
@@ -119,6 +122,7 @@ impl Session {
             watches_behind: None,
             last_step_revisions: None,
             missed_sync_at: None,
+            credit: Credit::default(),
             delivered_events: Vec::new(),
             answers: VecDeque::new(),
             progress: None,
@@ -478,12 +482,14 @@ impl Session {
         limits.catch_up_records = limits.catch_up_records.saturating_mul(scale);
         limits.catch_up_bytes = limits.catch_up_bytes.saturating_mul(scale);
         limits.response_bytes = limits.response_bytes.saturating_mul(scale).min(limits.queue_bytes.max(limits.response_bytes));
-        Some(CatchUpStep { store: self.store.clone(), limits, watches, ranges, watches_behind, nexts, from, upto: self.store.revision() })
+        let upto = self.store.revision();
+        Some(CatchUpStep { store: self.store.clone(), limits, watches, ranges, watches_behind, nexts, from, upto, credit: self.credit })
     }
 
     /// Delivers the result of a step.
     fn deliver(&mut self, found: CatchUpResult) {
-        let CatchUpResult { watches_behind, nexts, histories, position, whole } = found;
+        let CatchUpResult { watches_behind, nexts, histories, position, whole, credit } = found;
+        self.credit = credit;
         // A compaction may have run during the step, in which case the result may lack events.
         let compacted = self.store.revisions().1;
         let mut done = Vec::new();

@@ -126,7 +126,7 @@ fn step_reads_few_previous_pairs() {
 }
 
 /// Polls the session until it is idle, and returns the number of events that each watch received.
-fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
+pub(crate) fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
     let mut counts = BTreeMap::new();
     while let Some(answer) = poll(session) {
         assert!(!answer.canceled, "{}", answer.cancel_reason);
@@ -138,7 +138,7 @@ fn drain(session: &mut Session) -> BTreeMap<i64, usize> {
 /// Large values span many chunks on disk. Only the first chunk of an unwatched value is read, and each step reads only a few such values.
 #[test]
 fn unwatched_values_are_not_read_in_full() {
-    let (backend, store, hub) = furnished(LIMITS);
+    let (backend, store, hub) = furnished(WatchLimits { lookup_entries: 0, ..LIMITS });
     let value = Bytes::from(vec![b'x'; 300_000]);
     for number in 0..100 {
         put(&store, &hub, [format!("k{number}")], &value);

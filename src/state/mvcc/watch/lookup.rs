@@ -1,0 +1,210 @@
+//! Finds the records of a catch-up step through the index, instead of scanning the history for them.
+//!
+//! The index lists the revisions of each key. A lookup thus costs time for the keys that are watched, and a scan for the records that were
+//! written. Which of the two is less cannot be known in advance, so each stream decides by its [`Credit`]: a lookup may cost as much as the
+//! stream has spent on records that it did not need.
+//!
+//! | watch, 20,000 writes behind | steps |
+//! |---|---|
+//! | one key | a lookup, which the initial credit covers |
+//! | the prefix of those writes | scans, which need every record and so earn no credit |
+//! | 100,000 other keys | scans of about 8000 records, and then a lookup. Other streams with this range [share](SharedLookups) its result |
+//!
+//! # Invariants
+//! - A result has every write of the ranges up to its last revision, so no revision is delivered in part.
+//! - A compaction removes from the index the same revisions as from the history. A lookup that it overtakes lacks only events of watches
+//!   that are then canceled, as after a scan.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
+use super::WatchLimits;
+use crate::state::mvcc::{KeyRange, STEP_KEYS, Store};
+use crate::storage::Revision;
+use crate::util::sync::lock;
+
+/// The number of index entries that can be visited in the time that it takes to scan one record, or to find the start of a range.
+const ENTRIES_PER_RECORD: usize = 16;
+
+/// The credit of a stream that has just fallen behind, in records. Only the results of lookups that cost more are shared.
+const INITIAL_CREDIT: usize = 64;
+
+/// The maximum number of shared results, beyond which the oldest is dropped, and of the revisions in one. A longer result is not shared.
+const SHARED_MAX: usize = 64;
+const SHARED_REVISIONS_MAX: usize = 4096;
+
+/// The amount of work that a stream may spend on its next lookup.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Credit {
+    /// Records that were scanned in vain since the last lookup, or that it has saved.
+    records: usize,
+    /// The credit that the next attempt needs. It doubles after each failure, so that all failures together cost at most twice the last.
+    required: usize,
+}
+
+impl Default for Credit {
+    fn default() -> Credit {
+        Credit::new(INITIAL_CREDIT)
+    }
+}
+
+impl Credit {
+    pub fn new(records: usize) -> Credit {
+        Credit { records, required: 1 }
+    }
+
+    pub fn add(&mut self, records: usize) {
+        self.records = self.records.saturating_add(records);
+    }
+
+    /// Finds the first writes of each range, from the revision that comes with it up to `upto`. Returns `None` if the credit is too small.
+    pub fn look_up<'a>(
+        &mut self,
+        store: &Store,
+        ranges: impl Iterator<Item = (&'a KeyRange, i64)>,
+        upto: i64,
+        limits: &WatchLimits,
+    ) -> Option<Writes> {
+        if self.records < self.required {
+            return None;
+        }
+        self.required = self.records.saturating_mul(2);
+
+        let mut budget = self.records.saturating_mul(ENTRIES_PER_RECORD).min(limits.lookup_entries);
+        let mut all = Writes::new(upto, limits.catch_up_records);
+        for (range, from) in ranges {
+            budget = budget.checked_sub(ENTRIES_PER_RECORD)?;
+            match store.lookups.find(range, from) {
+                Some(shared) => all.merge(shared),
+                None => all.merge(walk(store, range, from, Writes::new(all.upto, all.limit), &mut budget)?),
+            }
+        }
+        all.trim();
+        Some(all)
+    }
+}
+
+/// The earliest writes of some keys.
+#[derive(Clone, Debug)]
+pub(super) struct Writes {
+    /// Ascending and distinct, once the lookup has ended.
+    pub revisions: Vec<Revision>,
+    /// The revision up to which the list is complete.
+    pub upto: i64,
+    /// The list ends with the main revision in which it reaches this length.
+    limit: usize,
+    /// The length after the last trim.
+    trimmed: usize,
+}
+
+impl Writes {
+    fn new(upto: i64, limit: usize) -> Writes {
+        Writes { revisions: Vec::new(), upto, limit: limit.max(1), trimmed: 0 }
+    }
+
+    /// Adds ascending revisions, as far as they can be among the earliest.
+    fn extend(&mut self, ascending: impl Iterator<Item = Revision>) {
+        for (before, revision) in ascending.enumerate() {
+            if revision.main > self.upto {
+                break;
+            }
+            self.revisions.push(revision);
+            if before == self.limit {
+                self.upto = revision.main;
+            }
+        }
+    }
+
+    fn merge(&mut self, other: Writes) {
+        self.upto = self.upto.min(other.upto);
+        self.extend(other.revisions.into_iter());
+        self.trim_if_doubled();
+    }
+
+    fn trim_if_doubled(&mut self) {
+        if self.revisions.len() / 2 > self.trimmed.max(self.limit) {
+            self.trim();
+        }
+    }
+
+    /// Sorts the list, and drops the revisions beyond its limit.
+    fn trim(&mut self) {
+        self.revisions.sort_unstable();
+        self.revisions.dedup();
+        if self.revisions.len() > self.limit {
+            self.upto = self.upto.min(self.revisions[self.limit - 1].main);
+        }
+        self.trimmed = self.revisions.partition_point(|revision| revision.main <= self.upto);
+        self.revisions.truncate(self.trimmed);
+    }
+}
+
+/// Collects the writes of one range from revision `from` on, and charges `budget` for each entry. Returns `None` if that is too small.
+fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: &mut usize) -> Option<Writes> {
+    let Some((start, end)) = range.span() else {
+        if let Some(entry) = store.state().index.get(range.start()) {
+            writes.extend(entry.writes_since(from));
+        }
+        return Some(writes);
+    };
+    // This leaves out deleted keys, so the walk may still run out.
+    if store.state().index.count_live(start, end) > *budget {
+        return None;
+    }
+
+    let initial_budget = *budget;
+    let mut cursor = Some(start.to_vec());
+    while let Some(first) = cursor.take() {
+        let state = store.state();
+        let found_before = writes.revisions.len();
+        for (visited, (key, entry)) in state.index.range(&first, end).enumerate() {
+            if visited + writes.revisions.len() - found_before >= STEP_KEYS {
+                cursor = Some(key.to_vec());
+                break;
+            }
+            *budget = budget.checked_sub(1)?;
+            writes.extend(entry.writes_since(from));
+        }
+        drop(state);
+        writes.trim_if_doubled();
+    }
+
+    writes.trim();
+    if initial_budget - *budget + ENTRIES_PER_RECORD > INITIAL_CREDIT * ENTRIES_PER_RECORD {
+        store.lookups.share(range, from, &writes);
+    }
+    Some(writes)
+}
+
+/// The results of a store's last expensive lookups, for other streams that watch the same range.
+#[derive(Default)]
+pub(crate) struct SharedLookups(Mutex<VecDeque<SharedLookup>>);
+
+struct SharedLookup {
+    range: KeyRange,
+    from: i64,
+    writes: Writes,
+}
+
+impl SharedLookups {
+    /// The writes of a range from revision `from` on, as far as an earlier lookup has found them.
+    fn find(&self, range: &KeyRange, from: i64) -> Option<Writes> {
+        let lookups = lock(&self.0);
+        let shared = lookups.iter().rev().find(|shared| (shared.from..=shared.writes.upto).contains(&from) && shared.range == *range)?;
+        let mut writes = shared.writes.clone();
+        writes.revisions.retain(|revision| revision.main >= from);
+        Some(writes)
+    }
+
+    fn share(&self, range: &KeyRange, from: i64, writes: &Writes) {
+        if writes.revisions.len() <= SHARED_REVISIONS_MAX
+            && let Some(range) = KeyRange::copied(range.start(), range.end())
+        {
+            let mut lookups = lock(&self.0);
+            if lookups.len() == SHARED_MAX {
+                lookups.pop_front();
+            }
+            lookups.push_back(SharedLookup { range, from, writes: writes.clone() });
+        }
+    }
+}
