@@ -9,7 +9,8 @@ use harness::bench::positive;
 
 use crate::member::Side;
 use crate::rows::{
-    CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, PROXY_ROWS, ROWS, Row, USER_ROWS,
+    CLUSTER_ROWS, COST_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, PROXY_ROWS, ROWS,
+    Row, USER_ROWS,
 };
 use crate::sustained::{SOAK, WORKLOADS};
 use crate::wire::Result;
@@ -23,6 +24,9 @@ pub struct Args {
     /// Binary of B
     #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     quorate: PathBuf,
+    /// An earlier build of B; without it, the row costs-baseline is skipped
+    #[arg(long)]
+    pub baseline: Option<PathBuf>,
     /// Members on each side, 1 or 3; three members have their own rows
     #[arg(long, default_value_t = 1)]
     pub members: usize,
@@ -79,6 +83,9 @@ pub struct Args {
     #[arg(long = "sustained-seconds", value_name = "S", default_value = "300", value_parser = seconds)]
     #[arg(default_value_if("is_quick", "true", "30"))]
     pub sustained: Duration,
+    /// The size of the data in the rows costs, as a fraction of the full size
+    #[arg(long, default_value = "1", default_value_if("is_quick", "true", "0.01"), value_parser = fraction)]
+    pub scale: f64,
     /// Busy threads beside the rows sustained and soak
     #[arg(long, default_value_t = 0)]
     pub busy: usize,
@@ -109,9 +116,9 @@ impl Args {
                 && self
                     .rows
                     .iter()
-                    .any(|name| ["delay", "nodes", "proxy", "sustained", "soak"].iter().any(|own| name.starts_with(own))) =>
+                    .any(|name| ["costs", "delay", "nodes", "proxy", "sustained", "soak"].iter().any(|own| name.starts_with(own))) =>
             {
-                "--rows: delay, nodes, proxy, sustained and soak are for members that the harness starts"
+                "--rows: costs, delay, nodes, proxy, sustained and soak are for members that the harness starts"
             }
             _ => return Ok(()),
         };
@@ -152,6 +159,10 @@ impl Args {
         }
     }
 
+    pub fn wants_costs(&self) -> bool {
+        COST_ROWS.iter().any(|name| self.wants(name))
+    }
+
     /// The selected rows of the main comparison.
     pub fn compared_rows(&self) -> Vec<&'static Row> {
         let own = if self.members == 1 { &[] } else { CLUSTER_ROWS };
@@ -179,7 +190,7 @@ fn single_member_names() -> impl Iterator<Item = &'static str> {
 
 /// The rows that run only if they are named.
 fn optional_names() -> impl Iterator<Item = &'static str> {
-    WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name).chain(PROXY_ROWS)
+    WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name).chain(PROXY_ROWS).chain(COST_ROWS)
 }
 
 /// `put` stands for `put-1`, `put-64` and so on.
@@ -193,6 +204,11 @@ fn row_name(name: &str) -> Result<String> {
         return Err(format!("the rows are {}", Vec::from_iter(names).join(" ")).into());
     }
     Ok(name.into())
+}
+
+fn fraction(text: &str) -> Result<f64> {
+    let fraction = text.parse()?;
+    if fraction > 0.0 && fraction <= 1.0 { Ok(fraction) } else { Err("it must be above 0, and at most 1".into()) }
 }
 
 fn seconds(text: &str) -> Result<Duration> {
@@ -221,6 +237,9 @@ mod tests {
         let three = parse("--etcd etcd --members 3").unwrap();
         assert!(!three.wants("soak"));
         assert!(parse("--etcd etcd --rows sustained").unwrap().wants("sustained-4k"));
+        let costs = parse("--etcd etcd --rows costs --scale 0.5").unwrap();
+        assert!(costs.wants("costs-puts-4k") && !three.wants("costs-hash"));
+        assert_eq!(costs.scale, 0.5);
         assert!(three.wants("delay-put-1") && !three.wants("memory") && three.compared_rows().len() == CLUSTER_ROWS.len());
         let args = parse("--endpoints-a http://a:1,http://b:2 --pids-a 7,8 --growth-keys 3000 --args-b --threads=2").unwrap();
         assert_eq!((args.side(0).endpoints.len(), args.side(0).pids.len()), (2, 2));
@@ -240,6 +259,7 @@ mod tests {
             "--endpoints-a http://a:1 --members 3 --rows nodes",
             "--etcd x --seconds -1",
             "--etcd x --server-threads 2 --members 3",
+            "--etcd x --scale 0",
             "--etcd x --what 1",
             "--etcd x --keys many",
         ] {

@@ -77,7 +77,7 @@ pub fn value(round: &Round, metric: Metric) -> Option<f64> {
         Metric::Cpu => Some(round.per_operation(round.server?.cpu_s * 1e6)),
         Metric::Written => Some(round.per_operation(round.server?.written_mb * 1e6)),
         Metric::Memory => Some(round.server?.resident_mb * 1e6),
-        Metric::Disk | Metric::StartTime | Metric::Pause => None,
+        Metric::Disk | Metric::StartTime | Metric::Pause | Metric::Growth => None,
     }
 }
 
@@ -112,7 +112,7 @@ impl Finding {
     /// compares a server with itself, returns the spread of B's values alone.
     pub fn ratio(&self) -> Option<Spread> {
         let [a, b] = &self.sides;
-        if self.metric == Metric::Pause {
+        if matches!(self.metric, Metric::Pause | Metric::Growth) {
             return Spread::of(b);
         }
         let within = Spread::of(&a.iter().zip(b).map(|(a, b)| b / a).collect::<Vec<_>>())?;
@@ -162,6 +162,6 @@ fn show(metric: Metric, value: f64) -> String {
         Metric::Throughput => count(value),
         Metric::P50 | Metric::P99 | Metric::Cpu | Metric::StartTime => time(value),
         Metric::Written | Metric::Memory | Metric::Disk => size(value),
-        Metric::Pause => format!("{} x", three_digits(value)),
+        Metric::Pause | Metric::Growth => format!("{} x", three_digits(value)),
     }
 }

@@ -11,6 +11,7 @@
 //! cargo bench --bench versus -- --etcd etcd --rows sustained                five minutes a side for each of three value sizes
 //! cargo bench --bench versus -- --etcd etcd --rows soak --members 3         quorate alone, on small disks; needs root
 //! cargo bench --bench versus -- --etcd etcd --rows proxy                    each side behind its own grpc-proxy
+//! cargo bench --bench versus -- --etcd etcd --rows costs --baseline OLD     single operations on much data; --scale shrinks it
 //! cargo bench --bench versus -- --etcd etcd --quick                         smoke test
 //! cargo bench --bench versus -- --etcd etcd --growth                        10k to 5M keys, 1 to 100 versions
 //! cargo bench --bench versus -- --etcd etcd --server-threads 1,2,4,8 --connections 64
@@ -24,7 +25,7 @@
 //! | basics | `wire` (gRPC on bare HTTP/2), `requests`, `rows`, `stats`, `format`, `machine`, `threads` |
 //! | servers | `member`, `users`, `nodes`; `limits` and `floor`, which have no store |
 //! | generator | `client`, `streams`, `embedded`, `load` |
-//! | measurements | `finding`, `pause`, `sustained`, `scaling`, `delay`, `args`, `proxy` |
+//! | measurements | `finding`, `pause`, `sustained`, `scaling`, `delay`, `args`, `proxy`, `costs` |
 //! | output | `report`, `plot` |
 //!
 //! # Fairness, and its limits
@@ -46,6 +47,7 @@
 
 mod args;
 mod client;
+mod costs;
 mod delay;
 mod embedded;
 mod finding;
@@ -94,8 +96,8 @@ use crate::pause::Event;
 use crate::report::{Report, Size};
 use crate::requests::{COMPACT, DELETE_RANGE, PREFIX, RANGE, STATUS, key};
 use crate::rows::{
-    CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY, MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS,
-    PAUSES, Row, SCALING_ROWS, START, Target, USER_ROWS,
+    BASELINE, BASELINE_BOUNDS, BASELINE_ROWS, CLUSTER_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, GROWTH_ROWS, LIMITS, MEMORY,
+    MEMORY_AND_START, Metric, NODE_ROWS, NULL_ROWS, PAUSES, ROWS, Row, SCALING_ROWS, START, Target, USER_ROWS,
 };
 use crate::scaling::Scaling;
 use crate::sustained::{SOAK, Series, Sustained, WORKLOADS, Workload};
@@ -225,7 +227,25 @@ impl Run {
             self.pauses()?;
         }
         self.report.proxy = proxy::run(&self.args)?;
+        self.costs()?;
         self.sustained()
+    }
+
+    fn costs(&mut self) -> Result<()> {
+        if !self.args.wants_costs() {
+            return Ok(());
+        }
+        self.report.facts.push(("size of the costs' data", format!("{} of the full size", self.args.scale)));
+        let findings = costs::run(&self.args, &|line| self.log(line))?;
+        self.report.findings.extend(findings);
+
+        let Some(binary) = self.args.baseline.clone().filter(|_| self.args.wants(BASELINE)) else { return Ok(()) };
+        let earlier = Side { binary, ..self.args.side(1) };
+        for row in ROWS.iter().filter(|row| BASELINE_ROWS.contains(&row.name)) {
+            let both = [self.fresh_as("the baseline", &earlier, self.settings.keys, 1)?, self.fresh_side(1, self.settings.keys, 1)?];
+            self.report.baseline.push(self.measure(&both, &Row { bounds: BASELINE_BOUNDS, ..*row })?);
+        }
+        Ok(())
     }
 
     fn sustained(&mut self) -> Result<()> {
@@ -560,6 +580,7 @@ impl Run {
         let file = match &self.args {
             _ if !self.report.sustained.is_empty() => sustained,
             _ if !self.report.proxy.is_empty() => "proxy",
+            args if args.wants_costs() => "costs",
             args if args.growth().is_some() => "growth",
             args if !args.server_threads.is_empty() => "threads",
             Args { members: 3, .. } => "three",

@@ -38,7 +38,7 @@ const POLL: Duration = Duration::from_millis(1);
 /// Time limit of one such attempt, because a server may accept a request before it has a leader and never respond to it.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(10);
 /// Space quota of every member. The default of 2 GiB is too small for the larger rows.
-const QUOTA_BYTES: u64 = 16 << 30;
+pub const QUOTA_BYTES: u64 = 16 << 30;
 
 /// On SIGINT and SIGTERM: removes `dir` and exits with 130, which kills the members.
 pub fn exit_on_signals(dir: PathBuf) -> Result<()> {

@@ -33,12 +33,14 @@ pub struct Report {
     pub embedded: Vec<Measured>,
     /// The second server without and with authentication.
     pub users: Vec<Measured>,
+    /// An earlier build of the second server, and that server.
+    pub baseline: Vec<Measured>,
     /// The first server through the library's client, and the nodes of an embedded cluster.
     pub nodes: Vec<Measured>,
     /// The floor of three members, and the second server.
     pub floor: Vec<Measured>,
     pub delayed: Vec<Delayed>,
-    /// Findings for memory and start time, which are not measured in load rounds.
+    /// Findings for memory, start time and costs, which are not measured in load rounds.
     pub findings: Vec<Finding>,
     /// The selected events, and the baseline at rest.
     pub pause_events: Vec<Event>,
@@ -106,6 +108,7 @@ impl Report {
             variants("Nodes", &nodes, &format!("{a} | node"), &self.nodes),
             variants("In the process", embedded, "over gRPC | in the process", &self.embedded),
             variants("Users", users, "without users | with users", &self.users),
+            variants("Baseline", "Operations/s of the second server against an earlier build of it.", "earlier | now", &self.baseline),
             self.pause_table(),
             self.limits(),
             self.growth(),
@@ -125,15 +128,13 @@ impl Report {
                      the second server's own.";
         let rows = listed.iter().map(|finding| format!("{} | {} | {}", finding.title, finding.metric.title(), finding.cells()));
         let table = section("Comparison", intro, &format!("workload | measure | {a} | {b} | ratio"), rows);
-        let all: Vec<_> = listed.into_iter().chain(findings(&self.embedded)).chain(findings(&self.users)).collect();
+        let variants = [&self.embedded, &self.users, &self.baseline].into_iter().flat_map(|rows| findings(rows));
+        let all: Vec<_> = listed.into_iter().chain(variants).collect();
         let count = |verdicts: &[Verdict]| all.iter().filter(|finding| verdicts.contains(&finding.verdict())).count();
         let held = count(&[Verdict::Pass, Verdict::Aim]);
         let missed = all.iter().filter(|finding| finding.verdict() == Verdict::Miss);
         let missed: String = missed.map(|finding| format!(" Missed: {} ({}).", finding.title, finding.metric.title())).collect();
-        format!(
-            "{table}\n{held} of {} bounds hold, those in the process and with users among them.{missed}\n",
-            all.len() - count(&[Verdict::None])
-        )
+        format!("{table}\n{held} of {} bounds hold, those of the sections below among them.{missed}\n", all.len() - count(&[Verdict::None]))
     }
 
     fn details(&self) -> String {
@@ -255,6 +256,7 @@ impl Report {
             "delayed": self.delayed.iter().map(|row| json!({ "round_trip_ms": row.round_trip_ms, "row": measured(&row.measured) })).collect::<Vec<_>>(),
             "comparison": self.findings().iter().map(Finding::json).collect::<Vec<_>>(),
             "rows": rows(&self.rows), "in_process": variant(&self.embedded), "users": variant(&self.users),
+            "baseline": variant(&self.baseline),
             "pauses": self.pauses.iter().map(|[a, b]| {
                 json!({ "a": a.iter().map(phase_json).collect::<Vec<_>>(), "b": b.iter().map(phase_json).collect::<Vec<_>>() })
             }).collect::<Vec<_>>(),

@@ -60,6 +60,8 @@ pub enum Metric {
     StartTime,
     /// A server's p99 during an event, divided by its baseline p99.
     Pause,
+    /// A server's CPU time for an operation, divided by that for a tenth of the data.
+    Growth,
 }
 
 impl Metric {
@@ -74,6 +76,7 @@ impl Metric {
             Self::Disk => "data directory",
             Self::StartTime => "start to first read",
             Self::Pause => "p99 over p99 at rest",
+            Self::Growth => "CPU over CPU for a tenth of the keys",
         }
     }
 
@@ -89,6 +92,7 @@ impl Metric {
             Self::Disk => "disk_bytes",
             Self::StartTime => "start_us",
             Self::Pause => "pause_factor",
+            Self::Growth => "growth_factor",
         }
     }
 
@@ -257,6 +261,27 @@ pub const PAUSES: [&str; 4] = ["pause-compaction", "pause-defragmentation", "pau
 
 /// The rows of `proxy.rs`.
 pub const PROXY_ROWS: [&str; 3] = ["proxy-watches", "proxy-leases", "proxy-mirror"];
+
+/// The rows of `costs.rs`, and [`BASELINE`]. They run only if they are named.
+pub const COST_ROWS: [&str; 12] = [
+    "costs-resume",
+    "costs-compaction",
+    "costs-hash",
+    "costs-list",
+    "costs-save",
+    "costs-restore",
+    "costs-join",
+    "costs-handshake",
+    "costs-pages",
+    "costs-puts-4k",
+    "costs-puts-100k",
+    BASELINE,
+];
+
+/// Compares the second server with an earlier build of it, in these rows and with this bound.
+pub const BASELINE: &str = "costs-baseline";
+pub const BASELINE_ROWS: [&str; 4] = ["put-1", "put-64", "get-1", "get-64"];
+pub const BASELINE_BOUNDS: &[Bound] = &[Bound { metric: Metric::Throughput, must: 0.97, aim: 1.2 }];
 
 /// The default rows of `--growth`.
 pub const GROWTH_ROWS: &[&str] = &["put-64", "get-64", "sget-64", "range-16", "txn-64", "mixed-64"];

@@ -76,14 +76,14 @@ pub const WORKLOADS: &[Workload] = &[
         title: "10k keys of 4 kB",
         keys: &[MEDIUM],
         quota_bytes: 2 << 30,
-        bounds: &[bound(Metric::Throughput, 1.2, 2.0), DISK],
+        bounds: &[bound(Metric::Throughput, 2.3, 4.0), DISK],
     },
     Workload {
         name: "sustained-100k",
         title: "400 keys of 100 kB",
         keys: &[LARGE],
         quota_bytes: 2 << 30,
-        bounds: &[bound(Metric::Throughput, 1.0, 1.5), DISK],
+        bounds: &[bound(Metric::Throughput, 1.5, 2.5), bound(Metric::P99, 1.0, 0.5), DISK],
     },
 ];
 

@@ -4,6 +4,7 @@
 
 mod args;
 mod client;
+mod costs;
 mod delay;
 mod embedded;
 mod finding;
