@@ -1,7 +1,8 @@
 //! The cost of single operations on much data: `--rows costs`.
 //!
 //! Each side is one member, and the sides take turns in every round. An operation is charged the CPU time of all processes that take part
-//! in it, and the bytes written to the disk, until the members are idle again. `--scale` shrinks the data; the bounds hold for the full size.
+//! in it, and the bytes written to the disk, until the members are idle again. `--scale` shrinks the data, but the bounds are
+//! meant for the full size.
 //!
 //! | rows | data |
 //! |---|---|

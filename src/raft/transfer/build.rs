@@ -11,8 +11,8 @@
 //! # Invariants
 //! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, or from another cluster, or that ends
 //!   at a different entry than its sender claims, yields an error that names the file. The new store's files are then removed.
-//! - The new store is checked three times: each frame against its checksum and the file against its counts, the store against its own checksums when
-//!   it is read back, and its revision against the recorded revision.
+//! - The new store is checked three times: each frame against its checksum and the file against its counts, the store against its own
+//!   checksums when it is read back, and its revision against the recorded revision.
 //! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was
 //!   interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
 

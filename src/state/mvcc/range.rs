@@ -2,8 +2,8 @@
 //!
 //! A Range has three phases. The *walk* iterates over the index and collects the revision of each key's record. At the newest revision, a
 //! walk with a limit stops as soon as it has enough keys, because the index can count the remaining keys without visiting them. At an older
-//! revision it stops if an [earlier page](super::page_counts) has counted them. The *choose* phase filters, sorts and applies the limit, and
-//! reads records only for fields that the index lacks. The *fetch* phase reads the values of the chosen keys.
+//! revision it stops if an [earlier page](super::page_counts) has counted them. The *choose* phase filters, sorts and applies the limit,
+//! and reads records only for fields that the index lacks. The *fetch* phase reads the values of the chosen keys.
 //!
 //! ```text
 //! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, by the tree
