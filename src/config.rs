@@ -58,6 +58,7 @@ pub(crate) use self::access::BCRYPT_COSTS;
 pub(crate) use self::address::{INTERNET, source_ip};
 pub use self::url::{Scheme, Url};
 pub(crate) use self::url::{parse_endpoint, parse_endpoints, parse_url, without_user};
+pub use crate::util::threads::ThreadHook;
 pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub(crate) use backup::{BackupLocation, redacted_location};
 pub use discovery::Discovery;
@@ -250,6 +251,8 @@ pub struct Config {
     /// Log a warning, at most one a second, if a unary request takes longer than this. Default: 300 ms.
     pub warning_unary_request_duration: Duration,
 
+    /// A function that runs at the start of each of the member's threads. Only a program can set it. Default: none.
+    pub thread_hook: Option<ThreadHook>,
     /// The number of threads that serve clients. With 1, the member's own thread serves them and also runs Raft. A larger value starts that
     /// many additional threads. With 0, the number is [based on the CPU count](Config::threads()). Not an etcd setting. Default: 1, and 0
     /// on the command line.
@@ -324,6 +327,7 @@ impl Default for Config {
             watch_progress_notify_interval: Duration::from_secs(10 * 60),
             warning_apply_duration: Duration::from_millis(100),
             warning_unary_request_duration: Duration::from_millis(300),
+            thread_hook: None,
             threads: 1,
             value_cache_bytes: None,
             unsafe_no_fsync: false,
@@ -364,6 +368,7 @@ impl Config {
         with_name(name: into String);
         with_data_dir(data_dir: some PathBuf);
         with_wal_dir(wal_dir: some PathBuf);
+        with_thread_hook(thread_hook: some ThreadHook);
         with_listen_client_urls(listen_client_urls: each Url);
         with_listen_peer_urls(listen_peer_urls: each Url);
         with_advertise_client_urls(advertise_client_urls: each Url);

@@ -309,6 +309,17 @@ impl Error {
         Error::Io { what, path: path.as_ref().to_owned(), source: std::sync::Arc::new(source) }
     }
 
+    /// Whether the process or the system has no free file descriptor.
+    pub(crate) fn is_out_of_descriptors(&self) -> bool {
+        use rustix::io::Errno;
+        matches!(self, Error::Io { source, .. } if matches!(Errno::from_io_error(source), Some(Errno::MFILE | Errno::NFILE)))
+    }
+
+    /// Whether the system has refused a file descriptor or a thread (EAGAIN). The operation may succeed later.
+    pub(crate) fn is_shortage(&self) -> bool {
+        self.is_out_of_descriptors() || matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
+    }
+
     /// An [`Error::Failed`] with the text of another error.
     pub(crate) fn failed(cause: impl std::fmt::Display) -> Self {
         Error::Failed(cause.to_string())
@@ -317,6 +328,8 @@ impl Error {
     /// Annotates an I/O error with the setting that its file or address comes from.
     pub(crate) fn of_setting(self, setting: &str) -> Self {
         match self {
+            // The setting is not the cause.
+            shortage if shortage.is_shortage() => shortage,
             Error::Io { what, path, source } => {
                 Error::io(what, path, io::Error::new(source.kind(), format!("{source}; it is set by {setting}")))
             }
@@ -324,7 +337,7 @@ impl Error {
         }
     }
 
-    /// Whether the cause is a full disk (ENOSPC or EDQUOT). This is the only write error that a member survives.
+    /// Whether the cause is a full disk (ENOSPC or EDQUOT).
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Error::Io { source, .. }
             if matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))

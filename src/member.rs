@@ -253,6 +253,7 @@ impl Member {
     fn spawn_tasks(self: &Arc<Self>, durable: watch::Receiver<u64>) {
         let ctx = &self.ctx;
         ctx.spawn(self.clone().follow_raft());
+        ctx.spawn(self.clone().follow_log());
         ctx.spawn(self.queue.clone().run());
         ctx.spawn(self.proposer.clone().run());
         ctx.spawn(self.reads.clone().run());
@@ -293,6 +294,11 @@ impl Member {
         }
     }
 
+    /// Stops the member when its log fails. Raft would notice that only with its next write, which may never be admitted.
+    async fn follow_log(self: Arc<Self>) {
+        self.ctx.fail(self.ctx.wal.until_failed().await);
+    }
+
     /// Propagates changes of the Raft state and the applied state to the components.
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
@@ -313,7 +319,7 @@ impl Member {
                     membership_at = Some(*now.membership_config.log_id());
                     ctx.network.follow(now.membership_config.membership());
                     if let Some(store) = &self.peer_store {
-                        store.save(&ctx.runtime, now.membership_config.membership(), ctx.id());
+                        store.save(ctx, now.membership_config.membership());
                     }
                 }
 
@@ -370,6 +376,11 @@ impl Member {
 
     pub fn health(&self) -> watch::Receiver<Health> {
         self.ctx.health.subscribe()
+    }
+
+    /// Runs a task until it ends. If it panics, the member fails.
+    pub async fn fail_on_panic(&self, task: impl Future<Output = ()>) {
+        Health::fail_on_panic(self.ctx.health.clone(), task).await;
     }
 
     /// The server's runtime, for timers and tasks of in-process clients. It shuts down with the server.

@@ -11,7 +11,8 @@
 //! | `quorate-<number>-<name>` | more connections, if [`Config::threads`] is more than one |
 //! | `quorate-log` and a helper | make the Raft log durable |
 //! | `quorate-store-<name>` | writes the state to disk, compacts, defragments |
-//! | up to [`BLOCKING_THREADS`], plus [password threads](password::threads) | long reads, backups and logins; spawned on demand |
+//! | `quorate-flush` | flushes the state's database; one more during a rewrite, and while a snapshot is installed |
+//! | one, and up to [`BLOCKING_THREADS`] plus [password threads](password::threads) | long reads, backups and logins; kept once started |
 //!
 //! # Order
 //! - Start: [convert](from_etcd) an etcd directory; open and lock the directory; check that it is not [another member's](misplaced); open
@@ -44,6 +45,7 @@ use crate::state::auth::password;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::{Check, NotesSource, Readiness, StatusSource};
 use crate::util::sync::lock;
+use crate::util::threads;
 
 use recovery::Cancellation;
 
@@ -351,12 +353,8 @@ fn spawn(
     finished: oneshot::Sender<Shutdown>,
 ) -> std::io::Result<JoinHandle<()>> {
     let name = config.name.clone();
-    std::thread::Builder::new().name(format!("quorate-{name}")).spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .max_blocking_threads(BLOCKING_THREADS + password::threads())
-            .thread_name(format!("quorate-read-{name}"))
-            .build();
+    threads::spawn_with_hook(&format!("quorate-{name}"), config.thread_hook.clone(), move || {
+        let runtime = threads::runtime(&format!("quorate-read-{name}"), BLOCKING_THREADS + password::threads());
         let mut started = Some(started);
         // The runtime is dropped before the result is sent, so that the receiver only has to wait for the thread to exit.
         let ended = match runtime {
@@ -473,8 +471,8 @@ async fn run(
         () = stop.cancelled() => {}
         // A failed member closes its ports immediately, so that clients fail over to other members.
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
-        () = observed => {}
-        () = listeners.status.sample() => {}
+        () = opened.member.fail_on_panic(observed) => stop.cancel(),
+        () = opened.member.fail_on_panic(listeners.status.sample()) => stop.cancel(),
     }
     let failed = match &*health.borrow() {
         Health::Failed(err) => Err(err.clone()),

@@ -186,7 +186,7 @@ pub trait Backend: Send + Sync + 'static {
     ///
     /// # Errors
     /// After any error [`reopen`](Backend::reopen) must be called before anything else is applied or synced. After an error with
-    /// `Error::is_disk_full` the batch can be retried once there is space; after any other error the member must stop.
+    /// `Error::is_disk_full` or `Error::is_shortage` the batch can be retried later; after any other error the member must stop.
     fn apply(&self, batch: &WriteBatch) -> Result<()>;
 
     /// Blocks until everything applied before the call is on disk.
@@ -246,7 +246,7 @@ pub trait Backend: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Reopens the files after a disk-full error, unless the handle is still usable. Afterwards the failed batch is applied either fully or
+    /// Reopens the files after a disk-full error or a shortage, unless the handle is still usable. Afterwards the failed batch is applied either fully or
     /// not at all; all earlier batches are present. Aborts any rewrite in progress.
     ///
     /// # Errors
@@ -277,7 +277,8 @@ pub trait Backend: Send + Sync + 'static {
     /// to, and removes its files when it is closed or dropped.
     ///
     /// # Errors
-    /// `Io`; the old store then remains current, although a restart may find the replacement active.
+    /// `Io`; the old store then remains current, although a restart may find the replacement active. After a shortage
+    /// of descriptors nothing has changed, and the call may be repeated.
     fn activate(&self) -> Result<()> {
         Err(Error::Failed("this storage cannot replace another".into()))
     }

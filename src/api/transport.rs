@@ -411,7 +411,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
             Err(err) if matches!(err.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted) => continue,
             Err(err) => {
                 // The process is out of file descriptors or memory. Every `accept` fails immediately until that changes, so back off.
-                tracing::warn!(error = %err, "failed to accept a connection");
+                limits.closed.record_failed_accept(err);
                 stop.run_until_cancelled(tokio::time::sleep(backoff.next_delay())).await;
                 continue;
             }

@@ -45,8 +45,8 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::path::Path as Key;
 use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt};
-use tokio::runtime::{Builder, Runtime};
-use tokio_util::sync::CancellationToken;
+use tokio::runtime::{Handle, Runtime};
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -111,8 +111,9 @@ struct BucketClient {
     stores: Stores,
     /// Whether the store has refused an upload without a checksum.
     needs_checksums: AtomicBool,
-    /// The request thread. `None` only during drop.
-    runtime: Option<Runtime>,
+    /// The runtime of the request thread, and the guard that stops it.
+    runtime: Handle,
+    _running: DropGuard,
     /// Uploads that are neither completed nor aborted.
     uploads: TaskTracker,
     responses: Progress,
@@ -126,10 +127,15 @@ impl Bucket {
     /// `Config` for an invalid URL or option, or a missing credential that the platform does not provide; `Io` if no thread can be started.
     pub fn open(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result<Bucket> {
         let (stores, prefix) = connect(url, options).map_err(|err| Error::Config(format!("the location of backups is {url:?}: {err}")))?;
-        let runtime =
-            Builder::new_multi_thread().worker_threads(1).max_blocking_threads(1).thread_name("quorate-backup").enable_all().build();
-        let runtime = runtime.map_err(|err| Error::io("start the thread for", url, err))?;
-        let runtime = Some(runtime);
+        let dropped = CancellationToken::new();
+        let until_dropped = dropped.clone().cancelled_owned();
+        let serve = move |runtime: Runtime| {
+            runtime.block_on(until_dropped);
+            // Do not wait for hung requests.
+            runtime.shutdown_background();
+        };
+        let started = crate::util::threads::spawn_runtime("quorate-backup", 1, serve);
+        let (runtime, _) = started.map_err(|err| Error::io("start the thread for", url, err))?;
         let uploads = TaskTracker::new();
         let needs_checksums = AtomicBool::new(false);
         let client = BucketClient {
@@ -138,6 +144,7 @@ impl Bucket {
             stores,
             needs_checksums,
             runtime,
+            _running: dropped.drop_guard(),
             uploads,
             responses: Progress::default(),
             stop: stop.clone(),
@@ -195,11 +202,10 @@ impl BucketClient {
         F: Future<Output = object_store::Result<T>> + Send + 'static,
     {
         let limit = REQUEST_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
-        let Some(runtime) = &self.runtime else { return Err(Error::Stopped) };
         let (sender, receiver) = mpsc::sync_channel(1);
         let request = request(self.store());
         let stop = self.stop.clone();
-        runtime.spawn(async move {
+        self.runtime.spawn(async move {
             let outcome = stop.run_until_cancelled(tokio::time::timeout(limit, request)).await;
             let _ = sender.send(outcome);
         });
@@ -270,11 +276,10 @@ impl BucketClient {
     /// Spawns the cleanup of a failed upload, and waits for it if `is_awaited`. `cleanup` returns whether it succeeded. The request thread
     /// outlives the cleanup even if the caller drops this client.
     fn abort(self: &Arc<Self>, name: &str, cleanup: impl Future<Output = bool> + Send + 'static, is_awaited: bool) {
-        let Some(runtime) = &self.runtime else { return };
         let (sender, receiver) = mpsc::sync_channel(1);
         let stop = self.stop.clone();
         let guard = (self.uploads.token(), self.clone());
-        runtime.spawn(async move {
+        self.runtime.spawn(async move {
             let mut cleanup = std::pin::pin!(tokio::time::timeout(ABORT_TIMEOUT, cleanup));
             let is_done = match stop.run_until_cancelled(&mut cleanup).await {
                 Some(is_done) => is_done,
@@ -309,15 +314,6 @@ impl BucketClient {
 
     fn reader(self: &Arc<Self>, name: &str) -> ObjectReader {
         ObjectReader { client: self.clone(), name: name.to_owned(), position: 0, size: None, buffer: Bytes::new() }
-    }
-}
-
-impl Drop for BucketClient {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.take() {
-            // Do not wait for hung requests.
-            runtime.shutdown_background();
-        }
     }
 }
 

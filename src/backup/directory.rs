@@ -118,7 +118,7 @@ impl BackupDirectory {
         self.check_present()?;
         let path = self.path.join(folder);
         let fault = |err| Error::io("list", &path, err);
-        let entries = match fs::read_dir(&path) {
+        let entries = match files::read_dir(&path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(fault)?,
         };
@@ -178,7 +178,7 @@ fn prepare(path: &Path) -> Result<files::DirLock> {
 
 fn remove_unfinished(path: &Path) -> Result<()> {
     let fault = |err| Error::io("list", path, err);
-    for entry in fs::read_dir(path).map_err(fault)? {
+    for entry in files::read_dir(path).map_err(fault)? {
         let entry = entry.map_err(fault)?;
         if entry.file_name().to_str().is_some_and(is_unfinished) {
             remove(&entry.path())?;
@@ -227,7 +227,7 @@ impl BackupStore for BackupDirectory {
     fn list(&self) -> Result<Vec<BackupInfo>> {
         self.check_present()?;
         let fault = |err| Error::io("list", &self.path, err);
-        let entries = match fs::read_dir(&self.path) {
+        let entries = match files::read_dir(&self.path) {
             Err(err) if err.kind() == io::ErrorKind::NotFound && !self.must_exist => return Ok(Vec::new()),
             entries => entries.map_err(fault)?,
         };

@@ -260,7 +260,7 @@ pub(super) fn read_ahead(
         for turn in 0..READERS.min(segments.len()) {
             let (sender, receiver) = mpsc::sync_channel(0);
             let read = move || segments.iter().skip(turn).step_by(READERS).all(|stored| sender.send(fetch(stored)).is_ok());
-            let spawned = std::thread::Builder::new().name("quorate-restore".into()).spawn_scoped(threads, read);
+            let spawned = crate::util::threads::spawn_scoped(threads, "quorate-restore", read);
             spawned.map_err(|err| Error::io("start a thread to read", store.path(LOG_FOLDER), err))?;
             receivers.push(receiver);
         }

@@ -253,6 +253,9 @@ pub struct EmbedConfig {
     /// The default differs from [`Config::default`] in that history is compacted: a thousand revisions are kept. Defragmentation needs no
     /// schedule: the server reclaims space automatically.
     pub server: Config,
+    /// A function that runs at the start of each thread of the node and of its server. The hook in [`server`](Self::server) takes
+    /// precedence for the server's threads, and applies to all if this is `None`.
+    pub thread_hook: Option<crate::config::ThreadHook>,
     /// The settings that keep the reading of an earlier release, each with a warning. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
     /// A warning for each unknown `KV_*` variable, and for each setting of a protection that has no effect.
@@ -303,6 +306,7 @@ impl Default for EmbedConfig {
             health_port: None,
             backup: None,
             auto_restore: false,
+            thread_hook: None,
             misread: Vec::new(),
             unknown: Vec::new(),
             interceptor: None,
@@ -334,6 +338,7 @@ impl EmbedConfig {
         with_peer_port(peer_port: u16);
         with_health_port(health_port: some u16);
         with_data_dir(data_dir: into PathBuf);
+        with_thread_hook(thread_hook: some crate::config::ThreadHook);
         with_token(token: Token);
         with_tls(tls: TlsFiles);
         with_plaintext(plaintext: bool);

@@ -67,7 +67,7 @@ mod shutdown;
 pub(crate) mod simulated;
 
 /// The pause before a supervised node retries after a failure. It doubles up to the maximum, and is reset once the node has run for longer
-/// than the maximum.
+/// than the maximum. It does not grow during a shortage of descriptors or threads, which may end at any moment.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// How long a node waits to hear from another server whether it has to depart, and why, after its member was removed or found outdated.
@@ -206,6 +206,9 @@ impl Supervisor<'_> {
                 Err(err) if self.started.is_some() || !self.control.is_supervised => break err,
                 Err(_) if self.control.stop.is_cancelled() => return Ok(()),
                 Err(err) => {
+                    if err.is_shortage() {
+                        backoff.reset();
+                    }
                     let pause = backoff.next_delay_at(Instant::now());
                     tracing::error!(error = %err, ?pause, "the node has failed; restarting it");
                     if self.control.stop.run_until_cancelled(sleep(pause)).await.is_none() {
@@ -415,6 +418,9 @@ impl Supervisor<'_> {
         let mut backoff = RETRY_BACKOFF;
         let mut failure = self.start_server(parts).await.err();
         loop {
+            if failure.as_ref().is_some_and(Error::is_shortage) {
+                backoff.reset();
+            }
             if let Some(end) = self.handle_failure(parts, node, failure.take()).await? {
                 return Ok(end);
             }

@@ -116,11 +116,11 @@ impl Node {
         let shared = control.clone();
         let drain_timeout = config.promotion_limit();
         let server_config = Box::new(config.member());
-        let thread = std::thread::Builder::new().name(format!("quorate-embed-{}", config.hostname)).spawn(move || {
+        let hook = config.thread_hook.clone().or_else(|| config.server.thread_hook.clone());
+        let thread = crate::util::threads::spawn_with_hook(&format!("quorate-embed-{}", config.hostname), hook, move || {
             // `lifecycle::run` takes this sender once the node has started.
             let mut started = Some(started);
-            let threads = BLOCKING_THREADS + backups::THREADS;
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(threads).build();
+            let runtime = crate::util::threads::runtime("quorate-pool", BLOCKING_THREADS + backups::THREADS);
             let ended = match runtime {
                 Ok(runtime) => {
                     let ended = runtime.block_on(lifecycle::run(config, &shared, &mut started));
@@ -383,7 +383,8 @@ impl Node {
             biased;
             failed = failed.wait_for(Option::is_some) => match failed.map(|why| why.clone()) {
                 Ok(Some(why)) => Err(why),
-                _ => Ok(()),
+                _ if self.control.stop.is_cancelled() => Ok(()),
+                _ => Err(Error::Failed("the node's thread exited unexpectedly".into())),
             },
             () = self.control.stop.cancelled() => Ok(()),
         }

@@ -27,6 +27,7 @@ use crate::raft::machine::Clock;
 use crate::state::mvcc::Current;
 use crate::telemetry::metrics::{Counters, Histogram, MillisecondLatency};
 use crate::util::sync::lock;
+use crate::util::threads;
 
 mod controller;
 #[cfg(test)]
@@ -150,7 +151,7 @@ impl BackgroundWriter {
             return Ok(BackgroundWriter { shared, thread: Mutex::new(None) });
         }
 
-        let thread = std::thread::Builder::new().name(format!("quorate-store-{name}")).spawn(move || worker.run());
+        let thread = threads::spawn(&format!("quorate-store-{name}"), move || worker.run());
         let thread = thread.map_err(|err| Error::io("start the background writer of", name, err))?;
         Ok(BackgroundWriter { shared, thread: Mutex::new(Some(thread)) })
     }

@@ -1,18 +1,20 @@
 //! State shared by a member's components: identity, log, state machine, leadership, health and background tasks.
 //!
 //! ```text
-//! ctx.spawn(task)                    cancelled when the member stops
+//! ctx.spawn(task)                    cancelled when the member stops; stops the member if it panics
 //! ctx.within(limit, reply).await?    the reply; or `Timeout`, or `Stopped`
 //! ```
 //!
 //! # Invariants
 //! - Tasks and timers belong to the server's own runtimes: a caller may be on any executor, or on none.
 
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
@@ -39,6 +41,7 @@ use crate::storage::files::HeldDir;
 use crate::storage::history::HistoryOptions;
 use crate::storage::wal::Wal;
 use crate::telemetry::metrics::Counters;
+use crate::telemetry::status::Shortage;
 use crate::util::backoff::Backoff;
 use crate::util::environment;
 use crate::util::member_ids::member_label;
@@ -136,6 +139,13 @@ impl Health {
     /// Marks the member as failed, so that it rejects further requests, and logs the cause.
     pub fn fail(health: &watch::Sender<Health>, err: Error) {
         Health::end(health, Health::Failed(err));
+    }
+
+    /// Runs a task that the member cannot do without, and marks the member as failed if it panics.
+    pub async fn fail_on_panic(health: watch::Sender<Health>, task: impl Future<Output = ()>) {
+        if AssertUnwindSafe(task).catch_unwind().await.is_err() {
+            Health::fail(&health, Error::Failed("a task of the member has panicked".into()));
+        }
     }
 }
 
@@ -261,6 +271,7 @@ impl MemberContext {
 
     fn spawn_boxed(&self, task: BoxFuture<'static, ()>) {
         let stop = self.stop.clone();
+        let task = Health::fail_on_panic(self.health.clone(), task);
         // Check for shutdown first. If the task were polled once more, its requests would be rejected and it would log each rejection.
         let task = async move {
             tokio::select! {
@@ -319,6 +330,12 @@ impl MemberContext {
 
     pub fn is_quarantined(&self) -> bool {
         self.quarantined.load(Ordering::Relaxed)
+    }
+
+    /// The shortage of file descriptors or threads that affects this member now, if any.
+    pub fn shortage(&self) -> Option<Shortage> {
+        let cause = self.wal.shortage().or_else(|| self.counters().shortage().current())?;
+        Some(Shortage { cause: cause.to_string(), blocks_writes: self.wal.is_starved() || self.store().history().is_behind() })
     }
 
     /// Whether this member's state is wrong or out of date, so that it must not answer as the leader.

@@ -18,6 +18,7 @@ impl Member {
         LocalHealth {
             is_stopped: self.ctx.check_running().is_err(),
             startup_delay: self.controls().startup_delay(),
+            shortage: self.ctx.shortage(),
             leader,
             is_joining: !leadership.is_member(),
             is_leaving: self.membership.is_leaving(),

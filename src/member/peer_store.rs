@@ -9,13 +9,12 @@
 
 use std::sync::{Arc, Mutex};
 
-use tokio::runtime::Handle;
-
+use super::context::MemberContext;
 use crate::error::Result;
 use crate::raft::Membership;
 use crate::storage::dir;
 use crate::storage::files::HeldDir;
-use crate::util::environment;
+use crate::util::shortage::outlast;
 use crate::util::sync::lock;
 
 type Peers = Vec<(u64, Vec<String>)>;
@@ -34,7 +33,8 @@ impl PeerStore {
     }
 
     /// Stores the other members' addresses, if this member is in `membership`.
-    pub fn save(self: &Arc<Self>, runtime: &Handle, membership: &Membership, own: u64) {
+    pub fn save(self: &Arc<Self>, ctx: &Arc<MemberContext>, membership: &Membership) {
+        let own = ctx.id();
         if membership.get_node(&own).is_none() {
             return;
         }
@@ -43,7 +43,13 @@ impl PeerStore {
         *lock(&self.newest) = others.map(|(&id, member)| (id, member.peer_urls.clone())).collect();
 
         let store = self.clone();
-        drop(environment::spawn_blocking(runtime, move || store.write()));
+        let write = move || store.write();
+        let writing = ctx.clone();
+        ctx.spawn(async move {
+            if let Err(err) = outlast(|| async { writing.blocking(write.clone()).await? }).await {
+                tracing::warn!(error = %err, "failed to store the addresses of the other members");
+            }
+        });
     }
 
     /// Verifies the file on the disk, and writes it again if it is damaged. Blocks on the disk.
@@ -52,17 +58,16 @@ impl PeerStore {
     }
 
     /// Always writes the latest peers, because concurrent calls may run out of order.
-    fn write(&self) {
+    fn write(&self) -> Result<()> {
         let mut stored = lock(&self.stored);
         let newest = lock(&self.newest).clone();
         if stored.as_ref() == Some(&newest) {
-            return;
+            return Ok(());
         }
 
-        match self.dir.checked_path().and_then(|path| dir::set_peers(path, &newest)) {
-            Ok(()) => *stored = Some(newest),
-            Err(err) => tracing::warn!(error = %err, "failed to store the addresses of the other members"),
-        }
+        dir::set_peers(self.dir.checked_path()?, &newest)?;
+        *stored = Some(newest);
+        Ok(())
     }
 }
 
@@ -80,7 +85,7 @@ mod tests {
         let store = PeerStore::new(Arc::new(HeldDir::open(path.clone())));
         let files_after_saving = |peer: u64| {
             *lock(&store.newest) = vec![(peer, vec!["http://127.0.0.1:2380".into()])];
-            store.write();
+            let _ = store.write();
             fs::read_dir(&path).unwrap().count()
         };
         assert_eq!(files_after_saving(1), 1);

@@ -61,8 +61,18 @@ impl ProposalQueue {
     /// # Errors
     /// `NotLeader` if nothing was appended, because this member is not the leader or is transferring leadership.
     pub async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply> {
-        let wait = self.enqueue(command, deadline).await?;
+        let wait = self.enqueue(command, deadline).await.map_err(|err| self.name_shortage(err))?;
         self.outcome(wait, deadline).await
+    }
+
+    /// Replaces the error of a command that has waited in vain, if it waited for a file descriptor or a thread.
+    fn name_shortage(&self, err: Error) -> Error {
+        match (err, self.ctx.shortage()) {
+            (Error::Apply(ApplyError::TooManyRequests), Some(shortage)) if shortage.blocks_writes => {
+                Error::Refused { code: tonic::Code::ResourceExhausted as i32, message: shortage.cause }
+            }
+            (err, _) => err,
+        }
     }
 
     /// Reserves capacity for a command without waiting. `None` if the queue is full or the disk is backlogged.

@@ -183,7 +183,7 @@ impl SnapshotReceiver {
             drop(old);
             dir.map_or_else(SnapshotFile::in_memory, |dir| SnapshotFile::create(dir.checked_path()?, id))
         });
-        let file = Arc::new(file.await??);
+        let file = Arc::new(file.await?.inspect_err(|err| self.ctx.counters().shortage().record(err))?);
 
         let transfer = self.ctx.counters().peers.get(self.ctx.leadership.leader()).map(|leader| leader.begin_receiving());
         tracing::info!(id = %format_args!("{:x}", request.id), term = request.term, "receiving a snapshot from the leader");
@@ -223,6 +223,7 @@ impl SnapshotReceiver {
                         let outcome = receiver.replace_state(&file, vote_from_proto(vote), log_id_from_proto(last)).await;
                         let outcome = outcome.map_err(|err| {
                             tracing::error!(error = %err, "a snapshot from the leader could not be installed");
+                            receiver.ctx.counters().shortage().record(&err);
                             err.to_string()
                         });
                         let _ = receiver.ctx.blocking(move || drop(file)).await;

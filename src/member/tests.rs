@@ -159,3 +159,40 @@ async fn restart_and_late_heartbeat_are_no_loss_of_entries() {
     assert!(!conflicts_at(&restarted, acknowledged).await);
     assert_eq!(restarted.fitness.problem(), Problem::None);
 }
+
+async fn start_server(dir: &tempfile::TempDir) -> crate::Server {
+    crate::Server::start(crate::Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap()
+}
+
+#[tokio::test]
+async fn panic_of_a_task_stops_the_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_server(&dir).await;
+    server.member().ctx.spawn(async { panic!("a fault in a task") });
+
+    assert!(matches!(server.stopped().await, Err(Error::Failed(_))));
+    assert!(!server.readiness().is_ready);
+    server.shutdown().await.unwrap_err();
+    start_server(&dir).await.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn finished_task_or_panic_in_a_read_does_not_stop_the_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_server(&dir).await;
+    server.member().ctx.spawn(async {});
+    server.member().blocking(|| -> u8 { panic!("a fault in a read") }).await.unwrap_err();
+
+    put(server.member()).await.unwrap();
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn panic_of_the_log_thread_stops_an_idle_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start_server(&dir).await;
+    server.member().wal().append(Vec::new(), Box::new(|_| panic!("a fault in a callback"))).unwrap();
+
+    server.stopped().await.unwrap_err();
+    server.shutdown().await.unwrap_err();
+}

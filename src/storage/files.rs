@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::{AtFlags, CWD, Dir, FileType, FlockOperation, Gid, Mode, OFlags, Uid, chownat, flock, openat, statat};
+use rustix::io::retry_on_intr;
 
 use super::uncached;
 use crate::error::{Error, Result};
@@ -40,7 +41,7 @@ impl DirLock {
 impl Drop for DirLock {
     fn drop(&mut self) {
         // Closing the file is not enough: while the host process spawns a child, the child briefly holds a copy of the descriptor.
-        let _ = flock(&self.file, FlockOperation::Unlock);
+        let _ = retry_on_intr(|| flock(&self.file, FlockOperation::Unlock));
     }
 }
 
@@ -108,7 +109,7 @@ pub(super) fn lock_file_in(dir: &Path, shown: &Path) -> Result<DirLock> {
 }
 
 fn lock(file: File, operation: FlockOperation, path: &Path, shown: &Path) -> Result<DirLock> {
-    match flock(&file, operation) {
+    match retry_on_intr(|| flock(&file, operation)) {
         Ok(()) => Ok(DirLock { file }),
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::Locked { path: shown.to_owned() }),
         Err(errno) => Err(Error::io("lock", path, errno.into())),
@@ -124,10 +125,12 @@ pub(crate) fn parent_of(file: &Path) -> &Path {
 pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
-    for made in missing {
-        sync_dir(parent_of(made))?;
-    }
-    Ok(())
+    missing.iter().try_for_each(|made| sync_dir(parent_of(made))).inspect_err(|error| {
+        // The next attempt would find the directories, and take them for durable.
+        if error.is_shortage() {
+            missing.iter().for_each(|made| drop(fs::remove_dir(made)));
+        }
+    })
 }
 
 /// Makes file creations, renames and removals in a directory durable.
@@ -157,7 +160,8 @@ pub(crate) fn read_existing(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Replaces a file atomically and durably: after a power cut it has its old content or the new one.
+/// Replaces a file atomically and durably: after a power cut it has its old content or the new one. If the call is
+/// [out of descriptors](Error::is_out_of_descriptors), the file is unchanged.
 pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> {
     write_whole_with(dir, name, |file| file.write_all(content))
 }
@@ -179,15 +183,17 @@ pub(super) fn scrub_whole(dir: &Path, name: &str, content: &[u8], is_intact: imp
 pub(crate) fn write_whole_with(dir: &Path, name: &str, fill: impl FnOnce(&mut File) -> io::Result<()>) -> Result<()> {
     let path = dir.join(name);
     let temporary = dir.join(format!("{name}.new"));
-    let write = || -> io::Result<()> {
+    let write = || -> io::Result<File> {
+        // Opened first, so that nothing after the rename needs a descriptor.
+        let handle = File::open(dir)?;
         let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
         fill(&mut file)?;
         file.sync_all()?;
-        fs::rename(&temporary, &path)
+        fs::rename(&temporary, &path).map(|()| handle)
     };
     // A partial file would keep a full disk full.
-    write().inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(|err| Error::io("write", &path, err))?;
-    sync_dir(dir)
+    let handle = write().inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(|err| Error::io("write", &path, err))?;
+    handle.sync_all().map_err(|err| Error::io("sync the directory", dir, err))
 }
 
 /// Copies a directory recursively and durably, replacing anything at `to`.
@@ -200,7 +206,7 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 pub(super) fn copy_dir_with(from: &Path, to: &Path, copy: fn(&Path, &Path) -> io::Result<()>) -> Result<()> {
     remove_tree(to)?;
     DirBuilder::new().mode(0o700).create(to).map_err(|err| Error::io("create the directory", to, err))?;
-    for entry in fs::read_dir(from).map_err(|err| Error::io("list", from, err))? {
+    for entry in read_dir(from).map_err(|err| Error::io("list", from, err))? {
         let entry = entry.map_err(|err| Error::io("list", from, err))?;
         let from = entry.path();
         let to = to.join(entry.file_name());
@@ -246,7 +252,7 @@ pub(crate) fn remove_tree(path: &Path) -> Result<()> {
 /// The free space in bytes of the file system that contains `path`; `u64::MAX` if unknown. Some file systems, such as ramfs and many that
 /// use FUSE, report a size of zero.
 pub(crate) fn free_bytes(path: &Path) -> u64 {
-    let stat = rustix::fs::statvfs(path).ok().filter(|stat| stat.f_blocks > 0);
+    let stat = retry_on_intr(|| rustix::fs::statvfs(path)).ok().filter(|stat| stat.f_blocks > 0);
     stat.map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
@@ -274,7 +280,7 @@ fn set_owner_at(parent: BorrowedFd<'_>, name: &Path, (user, group): (u32, u32), 
     }
 
     if FileType::from_raw_mode(found.st_mode).is_dir() {
-        let dir = openat(parent, name, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let dir = retry_on_intr(|| openat(parent, name, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()))?;
         for entry in Dir::read_from(&dir)? {
             let entry = entry?;
             let name = OsStr::from_bytes(entry.file_name().to_bytes());
@@ -334,11 +340,15 @@ pub(crate) struct HeldDir {
     path: PathBuf,
     /// `None` if the directory could not be opened, as for a log in memory.
     handle: Option<File>,
+    /// The substitute for a handle while descriptors are short. It is weaker, because a new directory may reuse a deleted one's inode.
+    id: Option<FileId>,
 }
 
 impl HeldDir {
     pub fn open(path: PathBuf) -> HeldDir {
-        HeldDir { handle: File::open(&path).ok(), path }
+        let handle = File::open(&path).ok();
+        let id = if handle.is_none() { FileId::of(&path).ok() } else { None };
+        HeldDir { path, handle, id }
     }
 
     /// The path, if it still leads to this directory.
@@ -347,6 +357,9 @@ impl HeldDir {
     /// As [`check_in_place`].
     pub fn checked_path(&self) -> Result<&Path> {
         self.handle.iter().try_for_each(|handle| check_in_place(handle, &self.path))?;
+        if self.id.is_some_and(|id| FileId::of(&self.path).is_ok_and(|found| found != id)) {
+            return Err(vanished(&self.path));
+        }
         Ok(&self.path)
     }
 }
@@ -361,10 +374,20 @@ pub(crate) fn if_existing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|err| if err.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(err) })
 }
 
+/// Like `fs::read_dir`, which does not repeat an interrupted call.
+pub(crate) fn read_dir(dir: &Path) -> io::Result<fs::ReadDir> {
+    loop {
+        match fs::read_dir(dir) {
+            Err(err) if err.kind() == io::ErrorKind::Interrupted => {}
+            opened => return opened,
+        }
+    }
+}
+
 /// Lists the entries of a directory whose names begin with `prefix`. Returns each name without the prefix, and its path.
 pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>> {
     let list = || -> io::Result<Vec<_>> {
-        let paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
+        let paths = read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;
         let rest = |path: &Path| Some(path.file_name()?.to_str()?.strip_prefix(prefix)?.to_owned());
         Ok(paths.into_iter().filter_map(|path| Some((rest(&path)?, path))).collect())
     };

@@ -190,7 +190,7 @@ fn log_files(wal: &Path) -> Result<impl Iterator<Item = PathBuf>> {
 }
 
 fn segments(dir: &Path) -> Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
+    let entries = match super::files::read_dir(dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>) {
         Err(err) if err.kind() == ErrorKind::NotFound => Vec::new(),
         entries => entries.map_err(|err| Error::io("list", dir, err))?,
     };

@@ -7,6 +7,7 @@
 //!   gen-0000003/           a generation that is being filled or removed; if the process dies, the next start removes it
 //!   gen-0000002.keep/      a copy made when sled's log looks suspect, kept until the state is verified; see `sled/retained.rs`
 //!   values-0000001/        the value files
+//!   trash/                 directories that could not be removed for lack of a descriptor; see `sled/retired.rs`
 //!   reserve                space for getting out of a full disk; see `sled/reserve.rs`
 //! ```
 //!
@@ -51,7 +52,7 @@ use self::current::{CURRENT, Current, GENERATION, VALUES, directories, directory
 use self::generation::{Chunk, Generation};
 use self::reserve::{MARGIN_BYTES, Reserve};
 use self::retained::RetainedCopy;
-use self::retired::Retired;
+use self::retired::{Retired, empty_trash};
 use self::rewrite::Rewrite;
 use self::values::{LARGE_VALUE_BYTES, POINTER_BYTES, Pointer, ValueFiles};
 use super::damage::damaged;
@@ -76,6 +77,7 @@ mod stale_lock;
 #[cfg(test)]
 mod tests;
 mod values;
+mod watched;
 
 pub(crate) use salvage::DamagedStore;
 
@@ -193,6 +195,7 @@ impl Sled {
                 current
             }
         };
+        empty_trash(dir);
         for (prefix, kept) in [(GENERATION, Some(current.generation)), (VALUES, current.values)] {
             directories(dir, prefix)?.iter().filter(|(found, _)| Some(*found) != kept).try_for_each(|(_, path)| remove_tree(path))?;
         }
@@ -264,7 +267,7 @@ impl Sled {
         // The file may be the damaged part of the old store.
         let before = read_current(&self.dir).ok();
         if let Err(error) = write_current(&self.dir, content) {
-            if !read_current(&self.dir).is_ok_and(|now| Some(now) == before) {
+            if !error.is_out_of_descriptors() && !read_current(&self.dir).is_ok_and(|now| Some(now) == before) {
                 *current = None;
             }
             return Err(error);
@@ -374,6 +377,7 @@ impl Backend for Sled {
 
     fn reclaim(&self, max_bytes: usize) -> Result<bool> {
         let _changing = lock(&self.changing);
+        empty_trash(&self.dir);
         let reclaimed = self.reclaim_step(max_bytes);
         // Without fsync no space is reserved anywhere.
         if self.fsync {

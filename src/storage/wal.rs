@@ -36,6 +36,8 @@
 //!   few KiB of each segment are reserved for votes, truncations and purges. The log recovers automatically when space becomes available or
 //!   a purge frees a segment. On a copy-on-write file system, where zeros reserve nothing, a frame that finds the disk full is written
 //!   again until it fits.
+//! - A shortage of descriptors is not fatal either, and does not count as a full disk. Only a new segment needs one. Requests that do not
+//!   fit into the current segment wait until that is prepared ([`Wal::shortage`]).
 //! - After any other failed write or sync, all further writes are refused; a failed sync is never retried. The next open rewrites the last
 //!   frame, because after a failed sync the kernel may treat data as clean that never reached the disk.
 //! - A frame is acknowledged only if its segment still exists, so that a deleted or unmounted directory is noticed at once.
@@ -87,6 +89,7 @@ pub use frame::{FORMAT_VERSION, LogRecord, ScannedRecord, SegmentError, SegmentS
 use crate::error::{ApplyError, Error, Result};
 use crate::storage::files::make_dir;
 use crate::util::sync::lock;
+use crate::util::threads;
 use bytes::Bytes;
 use disk::{Directory, Disk};
 use recover::Repair;
@@ -337,7 +340,9 @@ impl Wal {
     /// As [`open`](Self::open).
     pub fn read(dir: impl AsRef<Path>, options: WalOptions) -> Result<(Wal, Recovered)> {
         make_dir(dir.as_ref())?;
-        Self::read_on(Arc::new(Directory::new(dir.as_ref(), options.fsync)), options)
+        let disk = Directory::new(dir.as_ref(), options.fsync);
+        disk.hold().map_err(|err| Error::io("open", dir, err))?;
+        Self::read_on(Arc::new(disk), options)
     }
 
     fn read_on(disk: Arc<dyn Disk>, options: WalOptions) -> Result<(Wal, Recovered)> {
@@ -401,6 +406,7 @@ impl Wal {
             work: Condvar::new(),
             space: Condvar::new(),
             damage_found: tokio::sync::Notify::new(),
+            failure: tokio::sync::SetOnce::new(),
             #[cfg(feature = "simulation")]
             stepper: None,
         };
@@ -408,7 +414,7 @@ impl Wal {
     }
 
     fn spawn(&self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<()> {
-        let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(run);
+        let spawned = threads::spawn(name, run);
         let thread = spawned.map_err(|e| Error::io("start a thread for the log in", self.shared.disk.path(""), e))?;
         lock(&self.threads).push(thread);
         Ok(())
@@ -590,17 +596,33 @@ impl Wal {
         self.shared.lock().failed.clone()
     }
 
+    /// Waits until the log has failed, and returns its fatal error.
+    pub(crate) async fn until_failed(&self) -> Error {
+        self.shared.failure.wait().await.clone()
+    }
+
+    /// The error with which preparing the next segment failed, if that was for lack of a descriptor.
+    pub(crate) fn shortage(&self) -> Option<Error> {
+        self.shared.lock().low.as_ref().filter(|error| error.is_shortage()).cloned()
+    }
+
+    /// Whether entries are waiting for the end of a [shortage](Self::shortage).
+    pub(crate) fn is_starved(&self) -> bool {
+        let state = self.shared.lock();
+        state.awaits_next && state.low.as_ref().is_some_and(Error::is_shortage)
+    }
+
     /// Whether preparing the next segment, or writing a frame, failed for lack of space. The current segment may still have room, but
     /// callers should refuse requests that need space.
     pub fn space_low(&self) -> bool {
         let state = self.shared.lock();
-        state.low.is_some() || state.is_blocked
+        state.lack_of_space().is_some() || state.is_blocked
     }
 
     /// The free space that the smallest next segment needs, if the disk is full and the current segment may not hold another frame.
     pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
         let state = self.shared.lock();
-        let is_urgent = state.low.is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
+        let is_urgent = state.lack_of_space().is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
         is_urgent.then(|| state.wanted.max(self.shared.options.segment_bytes / space::MIN_SEGMENT_DIVISOR) + HEADROOM_BYTES)
     }
 
@@ -646,7 +668,7 @@ impl Wal {
         if needed <= state.room.max(with_next) {
             return Room::Available;
         }
-        if state.low.is_some() {
+        if state.lack_of_space().is_some() {
             return Room::Exhausted;
         }
         // Earlier entries may depend on the next segment, so it is replaced only after they are written.

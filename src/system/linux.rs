@@ -10,7 +10,7 @@ use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Advice, AtFlags, CWD, FallocateFlags, IFlags, MemfdFlags, OFlags, StatxFlags};
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::error::{Error, Result};
@@ -19,19 +19,19 @@ mod memory;
 mod usage;
 
 pub(crate) use memory::available_memory;
-pub(crate) use usage::process_usage;
+pub(crate) use usage::{has_thread, process_usage};
 
 /// The errors with which the system reports that stored data is unreadable.
 pub(crate) const UNREADABLE: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::UCLEAN];
 
 /// Allocates disk space for a range, and extends the file to cover it.
 pub(crate) fn allocate(file: &File, offset: u64, len: u64) -> rustix::io::Result<()> {
-    rustix::fs::fallocate(file, FallocateFlags::empty(), offset, len)
+    retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::empty(), offset, len))
 }
 
 /// Allocates disk space for a range without changing the file's length.
 pub(crate) fn allocate_past_end(file: &File, offset: u64, len: u64) -> rustix::io::Result<()> {
-    rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, len)
+    retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, len))
 }
 
 /// Makes btrfs overwrite an empty file's future content in place, so that allocated space is really reserved. This also turns off btrfs'
@@ -39,7 +39,9 @@ pub(crate) fn allocate_past_end(file: &File, offset: u64, len: u64) -> rustix::i
 pub(crate) fn disable_copy_on_write(file: &File) {
     use rustix::fs::{fstatfs, ioctl_getflags, ioctl_setflags};
     const BTRFS_MAGIC: u32 = 0x9123_683e;
-    if fstatfs(file).is_ok_and(|stat| stat.f_type as u32 == BTRFS_MAGIC) && file.metadata().is_ok_and(|meta| meta.len() == 0) {
+    if retry_on_intr(|| fstatfs(file)).is_ok_and(|stat| stat.f_type as u32 == BTRFS_MAGIC)
+        && file.metadata().is_ok_and(|meta| meta.len() == 0)
+    {
         // Without the flag, a full disk is merely noticed later.
         let _ = ioctl_getflags(file).and_then(|flags| ioctl_setflags(file, flags | IFlags::NOCOW));
     }

@@ -34,6 +34,11 @@ pub(crate) fn process_usage() -> ProcessUsage {
     ProcessUsage { cpu_seconds, open_files: count_descriptors("/dev/fd"), ..ProcessUsage::default() }
 }
 
+/// Unknown, because listing the threads needs unsafe code.
+pub(crate) fn has_thread(_prefix: &str) -> Option<bool> {
+    None
+}
+
 /// Unsupported: APFS copies on write, so allocated space would not be reserved.
 pub(crate) fn allocate(_file: &File, _offset: u64, _len: u64) -> rustix::io::Result<()> {
     Err(Errno::OPNOTSUPP)

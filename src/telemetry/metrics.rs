@@ -119,7 +119,7 @@ impl Metrics {
             counters: counters.clone(),
             health_checks: HealthChecks::default(),
             client_requests: ClientRequests::default(),
-            closed: Arc::default(),
+            closed: Arc::new(ClosedConnections::new(counters.shortage().clone())),
             methods: Mutex::default(),
             source: Mutex::default(),
             writes: Mutex::default(),

@@ -168,6 +168,6 @@ mod system {
 
     /// Runs blocking work on tokio's blocking pool.
     pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedOutput> {
-        runtime.spawn_blocking(work)
+        crate::util::threads::spawn_blocking(runtime, work)
     }
 }

@@ -4,12 +4,15 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::{Handle, Runtime};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::error::{Error, Result};
+
+/// Maximum blocking threads of a runtime that has its own thread, for backups and name lookups. Further work waits.
+const BLOCKING_THREADS: usize = 16;
 
 /// A runtime with timers and sockets. If it has its own thread, that runs until the last clone is dropped.
 #[derive(Clone, Debug)]
@@ -34,21 +37,12 @@ impl Executor {
     pub fn start() -> Result<Executor> {
         let unused = CancellationToken::new();
         let thread = Some(Arc::new(unused.clone().drop_guard()));
-        let (sender, started) = mpsc::channel();
-
-        // The runtime is built on its thread, because dropping it in the caller's async context would panic.
-        let run = move || match Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => {
-                let _ = sender.send(Ok(runtime.handle().clone()));
-                runtime.block_on(unused.cancelled());
-                runtime.shutdown_background();
-            }
-            Err(err) => drop(sender.send(Err(err))),
+        let run = move |runtime: Runtime| {
+            runtime.block_on(unused.cancelled());
+            runtime.shutdown_background();
         };
-
-        let failed = |err| Error::io("start", "a runtime", err);
-        std::thread::Builder::new().name("quorate-runtime".into()).spawn(run).map_err(failed)?;
-        let handle = started.recv().map_err(Error::failed)?.map_err(failed)?;
+        let started = super::threads::spawn_runtime("quorate-runtime", BLOCKING_THREADS, run);
+        let (handle, _) = started.map_err(|err| Error::io("start", "a runtime", err))?;
         Ok(Executor { handle, _thread: thread })
     }
 

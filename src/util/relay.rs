@@ -111,7 +111,7 @@ fn start_thread<T: PartialEq + Send + Sync + 'static>(target: watch::Sender<T>) 
             let _ = done.send(());
         }
     };
-    std::thread::Builder::new().name("quorate-relay".into()).spawn(deliver)?;
+    super::threads::spawn("quorate-relay", deliver)?;
     Ok(sender)
 }
 

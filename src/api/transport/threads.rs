@@ -16,13 +16,13 @@
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
-use crate::util::environment;
+use crate::util::{environment, threads};
 
-/// Blocking threads per connection thread, for decompression and JSON gateway conversions. They are started on demand.
+/// Blocking threads per connection thread, for decompression and JSON gateway conversions. All but the first are started on demand.
 const BLOCKING_THREADS: usize = 4;
 
 /// Distributes connections over a set of threads. The default is the member's own thread alone.
@@ -71,22 +71,15 @@ impl ConnectionThread {
     /// # Errors
     /// `Io`.
     pub fn start(name: &str) -> Result<ConnectionThread> {
-        let failed = |err| Error::io("start the thread", name, err);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .max_blocking_threads(BLOCKING_THREADS)
-            .thread_name(format!("{name}-long"))
-            .build()
-            .map_err(failed)?;
-        let handle = runtime.handle().clone();
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
-        let serve = move || {
+        let serve = move |runtime: Runtime| {
             environment::set_connection_runtime(Some(runtime.handle().clone()));
             runtime.block_on(stopped);
         };
-        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(serve).map_err(failed)?;
-        Ok(ConnectionThread { count: ConnectionCount::default(), runtime: handle, stop, thread: Some(thread) })
+        let (runtime, thread) =
+            threads::spawn_runtime(name, BLOCKING_THREADS, serve).map_err(|err| Error::io("start the thread", name, err))?;
+        Ok(ConnectionThread { count: ConnectionCount::default(), runtime, stop, thread: Some(thread) })
     }
 }
 

@@ -62,7 +62,7 @@ impl MultipartUpload for PendingUpload {
 /// The request thread keeps running until the abort has finished, and shutdown waits for the abort.
 #[test]
 fn dropped_writer_aborts_upload() {
-    let runtime = Builder::new_current_thread().enable_time().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     for is_awaited in [false, true] {
         let stop = CancellationToken::new();
         let options = [("aws_access_key_id", "a"), ("aws_secret_access_key", "hunter2"), ("aws_region", "r")];

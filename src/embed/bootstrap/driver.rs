@@ -580,8 +580,9 @@ impl Core {
             match effect {
                 Effect::Save(state) => {
                     tracing::debug!(?state, "bootstrap: saving the node's state");
-                    let saved = state.clone();
-                    self.saver.run(move |dir| dir.save(&saved)).await?;
+                    let (saver, saved) = (&self.saver, state.clone());
+                    let save = move |dir: &super::node_dir::NodeDir| dir.save(&saved);
+                    crate::util::shortage::outlast(|| saver.run(save.clone())).await?;
                     self.publish(&state);
                 }
                 Effect::Answer(response) => {

@@ -7,6 +7,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode, OFlags, openat, renameat, unlinkat};
+use rustix::io::retry_on_intr;
 
 use crate::error::{Error, Result};
 use crate::storage::files::{DirLock, FileId, check_in_place, lock_dir, make_dir};
@@ -53,7 +54,7 @@ impl LockedDir {
     /// `Io`.
     pub fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let mut content = Vec::new();
-        let opened = openat(&self.handle, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).map_err(io::Error::from);
+        let opened = retry_on_intr(|| openat(&self.handle, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())).map_err(io::Error::from);
         match opened.and_then(|file| File::from(file).read_to_end(&mut content)) {
             Ok(_) => Ok(Some(content)),
             Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -72,7 +73,7 @@ impl LockedDir {
         let temporary = format!("{name}.new");
         let write = || -> io::Result<()> {
             let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC;
-            let mut file = File::from(openat(dir, &temporary, flags, Mode::RUSR | Mode::WUSR)?);
+            let mut file = File::from(retry_on_intr(|| openat(dir, &temporary, flags, Mode::RUSR | Mode::WUSR))?);
             file.write_all(content)?;
             file.sync_all()?;
             renameat(dir, &temporary, dir, name)?;

@@ -7,6 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::node_dir::NodeDir;
 use crate::error::{Error, Result};
+use crate::util::threads;
 
 /// Maximum queued writes. When full, the caller waits.
 const WRITES_MAX: usize = 2;
@@ -54,7 +55,7 @@ impl Saver {
             drop(dir);
             drop::<oneshot::Sender<()>>(alive);
         };
-        let thread = std::thread::Builder::new().name("quorate-embed-save".into()).spawn(run);
+        let thread = threads::spawn("quorate-embed-save", run);
         let thread = thread.map_err(|err| Error::io("start the thread that writes", "the node's state", err))?;
         Ok((Saver(writes.clone()), SaverThread { saver: Saver(writes), thread: Some(thread), ended }))
     }

@@ -188,6 +188,25 @@ fn failed_write_of_the_state_is_fatal() {
     assert!(!background.is_full());
 }
 
+#[test]
+fn write_of_the_state_is_repeated_after_a_shortage() {
+    let disk = Arc::new(Mem::new());
+    let failure = ReportedFailure::default();
+    let store = open(&disk);
+    disk.fail_next_apply(Fault { kind: ErrorKind::WouldBlock, ..Fault::disk_full() });
+    write(&store, 1);
+
+    let background = start(&store, &failure, real_clock());
+    background.wake();
+    wait_for("the write", || {
+        assert!(!background.is_full());
+        disk.calls().applies > 0
+    });
+    background.stop();
+    assert_eq!(stored_records(&disk), 1);
+    assert!(lock(&failure.0).is_none());
+}
+
 /// A failed rewrite is reported to its caller and only suspends automatic rewrites.
 #[test]
 fn failed_rewrite_is_not_fatal() {

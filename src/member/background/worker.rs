@@ -23,6 +23,10 @@
 //! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
 //! damaged data continue, and a failed write is retried as on a full disk. Any other failure is fatal: the member stops.
 //!
+//! # When descriptors or threads are short
+//! A write rarely needs a new one. If it is refused, the write is retried as on a full disk, but puts are accepted until the changes in
+//! memory reach their limit.
+//!
 //! # When a rewrite fails
 //! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
 //! space or of file descriptors. The caller of `defragment` gets the error, and no automatic rewrite starts for [`REWRITE_PAUSE`].
@@ -100,6 +104,8 @@ pub(super) struct Worker {
     dirty: bool,
     /// Whether the last write found the disk full.
     is_refused: bool,
+    /// Whether the last write was refused a descriptor or a thread.
+    is_short: bool,
     /// Whether the last write has failed because of damage.
     is_unwritable: bool,
     /// Whether the last turn has left waste to reclaim.
@@ -138,6 +144,7 @@ impl Worker {
             counters,
             dirty: false,
             is_refused: false,
+            is_short: false,
             is_unwritable: false,
             is_reclaiming: false,
             deletion_bytes: 0,
@@ -272,6 +279,11 @@ impl Worker {
         })
     }
 
+    /// Whether the last write has failed for a cause that may pass.
+    fn must_reopen(&self) -> bool {
+        self.is_refused || self.is_short
+    }
+
     fn is_idle(&self) -> bool {
         let has_compacted = self.store.compaction_done() >= self.store.revisions().1;
         has_compacted && !self.dirty && !self.unwritten && self.waiting.is_empty() && self.store.history().stats().tail_bytes == 0
@@ -283,14 +295,18 @@ impl Worker {
         // The log can grow without changing the state much, as with transactions whose compares fail.
         let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
         let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
-        if self.is_refused || self.is_unwritable { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
+        if self.must_reopen() || self.is_unwritable {
+            self.is_write_due(false)
+        } else {
+            is_log_large || is_large || elapsed >= SYNC_INTERVAL
+        }
     }
 
     /// Dead-record marks are written at once, because the next round of compaction waits for that write.
     fn is_write_due(&self, is_requested: bool) -> bool {
         let history = self.store.history();
         let elapsed = self.now().saturating_sub(self.written);
-        if self.is_refused || self.is_unwritable {
+        if self.must_reopen() || self.is_unwritable {
             return elapsed >= FULL_RETRY;
         }
         is_requested || elapsed >= WRITE_INTERVAL || history.pending_dead_records() > 0 || history.unwritten_bytes() >= WRITE_BYTES
@@ -310,6 +326,7 @@ impl Worker {
         self.shared.controller().reset();
         self.dirty = false;
         self.is_refused = false;
+        self.is_short = false;
         self.is_unwritable = false;
         self.unwritten = false;
         self.synced_bytes = 0;
@@ -323,7 +340,7 @@ impl Worker {
         let is_full = self.report_room(&space);
 
         let requested = self.store.revisions().1;
-        self.unwritten &= history.pending_dead_records() > 0 || self.is_refused;
+        self.unwritten &= history.pending_dead_records() > 0 || self.must_reopen();
         // A compaction is complete only when all its dead-record marks are written.
         let compacted = if self.unwritten { *self.shared.compacted.borrow() } else { self.store.compaction_done() };
         let observation = Observation {
@@ -402,15 +419,16 @@ impl Worker {
     fn try_write(&mut self, sync: bool, is_last: bool) -> Result<()> {
         let began = self.now();
         self.written = began;
-        if self.is_refused {
+        if self.must_reopen() {
             // The failed handle refuses further writes; a reopened handle may find space.
             self.backend.reopen()?;
         }
 
         // Write only once per turn. Later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
         let has_written = self.store.history().write_out()?;
-        self.dirty |= has_written || self.is_refused;
+        self.dirty |= has_written || self.must_reopen();
         self.is_refused = false;
+        self.is_short = false;
 
         let syncs = sync && self.dirty;
         let applied = if syncs { self.store.history().sync()? } else { None };
@@ -434,7 +452,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Handles a failure: a full disk is temporary, damage is repaired, and everything else is fatal.
+    /// Handles a failure: a full disk and a shortage are temporary, damage is repaired, and everything else is fatal.
     fn handle_failure(&mut self, err: Error) {
         if self.events.is_halted() || !self.shared.current.is(&self.store) {
             tracing::info!(error = %err, "the storage failed after it was given up");
@@ -444,6 +462,12 @@ impl Worker {
         if err.is_disk_full() {
             self.is_refused = true;
             self.set_full(true, &err);
+        } else if err.is_shortage() {
+            self.counters.shortage().record(&err);
+            self.dirty = true;
+            if !std::mem::replace(&mut self.is_short, true) {
+                tracing::warn!(error = %err, "failed to write the state; retrying");
+            }
         } else if matches!(err, Error::Corrupt { .. }) {
             self.store.history().damage().report(&err);
         } else if !std::mem::replace(&mut self.failed, true) {
@@ -516,7 +540,7 @@ impl Worker {
 
     /// Begins a rewrite if one is wanted, and takes a step of the current one.
     fn rewrite(&mut self, step_bytes: usize) -> Result<bool> {
-        if self.is_refused || (self.rewrite_began.is_none() && self.waiting.is_empty() && !self.needs_rewrite()) {
+        if self.must_reopen() || (self.rewrite_began.is_none() && self.waiting.is_empty() && !self.needs_rewrite()) {
             return Ok(false);
         }
 
@@ -533,6 +557,7 @@ impl Worker {
             Err(err @ Error::Corrupt { .. }) => return Err(err),
             Err(err) => {
                 tracing::warn!(error = %err, retry_in = ?REWRITE_PAUSE, "rewriting the storage failed; keeping the old files");
+                self.counters.shortage().record(&err);
                 self.paused_until = self.now() + REWRITE_PAUSE;
                 self.end_rewrite(&Err(err));
             }

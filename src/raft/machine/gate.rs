@@ -19,12 +19,14 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use futures_util::TryFutureExt;
 use openraft::EntryPayload;
 
 use super::{Position, PreparedState, StateMachine};
 use crate::error::{Error, Result};
 use crate::raft::{RaftEntry, StoredMembership};
 use crate::util::environment;
+use crate::util::shortage::outlast;
 use crate::util::sync::lock;
 
 #[derive(Default)]
@@ -167,7 +169,8 @@ impl StateMachine {
             self.pause();
         }
         let backend = prepared.store().history().backend().clone();
-        on_blocking_thread(move || backend.activate()).await?;
+        let activate = move || backend.activate();
+        outlast(|| on_blocking_thread(activate.clone()).inspect_err(|error| self.counters.shortage().record(error))).await?;
 
         let position = self.raft_position();
         self.replace(prepared);

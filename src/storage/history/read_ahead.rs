@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::error::{Error, Result};
 use crate::storage::Backend;
+use crate::util::threads;
 
 /// The number of values per batch (at most 1 MiB in total), and the number of batches that may be queued for the visitor. When the queue is
 /// full, the reading thread waits.
@@ -29,8 +30,8 @@ pub(super) fn scan_ahead(backend: &dyn Backend, start: &[u8], end: &[u8], visit:
         let _ = sender.send(batch);
         scanned
     };
-    thread::scope(|threads| {
-        let reader = thread::Builder::new().name("quorate-load".into()).spawn_scoped(threads, read);
+    thread::scope(|scope| {
+        let reader = threads::spawn_scoped(scope, "quorate-load", read);
         let reader = reader.map_err(|err| Error::io("start a thread to read", backend.path(), err))?;
         let visited = batches.into_iter().flatten().try_for_each(|(key, value)| visit(&key, value));
         visited.and(reader.join().unwrap_or_else(|_| Err(Error::Failed("the thread reading the state panicked".into()))))

@@ -3,8 +3,6 @@
 //!
 //! Functions that change the store require the lock `changing`.
 
-use rustix::io::Errno;
-
 use super::current::write_current;
 use super::generation::{SMALL_BATCH_BYTES, sled_batch};
 use super::reserve::MARGIN_BYTES;
@@ -34,7 +32,7 @@ impl Sled {
             entries = self.prepare(batch, false);
         }
         // sled needs no new file, and has its own reserve for small batches. The next rewrite moves these values out.
-        if entries.as_ref().is_err_and(|err| is_out_of_descriptors(err) || (err.is_disk_full() && bytes <= SMALL_BATCH_BYTES)) {
+        if entries.as_ref().is_err_and(|err| err.is_out_of_descriptors() || (err.is_disk_full() && bytes <= SMALL_BATCH_BYTES)) {
             entries = self.prepare(batch, true);
         }
         let entries = entries?;
@@ -124,8 +122,4 @@ impl Sled {
         self.values.truncate(file, len)?;
         Ok(true)
     }
-}
-
-fn is_out_of_descriptors(error: &Error) -> bool {
-    matches!(error, Error::Io { source, .. } if matches!(Errno::from_io_error(source), Some(Errno::MFILE | Errno::NFILE)))
 }

@@ -20,7 +20,7 @@
 //! - **sled panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
 //!   line still appears on stderr: silencing it would need a process-wide panic hook, which only the host program may set.
 //!   Catching the panic needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If one of sled's I/O threads
-//!   panics, `flush` waits forever, hence [`FLUSH_TIMEOUT`].
+//!   panics, `flush` waits forever, so flushes run on a [watched thread](super::watched).
 //! - **sled commits a batch that fails halfway as if it were complete, unless the cause is a failed write.** The generation is then marked
 //!   with a file `DAMAGED`, and never opened again.
 //! - **sled rewrites a page on every tenth change, and writes both halves on a split**, so that a value of 16 KiB is written 3.5 to 4
@@ -46,7 +46,6 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
@@ -59,6 +58,7 @@ use super::current::{GENERATION, directory_name};
 use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
 use super::retired::Retired;
+use super::watched::WatchedThread;
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, length_if_existing, retry_read};
 use crate::storage::files::{DirLock, check_in_place, free_bytes, list_with_prefix, make_dir, remove_tree, share_dir, sync_dir};
@@ -95,13 +95,6 @@ const PLACEHOLDER_COST: usize = 128;
 pub(super) const LOCK_TRIES: usize = 300;
 pub(super) const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The timeout of a flush. When it expires, sled's I/O thread is considered dead, and the handle is leaked with its memory and lock so that
-/// the calling thread does not hang. A disk of 1 MB/s writes the largest batch in a tenth of this time.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The timeout is counted in this many rounds. A pause of the whole process, which holds up the flush too, then uses up only one.
-const FLUSH_ROUNDS: u32 = 300;
-
 /// The name of the file that marks a generation with a partially applied batch.
 const DAMAGED: &str = "DAMAGED";
 
@@ -124,6 +117,7 @@ pub(super) struct Generation {
     fsync: bool,
     /// The size of all files in the directory except `db`, in bytes, measured when the generation was opened.
     other_bytes: u64,
+    thread: WatchedThread,
 }
 
 struct Handle {
@@ -161,6 +155,8 @@ impl Generation {
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync)?;
+            // Later calls may wait for sled's threads without being watched, so make sure that there are any.
+            generation.flush()?;
             let handle = generation.handle()?;
             guarded(&path, "create", || handle.trimmer.fill())?;
             generation.applied.fetch_add(1, Ordering::SeqCst);
@@ -203,7 +199,8 @@ impl Generation {
     pub(super) fn open(dir: &Path, number: u64, fsync: bool) -> Result<Generation> {
         let path = dir.join(directory_name(GENERATION, number));
         let mark = path.join(DAMAGED);
-        if let Ok(what) = fs::read_to_string(&mark) {
+        if length_if_existing(&mark)?.is_some() {
+            let what = fs::read_to_string(&mark).unwrap_or_default();
             return Err(Error::Corrupt {
                 path: mark,
                 offset: None,
@@ -226,6 +223,7 @@ impl Generation {
     }
 
     fn start(path: &Path, number: u64, fsync: bool) -> Result<Generation> {
+        let thread = WatchedThread::start().map_err(|e| Error::io("start a thread to write to", path, e))?;
         let db_path = path.join("db");
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
@@ -235,15 +233,17 @@ impl Generation {
         let mut tries = 0;
         let mut reserve_released = false;
         let db = loop {
-            remove_unfinished(path);
+            remove_unfinished(path)?;
             let config = ::sled::Config::new()
                 .path(path)
                 .segment_size(SEGMENT_BYTES)
                 .cache_capacity(CACHE_CAPACITY)
                 .flush_every_ms(None)
                 .use_compression(false);
-            match guarded(path, "open", || config.open()) {
+            let opened_path = path.to_owned();
+            match thread.run_to_end(move || guarded(&opened_path, "open", || config.open())).unwrap_or(Err(Error::Stopped)) {
                 Ok(db) => break db,
+                Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(Error::Io { source, .. }) if is_lock_held(&source) => {
                     tries += 1;
                     if tries > LOCK_TRIES {
@@ -284,6 +284,7 @@ impl Generation {
             synced: AtomicU64::new(0),
             fsync,
             other_bytes,
+            thread,
         })
     }
 
@@ -369,31 +370,16 @@ impl Generation {
 
     /// Like [`flush`](Self::flush), but neither checks for an earlier failure nor records a new one.
     ///
-    /// The flush runs on a separate thread, so that a hung flush does not block the caller forever. Unless it times out, the thread is
-    /// joined before this returns. sled's `flush_async` is not used: it blocks one of sled's few I/O threads, so several servers in one
-    /// process could deadlock.
+    /// sled's `flush_async` is not used: it blocks one of sled's few I/O threads, so several servers in one process could deadlock.
     fn drain(&self) -> Result<()> {
         let handle = self.handle()?;
-        let (send, receive) = mpsc::sync_channel(1);
         let tree = handle.tree.clone();
         let path = self.path.clone();
-        let flush = move || {
-            let result = guarded(&path, "write to", || tree.flush());
-            drop(tree);
-            let _ = send.send(result);
-        };
-        let thread = thread::Builder::new().name("state-flush".to_owned()).spawn(flush);
-        let thread = thread.map_err(|e| Error::io("start a thread to write to", &self.path, e))?;
-        match wait_in_rounds(FLUSH_TIMEOUT, |round| receive.recv_timeout(round)) {
-            Ok(result) => {
-                let _ = thread.join();
-                result.map(drop)
-            }
-            Err(_) => {
-                let _ = handle.stalled.set(());
-                Err(Error::Failed(format!("timed out flushing the state database {}", self.path.display())))
-            }
-        }
+        let flushed = self.thread.run(move || guarded(&path, "write to", || tree.flush()).map(drop));
+        flushed.unwrap_or_else(|| {
+            let _ = handle.stalled.set(());
+            Err(Error::Failed(format!("timed out flushing the state database {}", self.path.display())))
+        })
     }
 
     /// Syncs all writes, including the page merges that reads cause, so that sled never reuses a page's old space while a power cut could
@@ -413,7 +399,8 @@ impl Generation {
         self.flush()?;
         if self.fsync {
             // After a failure the kernel considers the lost pages clean. A retry would prove nothing, so the sync is not retried.
-            self.file.sync_data().map_err(|e| self.fail(Error::io("sync", self.path.join("db"), e)))?;
+            let synced = self.file.sync_data().map_err(|e| Error::io("sync", self.path.join("db"), e));
+            synced.map_err(|error| self.fail(if error.is_shortage() { Error::failed(error) } else { error }))?;
         }
         self.synced.fetch_max(applied, Ordering::SeqCst);
         Ok(())
@@ -486,15 +473,6 @@ impl Drop for Generation {
     }
 }
 
-/// Repeats `wait` with the length of a round, until it has an outcome or all [`FLUSH_ROUNDS`] have timed out.
-pub(super) fn wait_in_rounds<T>(
-    timeout: Duration,
-    mut wait: impl FnMut(Duration) -> Result<T, RecvTimeoutError>,
-) -> Result<T, RecvTimeoutError> {
-    let mut outcomes = (0..FLUSH_ROUNDS).map(|_| wait(timeout / FLUSH_ROUNDS));
-    outcomes.find(|outcome| !matches!(outcome, Err(RecvTimeoutError::Timeout))).unwrap_or(Err(RecvTimeoutError::Timeout))
-}
-
 /// The files of a generation that sled reads only when it is opened: its settings, and the summaries of its pages.
 pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
     let files = list_with_prefix(path, "").unwrap_or_default().into_iter();
@@ -503,13 +481,12 @@ pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would treat as corrupt. The previous summary, or the
 /// log alone, holds the same information.
-fn remove_unfinished(path: &Path) {
-    for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-        if entry.file_name().to_string_lossy().ends_with(".generating") {
-            // If the file cannot be removed, the error that sled returns on opening names the file.
-            let _ = fs::remove_file(entry.path());
-        }
+fn remove_unfinished(path: &Path) -> Result<()> {
+    for (_, file) in list_with_prefix(path, "")?.iter().filter(|(name, _)| name.ends_with(".generating")) {
+        // If the file cannot be removed, the error that sled returns on opening names the file.
+        let _ = fs::remove_file(file);
     }
+    Ok(())
 }
 
 /// Allocates up to [`RESERVE_BYTES`] past the end of the file, as far as there is space.

@@ -16,6 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::log_check::{LogFindings, check_log};
+use super::retired::remove_or_defer;
 use crate::error::{Error, Result};
 use crate::storage::damage::retry_read;
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
@@ -96,7 +97,7 @@ impl RetainedCopy {
         // Rename the copy first, because a partly removed copy must not be restored.
         rename(&kept, &unfinished)?;
         sync_beside(&self.path)?;
-        if let Err(error) = remove_tree(&unfinished) {
+        if let Err(error) = remove_or_defer(&unfinished) {
             tracing::warn!(%error, "failed to remove an obsolete copy of the state; the next start will retry");
         }
         Ok(())

@@ -7,12 +7,14 @@
 //! db: 400 MB --shrink--> 399.5 MB --shrink--> ... --remove--> no directory
 //! ```
 //!
-//! Removal is best effort: the next open removes anything that a failure or crash leaves.
+//! Removing a directory needs a descriptor, and renaming it does not. During a shortage it is therefore moved to `trash`, which is emptied
+//! with the next waste. The next open removes anything that another failure or a crash leaves.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::error::Result;
 use crate::storage::files::{free_bytes, remove_tree};
 
 /// The step size and the pause after each step when space must be reclaimed quickly. A gigabyte takes 0.2 s plus the disk's time.
@@ -21,6 +23,8 @@ const QUICK_PAUSE: Duration = Duration::from_millis(3);
 
 /// With less free space than this, the disk counts as nearly full. This amount is enough for two log segments and the reserve for a batch.
 const FREE_BYTES_LOW: u64 = 256 * 1024 * 1024;
+
+const TRASH: &str = "trash";
 
 /// The directory of a closed generation.
 pub(super) struct Retired {
@@ -53,8 +57,24 @@ impl Retired {
         while self.shrink(QUICK_BYTES) {
             std::thread::sleep(QUICK_PAUSE);
         }
-        if let Err(error) = remove_tree(&self.path) {
+        if let Err(error) = remove_or_defer(&self.path) {
             tracing::warn!(%error, "failed to remove an old generation of the state; the next start will retry");
         }
     }
+}
+
+/// Removes a directory of the state, or moves it to the trash if there is no descriptor for that.
+pub(super) fn remove_or_defer(path: &Path) -> Result<()> {
+    remove_tree(path).or_else(|error| {
+        let Some(name) = path.file_name().filter(|_| error.is_shortage()) else { return Err(error) };
+        let trash = path.with_file_name(TRASH);
+        // If the directory is missing even so, the rename fails.
+        let _ = std::fs::create_dir(&trash);
+        std::fs::rename(path, trash.join(name)).map_err(|_| error)
+    })
+}
+
+/// Removes the trash of a state's directory, if there is any. A failure leaves it for the next call.
+pub(super) fn empty_trash(dir: &Path) {
+    let _ = remove_tree(&dir.join(TRASH));
 }

@@ -173,7 +173,9 @@ impl Sled {
                 return Err(Error::Stopped);
             }
             let written = write_current(&self.dir, self.current(rewrite.to.number));
-            if written.is_err() && current_generation(&self.dir).is_ok_and(|number| number == live.number) {
+            let is_unchanged =
+                |error: &Error| error.is_out_of_descriptors() || current_generation(&self.dir).is_ok_and(|now| now == live.number);
+            if written.as_ref().is_err_and(is_unchanged) {
                 return written;
             }
             // CURRENT may or may not have been replaced on disk, and later batches could go to the wrong generation. Keep both generations.

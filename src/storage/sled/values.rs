@@ -31,9 +31,10 @@ use rustix::io::{Errno, pwritev};
 use self::ledger::Ledger;
 pub(super) use self::ledger::{Step, StepLimits};
 pub(super) use self::pointer::{POINTER_BYTES, Pointer};
+use super::retired::remove_or_defer;
 use crate::error::{Error, Result};
 use crate::storage::damage::{length_if_existing, retry_read};
-use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, sync_dir};
 use crate::storage::{VALUE_BYTES_MAX, uncached};
 use crate::system;
 use crate::util::checksum::crc32c;
@@ -238,7 +239,7 @@ impl ValueFiles {
     pub fn close(&self, is_obsolete: bool) {
         let files = std::mem::take(&mut *write(&self.files));
         drop(files);
-        if is_obsolete && let Err(error) = remove_tree(&self.dir) {
+        if is_obsolete && let Err(error) = remove_or_defer(&self.dir) {
             tracing::warn!(%error, "failed to remove the values of an old state; the next start will retry");
         }
     }
@@ -247,10 +248,12 @@ impl ValueFiles {
         make_dir(&self.dir)?;
         let number = self.ledger().next_file();
         let path = self.path(number);
+        // Opened first, so that a shortage of descriptors leaves no file behind.
+        let dir = File::open(&self.dir).map_err(|err| Error::io("open", &self.dir, err))?;
         let created = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = created.map_err(|err| Error::io("create", &path, err))?;
         if self.fsync {
-            sync_dir(&self.dir)?;
+            dir.sync_all().map_err(|err| Error::io("sync the directory", &self.dir, err))?;
         }
         self.add_file(number, file, 0);
         Ok(number)

@@ -93,6 +93,8 @@ pub(super) struct Directory {
     /// Whether to sync. If not, the content after a power cut is undefined.
     fsync: bool,
     buffer: SharedBuffer,
+    /// The directory itself. It stays open, because a sync that cannot be made is fatal.
+    handle: OnceLock<File>,
     /// The directory's identity when its first frame was written.
     identity: OnceLock<FileId>,
     /// The last file that was found in that directory.
@@ -107,7 +109,22 @@ struct CheckedFile {
 
 impl Directory {
     pub(super) fn new(path: &Path, fsync: bool) -> Self {
-        Self { path: path.to_owned(), fsync, buffer: Arc::default(), identity: OnceLock::new(), checked: Mutex::default() }
+        Self {
+            path: path.to_owned(),
+            fsync,
+            buffer: Arc::default(),
+            handle: OnceLock::new(),
+            identity: OnceLock::new(),
+            checked: Mutex::default(),
+        }
+    }
+
+    /// Opens the directory itself, unless it is open.
+    pub(super) fn hold(&self) -> io::Result<&File> {
+        match self.handle.get() {
+            Some(handle) => Ok(handle),
+            None => File::open(&self.path).map(|handle| self.handle.get_or_init(|| handle)),
+        }
     }
 
     fn file(&self, name: &str, file: File, writable: bool) -> Arc<dyn DiskFile> {
@@ -123,7 +140,7 @@ impl Disk for Directory {
 
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(&self.path)? {
+        for entry in files::read_dir(&self.path)? {
             let entry = entry?;
             // Skip names that are not UTF-8, because the log never creates such names.
             if entry.file_type()?.is_file()
@@ -155,7 +172,7 @@ impl Disk for Directory {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.fsync { File::open(&self.path)?.sync_all() } else { Ok(()) }
+        if self.fsync { self.hold()?.sync_all() } else { Ok(()) }
     }
 
     fn free(&self) -> u64 {

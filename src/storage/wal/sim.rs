@@ -82,6 +82,8 @@ struct SimDiskState {
     hold_syncs: bool,
     refuses_overwrites: bool,
     hold_creates: bool,
+    /// The error of each call that needs a descriptor.
+    open_errno: Option<i32>,
     waiting: u64,
     file_syncs: u64,
 }
@@ -260,6 +262,10 @@ impl SimDisk {
         self.shared.1.notify_all();
     }
 
+    pub fn refuse_descriptors(&self, errno: Option<i32>) {
+        self.inner().open_errno = errno;
+    }
+
     /// Waits until a call is blocked by `hold_syncs` or `hold_creates`.
     pub fn wait_for_held(&self) {
         let mut inner = self.inner();
@@ -303,6 +309,7 @@ impl Disk for SimDisk {
         }
         inner.waiting -= 1;
         inner.alive(inner.era)?;
+        inner.open_errno.map(error).map_or(Ok(()), Err)?;
         let inode = inner.next_inode;
         inner.next_inode += 1;
         inner.inodes.insert(inode, Inode::default());
@@ -313,6 +320,7 @@ impl Disk for SimDisk {
     fn open(&self, name: &str, _writable: bool) -> io::Result<Arc<dyn DiskFile>> {
         let inner = self.inner();
         inner.alive(inner.era)?;
+        inner.open_errno.map(error).map_or(Ok(()), Err)?;
         let inode = *inner.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(SimFile { shared: self.shared.clone(), inode, era: inner.era }))
     }

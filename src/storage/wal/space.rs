@@ -185,7 +185,7 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
                 capacity = half;
             }
             let mut made = prepare(shared, sequence, capacity, spare.as_deref());
-            while matches!(made, Err(SpaceFailure::Temporary(_)))
+            while matches!(&made, Err(SpaceFailure::Temporary(error)) if !error.is_shortage())
                 && let Some(half) = smaller(capacity)
             {
                 capacity = half;
@@ -232,7 +232,8 @@ fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
 /// Publishes the outcome of a preparation. Returns whether preparing should pause.
 fn publish(shared: &WalShared, made: SpaceResult<Segment>) -> bool {
     let mut state = shared.lock();
-    state.awaits_next = false;
+    // Callers give up on a full disk, but keep waiting during a shortage.
+    state.awaits_next &= matches!(&made, Err(SpaceFailure::Temporary(error)) if error.is_shortage());
     let pause = match made {
         Ok(segment) => {
             if state.low.take().is_some() {

@@ -184,6 +184,8 @@ pub(super) struct WalShared {
     pub(super) space: Condvar,
     /// Wakes the caller of [`Wal::until_damaged`](super::Wal::until_damaged).
     pub(super) damage_found: tokio::sync::Notify,
+    /// Set with [`WalState::failed`], for callers that wait.
+    pub(super) failure: tokio::sync::SetOnce<Error>,
     /// Notifies the simulation that there is work. The simulation does that work step by step, in place of the threads.
     #[cfg(feature = "simulation")]
     pub(super) stepper: Option<tokio::sync::Notify>,
@@ -245,10 +247,11 @@ impl WalShared {
         tracing::error!(%error, "the log has failed; refusing further writes");
 
         let mut state = self.lock();
-        state.failed.get_or_insert(error);
+        let first = state.failed.get_or_insert(error).clone();
         state.sleep = WriterSleep::Awake;
         drop(state);
 
+        let _ = self.failure.set(first);
         self.work.notify_one();
         self.space.notify_one();
     }
@@ -274,7 +277,7 @@ impl WalState {
     ///
     /// # Errors
     /// Those of [`check_writable`](Self::check_writable); `TooManyRequests` if the queue is full; the error from preparing the next segment
-    /// if that failed and the request does not fit in the current one.
+    /// if the disk is full and the request does not fit in the current one.
     pub(super) fn admit(&self, bytes: u64, floor: u64, bounded: bool) -> Result<()> {
         self.check_writable()?;
 
@@ -286,10 +289,15 @@ impl WalState {
         // Queued entries may be waiting for space. Requests without a floor need not count those entries: purges overtake them, and
         // barriers need no space.
         let bytes_ahead = if floor == 0 { 0 } else { self.queued_bytes };
-        match &self.low {
+        match self.lack_of_space() {
             Some(error) if bytes_ahead + bytes + floor > self.room => Err(error.clone()),
             _ => Ok(()),
         }
+    }
+
+    /// The error with which preparing the next segment failed, if that was for lack of space.
+    pub(super) fn lack_of_space(&self) -> Option<&Error> {
+        self.low.as_ref().filter(|error| !error.is_shortage())
     }
 
     /// Returns an error if the log has failed, is closing, or does not accept writes yet.

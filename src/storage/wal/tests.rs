@@ -219,6 +219,45 @@ fn full_disk_refuses_appends_and_recovers() {
     assert_eq!(recovered.state, state);
 }
 
+#[test]
+fn entries_wait_for_a_descriptor_and_the_disk_is_not_full() {
+    for errno in [rustix::io::Errno::MFILE, rustix::io::Errno::NFILE] {
+        let disk = SimDisk::new(3);
+        let (wal, _) = open(&disk, options(8192)).unwrap();
+        let answers = Answers::new();
+        wait_for_next_segment(&wal);
+        disk.refuse_descriptors(Some(errno.raw_os_error()));
+
+        // Each segment holds one entry.
+        append(&wal, &answers, 0..2, 5000);
+        wait_until(|| wal.shortage().is_some());
+        assert!(!wal.space_low());
+        assert!(!wal.is_starved());
+        assert_eq!(wal.room_for(5000, 0), Room::Pending);
+        assert!(wal.is_starved());
+
+        // Raft does not survive a refusal.
+        wal.append(vec![entry(1, 2, vec![2; 5000])], answers.done(2)).unwrap();
+        disk.refuse_descriptors(None);
+        answers.wait(2);
+        assert!(wal.shortage().is_none());
+        wal.close().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn failure_between_appends_is_reported() {
+    let disk = SimDisk::new(3);
+    let (wal, _) = open(&disk, options(8192)).unwrap();
+    wait_for_next_segment(&wal);
+    disk.refuse_descriptors(Some(rustix::io::Errno::IO.raw_os_error()));
+
+    append(&wal, &Answers::new(), 0..1, 5000);
+    // This entry moves on to the next segment, and the one after that cannot be created.
+    wal.append(vec![entry(1, 1, vec![1; 5000])], Box::new(drop)).unwrap();
+    assert!(matches!(wal.until_failed().await, Error::Io { .. }));
+}
+
 /// On a copy-on-write file system even an overwrite needs space, and the lack of it shows when the data is written back.
 #[test]
 fn frame_that_finds_the_disk_full_is_written_again() {

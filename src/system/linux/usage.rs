@@ -26,3 +26,9 @@ pub(crate) fn process_usage() -> ProcessUsage {
         open_files: count_descriptors("/proc/self/fd"),
     }
 }
+
+/// Whether the name of any thread of this process begins with `prefix`. `None` if the threads cannot be listed.
+pub(crate) fn has_thread(prefix: &str) -> Option<bool> {
+    let mut threads = std::fs::read_dir("/proc/self/task").ok()?.flatten();
+    Some(threads.any(|thread| std::fs::read(thread.path().join("comm")).is_ok_and(|name| name.starts_with(prefix.as_bytes()))))
+}

@@ -3,13 +3,16 @@
 //! A connection that its peer closes is not counted, nor is one that ends because the server stops.
 
 use std::fmt;
+use std::sync::Arc;
 
 use prometheus_client::metrics::MetricType;
 
 use super::instruments::Counter;
 use super::text::{Page, encode_counter};
+use crate::error::Error;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
+use crate::util::shortage::RecentShortage;
 
 /// Declares [`CloseReason`]. Each reason has the value of its label, and the text for the log.
 macro_rules! reasons {
@@ -65,15 +68,29 @@ impl CloseReason {
     }
 }
 
-/// For each reason, a counter and the limiter of its log line.
+/// The connections that a server has closed, or could not accept.
 #[derive(Debug, Default)]
-pub(crate) struct ClosedConnections([(Counter, LogLimiter); CloseReason::ALL.len()]);
+pub(crate) struct ClosedConnections {
+    /// For each reason, a counter and the limiter of its log line.
+    reasons: [(Counter, LogLimiter); CloseReason::ALL.len()],
+    shortage: Arc<RecentShortage>,
+}
 
 impl ClosedConnections {
+    pub(super) fn new(shortage: Arc<RecentShortage>) -> ClosedConnections {
+        ClosedConnections { shortage, ..ClosedConnections::default() }
+    }
+
+    /// Logs that a listener has failed to accept a connection, and reports a shortage to the member's health.
+    pub fn record_failed_accept(&self, error: std::io::Error) {
+        tracing::warn!(%error, "failed to accept a connection");
+        self.shortage.record(&Error::io("accept", "a connection", error));
+    }
+
     /// Counts a connection to `remote`, and logs it unless this reason was logged just before.
     pub fn record(&self, reason: CloseReason, remote: impl fmt::Display) {
         self.count(reason);
-        let Some(unreported) = self.0[reason as usize].1.admit() else { return };
+        let Some(unreported) = self.reasons[reason as usize].1.admit() else { return };
         if reason.is_routine() {
             tracing::info!("remote-addr" = %remote, reason = reason.label(), unreported, "closed a connection: {}", reason.text());
         } else {
@@ -83,20 +100,20 @@ impl ClosedConnections {
 
     /// Counts a connection that the caller has logged.
     pub fn count(&self, reason: CloseReason) {
-        self.0[reason as usize].0.inc();
+        self.reasons[reason as usize].0.inc();
         environment::count("connections closed");
     }
 
     /// The reasons that have occurred, each with its count.
     #[cfg(test)]
     pub fn counts(&self) -> Vec<(CloseReason, u64)> {
-        let counts = CloseReason::ALL.iter().zip(&self.0).map(|(reason, (counter, _))| (*reason, counter.get()));
+        let counts = CloseReason::ALL.iter().zip(&self.reasons).map(|(reason, (counter, _))| (*reason, counter.get()));
         counts.filter(|(_, count)| *count > 0).collect()
     }
 
     pub(super) fn encode(&self, page: &mut Page<'_>) -> fmt::Result {
         let mut family = page.family("quorate_connections_closed", "Connections that this server has closed", MetricType::Counter)?;
-        let mut counters = CloseReason::ALL.iter().zip(&self.0);
+        let mut counters = CloseReason::ALL.iter().zip(&self.reasons);
         counters.try_for_each(|(reason, (counter, _))| encode_counter(&mut family, &[("reason", reason.label())], counter))
     }
 }

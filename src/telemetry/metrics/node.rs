@@ -98,6 +98,7 @@ pub struct NodeFigures {
     endpoints: Mutex<BTreeMap<String, EndpointFigures>>,
     warnings: Computed<BTreeSet<&'static str>>,
     mirror_age: Computed<Option<Duration>>,
+    pub(super) shortage: std::sync::Arc<crate::util::shortage::RecentShortage>,
 }
 
 impl NodeFigures {

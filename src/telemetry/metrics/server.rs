@@ -97,6 +97,13 @@ counters! {
     state_rebuilds = "quorate_state_rebuilds", "States that were rebuilt because they were damaged or missing, or filled the disk";
 }
 
+impl Counters {
+    /// The last descriptor or thread that the process was refused. It is no field, because released programs name all fields.
+    pub(crate) fn shortage(&self) -> &std::sync::Arc<crate::util::shortage::RecentShortage> {
+        &self.node.shortage
+    }
+}
+
 /// Declares [`Gauges`].
 macro_rules! gauges {
     ($($field:ident: $type:ty = $name:literal, $help:literal;)*) => {

@@ -27,6 +27,7 @@ pub(crate) struct LocalHealth {
     pub is_stopped: bool,
     /// Why the member has not started yet, if it is waiting.
     pub startup_delay: Option<String>,
+    pub shortage: Option<Shortage>,
     pub leader: Leader,
     /// Whether the member has yet to receive the entry that adds it.
     pub is_joining: bool,
@@ -62,6 +63,15 @@ pub(crate) enum Leader {
     Missing { unreachable: Vec<String> },
 }
 
+/// A lack of file descriptors or threads.
+#[derive(Clone, Debug)]
+pub(crate) struct Shortage {
+    /// The error of the refused call.
+    pub cause: String,
+    /// Whether writes are waiting for its end.
+    pub blocks_writes: bool,
+}
+
 /// A question about a process's health. The [module docs](self) say who asks each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
@@ -82,6 +92,8 @@ pub(crate) enum Obstacle<'a> {
     Fenced(&'a str),
     /// With the `AlarmType`, which may be unknown.
     Alarm(i32),
+    /// With the cause of a [`Shortage`] that blocks writes.
+    Shortage(&'a str),
     Unfit(Cause),
     Waiting(&'a str),
     /// With the unreachable voters.
@@ -105,7 +117,7 @@ impl Obstacle<'_> {
             Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => &[Health, Writes],
             Obstacle::Fenced(_) => &[Health, Writes],
             Obstacle::Alarm(_) => &[Health],
-            Obstacle::Unfit(Cause::DiskFull) => &[Health, Writes, Routing],
+            Obstacle::Unfit(Cause::DiskFull) | Obstacle::Shortage(_) => &[Health, Writes, Routing],
             Obstacle::Unfit(_) => &[Health, Routing],
             Obstacle::Waiting(_) | Obstacle::NoLeader(_) => &[Ready, Health, Writes],
             Obstacle::Joining => &[Ready],
@@ -125,6 +137,7 @@ impl fmt::Display for Obstacle<'_> {
                 f.write_str("the NOSPACE alarm is raised: the space quota is used up")
             }
             Obstacle::Alarm(alarm) => write!(f, "the {} alarm is raised", alarm_name(alarm)),
+            Obstacle::Shortage(cause) => write!(f, "the process is short of file descriptors or threads: {cause}"),
             Obstacle::Unfit(cause) => write!(f, "this member is unfit: {}", cause.description()),
             Obstacle::Waiting(why) | Obstacle::Fenced(why) => f.write_str(why),
             Obstacle::NoLeader([]) => f.write_str("there is no leader"),
@@ -181,6 +194,7 @@ impl LocalHealth {
         ];
         let alarms = self.alarms.iter().map(|raised| Obstacle::Alarm(raised.alarm));
         let after_alarms = [
+            self.shortage.as_ref().filter(|shortage| shortage.blocks_writes).map(|shortage| Obstacle::Shortage(&shortage.cause)),
             self.unfit.map(Obstacle::Unfit),
             // A more serious cause hides a full disk, which still refuses writes.
             (self.is_disk_full && self.unfit != Some(Cause::DiskFull)).then_some(Obstacle::Unfit(Cause::DiskFull)),

@@ -222,6 +222,7 @@ impl Status {
         };
         problems
             .extend(self.notes.warnings.iter().filter(|found| !is_effect(found)).map(|found| node_problem(&self.name, self.role, found)));
+        problems.extend(self.shortage_problem());
         let clients = self.notes.clients.iter().flat_map(|clients| &clients.troubled);
         problems.extend(clients.filter(|client| client.is_disk_full).map(|client| full_client(&client.name)));
 
@@ -418,6 +419,18 @@ impl Status {
     fn is_named_corrupt(&self, server: &ServerStatus) -> bool {
         let id = server.member.id;
         id != 0 && self.health.alarms.iter().any(|raised| raised.alarm == AlarmType::Corrupt as i32 && raised.member_id == id)
+    }
+
+    fn shortage_problem(&self) -> Option<Problem> {
+        let shortage = self.health.shortage.as_ref()?;
+        let found = warning(
+            "shortage",
+            format!("Server {} is short of file descriptors or threads", self.name),
+            format!("Reason: {}.", shortage.cause),
+            "Raise the limits of its process, such as `LimitNOFILE` and `TasksMax` under systemd, or find out what uses them up. The \
+             server resumes automatically (docs/limits.md).",
+        );
+        Some(Problem { severity: if shortage.blocks_writes { Severity::Critical } else { Severity::Warning }, ..found })
     }
 
     fn corruption(&self) -> Option<Problem> {

@@ -101,7 +101,8 @@ fn failed_checks_have_a_problem_on_the_page() {
     use Check::{Health, Ready, Routing, Serving, Writes};
 
     let well = || healthy().health;
-    let cases: [(LocalHealth, &[Check], &[&str]); 11] = [
+    let shortage = |blocks_writes| Some(Shortage { cause: "too many open files".into(), blocks_writes });
+    let cases: [(LocalHealth, &[Check], &[&str]); 13] = [
         (well(), &[], &[]),
         (LocalHealth { is_learner: true, ..well() }, &[Serving], &[]),
         (LocalHealth { leader: Leader::Missing { unreachable: Vec::new() }, ..well() }, &[Ready, Health, Writes], &["read-only"]),
@@ -111,6 +112,8 @@ fn failed_checks_have_a_problem_on_the_page() {
         (LocalHealth::of_client(alarm(AlarmType::Corrupt, 0)), &[Health, Writes], &["corrupt"]),
         (LocalHealth { unfit: Some(Problem::Damaged), ..well() }, &[Health, Routing], &["server-unfit"]),
         (LocalHealth { is_disk_full: true, ..well() }, &[Health, Writes, Routing], &["read-only", "server-unfit"]),
+        (LocalHealth { shortage: shortage(false), ..well() }, &[], &["shortage"]),
+        (LocalHealth { shortage: shortage(true), ..well() }, &[Health, Writes, Routing], &["shortage"]),
         (LocalHealth { is_quorum_full: true, ..well() }, &[Writes], &["read-only"]),
         (LocalHealth { is_shedding: true, ..well() }, &[Ready, Serving, Writes], &["read-only"]),
     ];

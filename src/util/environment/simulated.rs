@@ -128,7 +128,7 @@ pub(crate) fn owned<F: Future>(task: F) -> Owned<F> {
 /// Runs blocking work: as a task in a simulation, otherwise on tokio's blocking pool.
 pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedOutput> {
     if !is_simulated() {
-        return runtime.spawn_blocking(work);
+        return crate::util::threads::spawn_blocking(runtime, work);
     }
 
     let work_ms = PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.work_ms.load(Ordering::Relaxed)));

@@ -3,7 +3,8 @@
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 
-use super::super::generation::{sled_batch, wait_in_rounds};
+use super::super::generation::sled_batch;
+use super::super::watched::wait_in_rounds;
 use super::values::{fill, reclaim};
 use super::*;
 

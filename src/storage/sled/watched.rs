@@ -1,0 +1,126 @@
+//! The thread on which a generation makes the calls that wait for sled's own threads, while the caller watches it.
+//!
+//! sled does its I/O on one pool of threads for the whole process, and waits for that pool without a timeout. Two faults make it wait
+//! forever:
+//!
+//! | fault | the watching caller |
+//! |---|---|
+//! | a thread of the pool has panicked | gives up after a timeout |
+//! | the pool has no thread, because the process was at its limit when sled was first used | makes sled start one |
+//!
+//! The thread lives as long as its generation, so that a flush never needs a new one.
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use ::sled::Db;
+
+use crate::system;
+use crate::util::threads;
+
+/// The timeout of a flush. A disk of 1 MB/s writes the largest batch in a tenth of this time.
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The timeout is counted in this many rounds. A pause of the whole process, which holds up the call too, then uses up only one.
+const ROUNDS: u32 = 300;
+
+/// The beginning of the names of sled's threads.
+const POOL_NAME: &str = "sled-io";
+
+/// sled starts a further thread whenever more than seven jobs are queued, and each segment that fills up is one job. These writes fill
+/// about twelve segments of a scratch database.
+const SCRATCH_SEGMENT_BYTES: usize = 4096;
+const SCRATCH_VALUE: [u8; 512] = [0; 512];
+const SCRATCH_WRITES: usize = 96;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// The thread. Dropping this joins it, unless a call has timed out.
+pub(super) struct WatchedThread {
+    /// Holds at most one job for each waiting caller. Both fields are `None` only during the drop.
+    jobs: Option<mpsc::Sender<Job>>,
+    thread: Option<JoinHandle<()>>,
+    is_stuck: AtomicBool,
+}
+
+impl WatchedThread {
+    pub fn start() -> io::Result<WatchedThread> {
+        let (jobs, queue) = mpsc::channel::<Job>();
+        let thread = threads::spawn("quorate-flush", move || queue.into_iter().for_each(|job| job()))?;
+        Ok(WatchedThread { jobs: Some(jobs), thread: Some(thread), is_stuck: AtomicBool::new(false) })
+    }
+
+    /// Runs a call that must not panic. Returns `None` after [`TIMEOUT`].
+    pub fn run<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        watch(&self.submit(call)).inspect_err(|_| self.is_stuck.store(true, Ordering::Relaxed)).ok()
+    }
+
+    /// As [`run`](Self::run), for a call that may take any time.
+    pub fn run_to_end<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let outcome = self.submit(call);
+        std::iter::repeat_with(|| watch(&outcome)).find(|watched| !matches!(watched, Err(RecvTimeoutError::Timeout)))?.ok()
+    }
+
+    fn submit<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Receiver<T> {
+        let (sender, outcome) = mpsc::sync_channel(1);
+        if let Some(jobs) = &self.jobs {
+            // If the thread is gone, the receiver reports that.
+            let _ = jobs.send(Box::new(move || drop(sender.send(call()))));
+        }
+        outcome
+    }
+}
+
+impl Drop for WatchedThread {
+    fn drop(&mut self) {
+        self.jobs = None;
+        if !*self.is_stuck.get_mut() && self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the thread that flushes the state has panicked");
+        }
+    }
+}
+
+/// Waits for the outcome of a call, and revives sled's pool if the call is slow for lack of it.
+fn watch<T>(outcome: &Receiver<T>) -> Result<T, RecvTimeoutError> {
+    let mut scratch = None;
+    let watched = wait_in_rounds(TIMEOUT, |round| {
+        outcome.recv_timeout(round).inspect_err(|_| {
+            if system::has_thread(POOL_NAME) == Some(false)
+                && let Err(error) = revive_pool(&mut scratch)
+            {
+                tracing::warn!(%error, "failed to start a thread for the state's database; retrying");
+            }
+        })
+    });
+    if watched.is_err() {
+        // Closing a database waits for the pool.
+        std::mem::forget(scratch);
+    }
+    watched
+}
+
+/// Queues enough jobs to make sled start a thread. It has no interface for that.
+fn revive_pool(scratch: &mut Option<Db>) -> ::sled::Result<()> {
+    // sled counts a refused thread as a running one, and starts no more once it has counted 128.
+    let _ = threads::spawn("quorate-probe", || ())?.join();
+
+    let config = ::sled::Config::new().temporary(true).segment_size(SCRATCH_SEGMENT_BYTES).flush_every_ms(None);
+    let db = scratch.take().map_or_else(|| config.open(), Ok)?;
+    let db = scratch.insert(db);
+    (0..SCRATCH_WRITES).try_for_each(|n| {
+        // sled skips a write that changes nothing.
+        db.insert("key", [&n.to_be_bytes()[..], &SCRATCH_VALUE].concat()).map(drop)
+    })
+}
+
+/// Repeats `wait` with the length of a round, until it has an outcome or all [`ROUNDS`] have timed out.
+pub(super) fn wait_in_rounds<T>(
+    timeout: Duration,
+    mut wait: impl FnMut(Duration) -> Result<T, RecvTimeoutError>,
+) -> Result<T, RecvTimeoutError> {
+    let mut outcomes = (0..ROUNDS).map(|_| wait(timeout / ROUNDS));
+    outcomes.find(|outcome| !matches!(outcome, Err(RecvTimeoutError::Timeout))).unwrap_or(Err(RecvTimeoutError::Timeout))
+}

@@ -1,0 +1,93 @@
+//! Shortages of file descriptors and threads, which the host's other work can cause at any time, and which pass.
+//!
+//! | the refused call is needed for | then |
+//! |---|---|
+//! | a start | the start fails, and leaves nothing behind |
+//! | a write to the log or a flush of the state | it cannot be refused: the descriptors and threads are held from the start |
+//! | the next segment of the log, or a step that cannot be undone | the step is repeated, and whatever needs it waits |
+//! | a backup, a rewrite, a snapshot or a connection | that operation fails with the system's error |
+//!
+//! # Invariants
+//! - A [shortage](Error::is_shortage) never stops a running member, and is never reported as a full or damaged disk.
+//! - An interrupted call is repeated where it is made. The standard library does that for most calls, and rustix for none.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::sync::lock;
+use crate::error::{Error, Result};
+
+/// The pause before a refused call is repeated.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a shortage is reported after the last refusal. Callers that keep trying do so more often.
+const REPORT_TIME: Duration = Duration::from_secs(3);
+
+/// Repeats an operation for as long as it fails because of a shortage.
+pub(crate) async fn outlast<T, F: Future<Output = Result<T>>>(mut attempt: impl FnMut() -> F) -> Result<T> {
+    let mut is_logged = false;
+    loop {
+        match attempt().await {
+            Err(error) if error.is_shortage() => {
+                if !std::mem::replace(&mut is_logged, true) {
+                    tracing::warn!(%error, "the process is short of file descriptors or threads; retrying");
+                }
+            }
+            outcome => return outcome,
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// A member's last refused call, for its health.
+#[derive(Debug, Default)]
+pub(crate) struct RecentShortage(Mutex<Option<(Instant, Error)>>);
+
+impl RecentShortage {
+    /// Records an error if it is a shortage.
+    pub fn record(&self, error: &Error) {
+        if error.is_shortage() {
+            *lock(&self.0) = Some((Instant::now(), error.clone()));
+        }
+    }
+
+    /// The error of the last refusal, unless that was a while ago.
+    pub fn current(&self) -> Option<Error> {
+        lock(&self.0).as_ref().filter(|(at, _)| at.elapsed() < REPORT_TIME).map(|(_, error)| error.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use rustix::io::Errno;
+
+    use super::*;
+
+    fn error(errno: Errno) -> Error {
+        Error::io("open", "file", errno.into())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_shortages_are_outlasted() {
+        let mut errnos = [Errno::MFILE, Errno::NFILE, Errno::AGAIN, Errno::NOSPC].into_iter();
+        let outcome = outlast(|| ready(errnos.next().map(error).map_or(Ok(()), Err))).await;
+        assert!(outcome.unwrap_err().is_disk_full());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shortage_is_reported_until_the_refusals_end() {
+        let recent = RecentShortage::default();
+        recent.record(&error(Errno::IO));
+        assert!(recent.current().is_none());
+
+        recent.record(&error(Errno::MFILE));
+        tokio::time::sleep(REPORT_TIME / 2).await;
+        assert!(recent.current().is_some());
+        tokio::time::sleep(REPORT_TIME).await;
+        assert!(recent.current().is_none());
+    }
+}
