@@ -31,6 +31,7 @@ jobs:
           - faults compat
           - supervised defaults
           - availability maintenance
+          - shortages
           - upgrades
           - etcd-suites snapshots
           - deploy monitoring etcd-client

@@ -7,4 +7,5 @@ mod crash;
 mod disks;
 mod mirrors;
 mod random;
+mod shortages;
 mod space;

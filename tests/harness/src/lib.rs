@@ -8,6 +8,7 @@
 //! | requests, and comparison of responses | [`Client`], [`Clients`], [`watch`], [`generate`], [`render`] |
 //! | members or embedded nodes in the test's process | [`in_process`], [`nodes`] |
 //! | faults and load | [`Network`], [`gate`], [`disk`], [`Probe`], [`load`], [`maintenance`] |
+//! | refused descriptors and threads, and interrupted calls | [`shortages`] |
 //! | checks of a recorded history | [`checkers`] |
 //! | HTTP, TLS, users, an object store | [`http1`], [`TlsClient`], [`certificates`], [`secure`], [`users`], [`bucket`] |
 //! | a benchmark's main function and measurements | [`mod@bench`], [`Usage`] |
@@ -81,6 +82,7 @@ mod program;
 pub mod raw;
 pub mod render;
 pub mod secure;
+pub mod shortages;
 mod syncs;
 mod system;
 mod test_process;

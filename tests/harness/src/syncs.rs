@@ -99,7 +99,7 @@ fn supervise(listener: &Listener, state: &Weak<Mutex<State>>) {
 
 /// The disk that `call` waits for, or `None` for a buffered write.
 fn synced_disk(call: &Call) -> Option<Disk> {
-    let (thread, fd) = (call.thread, call.first_argument);
+    let (thread, fd) = (call.thread, call.arguments[0]);
     if call.is_write {
         let info = std::fs::read_to_string(format!("/proc/{thread}/fdinfo/{fd}")).ok()?;
         let flags = info.lines().find_map(|line| line.strip_prefix("flags:"))?;

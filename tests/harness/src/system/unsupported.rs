@@ -9,7 +9,8 @@ pub(crate) fn enter_new_namespaces() -> io::Result<()> {
 
 pub(crate) struct Call {
     pub thread: u32,
-    pub first_argument: u64,
+    pub name: &'static str,
+    pub arguments: [u64; 6],
     pub is_write: bool,
     pub is_range_sync: bool,
 }
@@ -19,6 +20,14 @@ pub(crate) struct Listener(std::convert::Infallible);
 impl Listener {
     pub fn install() -> io::Result<Listener> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub fn install_for_shortages() -> io::Result<Listener> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    pub fn fail(&self, _call: &Call, _errno: i32) {
+        match self.0 {}
     }
 
     pub fn receive(&self, _timeout: Duration) -> Option<Call> {
