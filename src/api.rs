@@ -27,6 +27,7 @@ use tonic::{Code, Status};
 
 use crate::error::{ApplyError, BEHIND, Error};
 use crate::member::Member;
+pub(crate) use crate::util::connection_slots::Port;
 
 mod auth;
 mod body;
@@ -56,7 +57,7 @@ pub(crate) mod watch;
 
 #[cfg(feature = "internals")]
 pub(crate) use grpc::frame;
-pub(crate) use grpc::{Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL};
+pub(crate) use grpc::{Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, OpenedStream, Requests, Responses, Router, STREAM_STALL};
 use limits::ConnectionUsage;
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};

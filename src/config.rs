@@ -39,6 +39,7 @@ use crate::proto::Divergence;
 mod access;
 mod address;
 pub(crate) mod backup;
+mod budget;
 pub(crate) mod credentials;
 mod discovery;
 mod duration;
@@ -61,6 +62,8 @@ pub(crate) use self::url::{parse_endpoint, parse_endpoints, parse_url, without_u
 pub use crate::util::threads::ThreadHook;
 pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub(crate) use backup::{BackupLocation, redacted_location};
+pub use budget::MEMORY_LIMIT_MIN;
+pub(crate) use budget::{Budget, CONNECTIONS_MAX};
 pub use discovery::Discovery;
 pub(crate) use duration::parse_duration;
 pub use proxy::ProxyConfig;
@@ -259,6 +262,15 @@ pub struct Config {
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
+    /// The memory that the member may take, in bytes, and at least [`MEMORY_LIMIT_MIN`]. All caches, queues and buffers are derived from it;
+    /// beyond them, clients are slowed or refused. The index of keys and the leases count too, but are never refused: the status page warns
+    /// when they leave too little. Not an etcd setting. Default: none, and each buffer has a fixed limit.
+    pub memory_limit: Option<usize>,
+    /// Maximum number of connections on all ports together, and at least 64. Peers and health checks keep a share that clients cannot take.
+    /// Not an etcd setting. Default: see [`Config::max_connections()`].
+    pub max_connections: Option<usize>,
+    /// The budget that all ports of an embedded node share.
+    pub(crate) shared_budget: Option<Budget>,
     /// Disable fsync. A crash of the machine then loses acknowledged writes, or all data; a crash of the process alone loses nothing. For
     /// tests only; a warning is logged at the start.
     pub unsafe_no_fsync: bool,
@@ -330,6 +342,9 @@ impl Default for Config {
             thread_hook: None,
             threads: 1,
             value_cache_bytes: None,
+            memory_limit: None,
+            max_connections: None,
+            shared_budget: None,
             unsafe_no_fsync: false,
             force_new_cluster: false,
         }
@@ -379,6 +394,8 @@ impl Config {
         with_client_transport_security(client_transport_security: TransportSecurity);
         with_peer_transport_security(peer_transport_security: TransportSecurity);
         with_quota_backend_bytes(quota_backend_bytes: i64);
+        with_memory_limit(memory_limit: given usize);
+        with_max_connections(max_connections: given usize);
         with_auto_compaction_mode(auto_compaction_mode: AutoCompactionMode);
         with_auto_compaction_retention(auto_compaction_retention: into String);
     }
@@ -427,15 +444,16 @@ impl Config {
     }
 
     /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
-    /// most a quarter of the memory that the machine and cgroup allow. Values that are written, or loaded at startup, take at most 96 MiB
-    /// of it; the cache grows further only for values that are read.
+    /// most a quarter of the memory that the machine and cgroup allow, and an eighth of [`memory_limit`](Config::memory_limit). Values that
+    /// are written, or loaded at startup, take at most 96 MiB of it; the cache grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
     /// less memory than etcd, whose memory use grows with the size of its database file.
     pub fn value_cache(&self) -> usize {
         self.value_cache_bytes.unwrap_or_else(|| {
             let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(crate::system::available_memory() / 4);
-            usize::try_from(bytes).unwrap_or(usize::MAX).max(VALUE_CACHE_BYTES_MIN)
+            let share = self.memory_limit.map_or(usize::MAX, |limit| limit / 8);
+            usize::try_from(bytes).unwrap_or(usize::MAX).min(share).max(VALUE_CACHE_BYTES_MIN)
         })
     }
 

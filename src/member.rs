@@ -28,6 +28,7 @@
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; handing over and stepping down; a log that was rolled back |
 //! | [`health`] | the snapshot that health checks and the status page render |
+//! | [`memory`] | counting the state against `memory-limit` |
 //! | [`diagnostics`] | the scans of `quorate usage`, and the samples of `quorate top` |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`background`] | the thread that writes applied state to disk, and frees space |
@@ -111,6 +112,7 @@ mod login_pacer;
 mod lost_entries;
 mod maintenance;
 pub(crate) mod membership;
+mod memory;
 mod node_controls;
 mod peer_monitor;
 mod peer_store;
@@ -182,6 +184,8 @@ impl Member {
         let identity = network.transport.identity().clone();
         let ctx = MemberContext::new(network, options.clone(), machine.clone(), raft, wal, events.health.clone());
 
+        machine.hub.count_in(options.budget.memory.clone());
+
         let leader = LeaderClient::new(ctx.clone());
         let fitness = Fitness::new(ctx.clone(), background.clone(), leader.clone());
         let election = Election::new(ctx.clone(), fitness.clone());
@@ -232,7 +236,7 @@ impl Member {
             snapshot_server: SnapshotServer::new(ctx.clone()),
             refusals: Refusals::new(ctx.clone()),
             catch_ups,
-            held_answers: Arc::new(Semaphore::new(requests::HELD_ANSWERS_MAX)),
+            held_answers: Arc::new(Semaphore::new(ctx.options.budget.long_reads)),
             sampler: Arc::default(),
             usage_turn: tokio::sync::Mutex::default(),
             ctx,
@@ -282,6 +286,9 @@ impl Member {
             if !self.options.scrub_interval.is_zero() {
                 ctx.spawn(self.scrubber.clone().run(self.options.scrub_interval));
             }
+        }
+        if self.options.budget.memory_limit.is_some() {
+            ctx.spawn(memory::count_state(ctx.clone()));
         }
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());
@@ -367,6 +374,8 @@ impl Member {
     /// Stops the background tasks and rejects further requests.
     pub async fn stop(&self) {
         self.ctx.stop().await;
+        // A node's other ports go on using the budget.
+        self.options.budget.memory.set_state(0);
     }
 
     /// The token that [`stop`](Self::stop) cancels, before the runtime shuts down.

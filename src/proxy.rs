@@ -29,7 +29,7 @@ use http::HeaderValue;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions};
-use crate::api::{App, Credentials, Limits, Listener, ServeOptions, Serving};
+use crate::api::{App, Credentials, Limits, Listener, Port, ServeOptions, Serving};
 use crate::client::{Client, Mirror};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
@@ -131,13 +131,18 @@ impl Proxy {
 
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let closed = metrics.closed_connections();
+        let budget = config.budget();
         let ports = [
             (
                 listeners,
-                Limits::new(options.clone(), closed.clone()),
+                Limits::of_port(Port::Client, &budget, options.clone(), closed.clone()),
                 App { grpc: Some(grpc), http: Some(http_of_clients), ..App::default() },
             ),
-            (monitoring, Limits::for_monitoring(options, closed), App { grpc: None, http: Some(Arc::new(http())), ..App::default() }),
+            (
+                monitoring,
+                Limits::of_port(Port::Monitoring, &budget, options, closed),
+                App { grpc: None, http: Some(Arc::new(http())), ..App::default() },
+            ),
         ];
         let mut serving = Vec::new();
         for (listeners, limits, app) in ports {

@@ -64,6 +64,8 @@ pub(crate) use waiting::{Reason, Waiting};
 
 mod bind;
 mod bootstrap;
+#[cfg(test)]
+mod budget_tests;
 pub(crate) mod concurrency;
 mod discovery;
 mod election;

@@ -2,6 +2,7 @@
 
 pub(crate) mod backoff;
 pub(crate) mod checksum;
+pub(crate) mod connection_slots;
 pub(crate) mod environment;
 pub(crate) mod executor;
 #[cfg(test)]
@@ -11,6 +12,7 @@ pub(crate) mod key_names;
 pub(crate) mod listening;
 pub(crate) mod log_limiter;
 pub(crate) mod member_ids;
+pub(crate) mod memory;
 pub(crate) mod progress;
 pub(crate) mod relay;
 pub(crate) mod setters;

@@ -1,7 +1,7 @@
-//! gRPC over HTTP/2. For speed, unary calls, server streams and lease renewals are served directly, without a framework.
+//! gRPC over HTTP/2. For speed, and to count their memory, etcd's methods are served directly, without a framework.
 //!
-//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Only Watch and
-//! server reflection are tonic services ([`proxy`]). Other requests are rejected with the error messages of Go's gRPC library, which etcd's
+//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Only server
+//! reflection and a proxy's renewals are tonic services ([`proxy`]). Other requests are rejected with the error messages of Go's gRPC library, which etcd's
 //! clients expect.
 //!
 //! ```text
@@ -14,7 +14,7 @@
 //! ```
 //!
 //! # Invariants
-//! - At most `limit` bytes of a message are buffered, and buffered bytes are counted ([`limits`](super::limits)).
+//! - At most `limit` bytes of a message are buffered, and it is [counted](super::limits) until the call is answered.
 //! - A call's handler is dropped when the client resets the stream, the connection closes or the deadline (`grpc-timeout`) passes. Handlers
 //!   must therefore be cancel safe.
 //! - Every started call is counted as handled exactly once; a dropped call counts as `Canceled`.
@@ -45,7 +45,7 @@ use tonic::service::Routes;
 use tracing::Instrument;
 
 use super::intercept::Interceptor;
-use super::limits::{ConnectionUsage, OpenStream};
+use super::limits::{ConnectionUsage, Limits, OpenStream};
 use super::methods::{OnlyReads, READ_ONLY_CALLER};
 use crate::error::Error;
 use crate::net::tls::ClientCertificate;
@@ -55,6 +55,7 @@ use crate::telemetry::sampler::{ClientAddress, ClientId, Sampler};
 use crate::telemetry::spans;
 
 mod call;
+mod duplex;
 mod format;
 mod proxy;
 mod request_body;
@@ -70,6 +71,8 @@ pub(crate) use call::STREAM_STALL;
 pub(super) use call::send_all;
 pub(super) use call::{Failure, send_unless_stalled};
 use call::{ServerCall, deadline_exceeded};
+pub(super) use duplex::begin_message;
+pub(crate) use duplex::{OpenedStream, Replies, Requests};
 #[cfg(feature = "gateway")]
 pub(super) use format::PREFIX;
 #[cfg(any(feature = "gateway", feature = "internals"))]
@@ -107,6 +110,11 @@ impl CallInfo {
     /// The credentials that the client presented.
     pub fn credentials(&self) -> Credentials {
         Credentials { address: self.connection.address, ..Credentials::new(&self.headers, self.certificate.as_ref()) }
+    }
+
+    /// The limits of the call's port.
+    pub(super) fn limits(&self) -> &Limits {
+        &self.connection.limits
     }
 
     /// Identifies the caller again, because the users may have changed while the message was being received.
@@ -299,6 +307,21 @@ impl Router {
             stream::serve_requests(call, metrics.start(), stats.clone(), end, move |request| {
                 handler(state.clone(), credentials.clone(), request)
             })
+        })
+    }
+
+    /// Adds a bidirectional streaming method whose responses do not follow its requests one by one.
+    pub fn duplex<S, F, Req, R>(self, service: &'static str, method: &'static str, state: &S, open: F) -> Self
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Fn(&S, OpenedStream<Req>) -> R + Send + Sync + 'static,
+        Req: prost::Message + Default + 'static,
+        R: Replies,
+    {
+        let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
+        let state = state.clone();
+        self.direct(service, method, MethodKind::BidiStream, move |call| {
+            duplex::serve(call, metrics.start(), |opened| open(&state, opened))
         })
     }
 

@@ -1,12 +1,15 @@
 //! Limits on the resources that clients and peers can make a server hold, and the counters that enforce them.
 //!
-//! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of all connections of a server. Each count is held by a
-//! guard, which releases it on drop:
+//! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of one kind of port. All ports take their connections
+//! from the member's [slots](crate::util::connection_slots). Client ports share its [memory](crate::util::memory); the others count their
+//! own, so that no client can delay Raft or a health check. Each count is held by a guard, which releases it on drop:
 //!
 //! | guard | counts | beyond the limit |
 //! |---|---|---|
+//! | [`Place`] | a connection, or the pipe of a gateway call | it is closed, or the call is refused |
 //! | [`OpenStream`] | a request or stream | it is refused with REFUSED_STREAM |
-//! | [`PartialBytes`] | the received part of an incomplete message | the request fails with ResourceExhausted |
+//! | | its complete message, until it is answered | the request fails with ResourceExhausted |
+//! | [`PartialBytes`] | the received part of an incomplete message | the same |
 //! | [`HeldBytes`] | a response that the peer has not read | further responses wait; then see [`unread`] |
 //! | [`HeaderBytes`] | large headers, until their request completes | the request is refused with 431, or the connection is closed |
 
@@ -19,9 +22,12 @@ use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use crate::config::{Budget, CONNECTIONS_MAX};
 use crate::net::tls::ClientCertificate;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::telemetry::sampler::ClientAddress;
+use crate::util::connection_slots::{ConnectionSlots, Port, Slot};
+use crate::util::memory::{CONNECTION_BYTES, Charge, ClientMemory, Part, STREAM_BYTES};
 use crate::util::sync::lock;
 
 mod arrival;
@@ -30,34 +36,31 @@ pub(super) mod unread;
 pub(super) use arrival::ArrivalTimeout;
 #[cfg(test)]
 pub(super) use arrival::REQUEST_TIMEOUT;
+use unread::Unread;
 pub(super) use unread::{HeldBytes, Payload};
-use unread::{SERVER_HELD_BYTES_MAX, Unread};
 
-/// Maximum concurrent connections per [`Limits`], unless the open file limit allows fewer. Further connections are closed immediately, so
-/// that their clients try another member.
-const CONNECTIONS_MAX: usize = 50_000;
+/// With `memory-limit`, each port that is open to anyone gets the limit divided by this, besides the connections.
+const OPEN_PORT_SHARE: usize = 32;
 
-/// File descriptors reserved for uses other than connections.
-const FILES_RESERVED: usize = 256;
+/// A gateway call runs both ends of a further connection.
+#[cfg(any(feature = "gateway", test))]
+const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 
-/// Metrics and health ports get the connection limit divided by this number. These ports are open to anyone, so they must not use up the
-/// file descriptors that peers and clients need.
-const MONITORING_SHARE: usize = 8;
-
-/// Maximum streams across all connections. Further requests are refused with REFUSED_STREAM, which is safe to retry.
-const SERVER_STREAMS_MAX: usize = 262_144;
+/// A complete request up to this size counts as a part of its stream, so that small requests are neither slowed nor refused.
+const UNCOUNTED_REQUEST_BYTES: usize = 1 << 10;
 
 /// Maximum bytes of incomplete requests per connection. Beyond it, a request is refused with ResourceExhausted.
 pub(super) const PARTIAL_BYTES_MAX: usize = 64 << 20;
-
-/// Maximum bytes of incomplete requests across all connections.
-const SERVER_PARTIAL_BYTES_MAX: usize = 512 << 20;
 
 /// Maximum memory for large headers, per connection and across all connections. A connection that uses at most [`HEADER_BYTES_FREE`] is
 /// exempt, whatever other connections use.
 pub(super) const HEADER_BYTES_MAX: usize = 256 << 20;
 const SERVER_HEADER_BYTES_MAX: usize = 512 << 20;
 const HEADER_BYTES_FREE: usize = 4 << 20;
+
+/// With `memory-limit`, the exempt size of a connection's headers. All others get as much as the shared memory divided by the share.
+const LIMITED_HEADER_BYTES_FREE: usize = 256 << 10;
+const LIMITED_HEADER_SHARE: usize = 4;
 
 /// The connection settings.
 #[derive(Clone, Debug)]
@@ -71,17 +74,18 @@ pub(crate) struct ServeOptions {
 /// Options and counters shared by a group of listeners. A server has separate `Limits` for clients, peers and metrics.
 pub(crate) struct Limits {
     pub(super) options: ServeOptions,
-    pub(super) connections_max: usize,
+    port: Port,
+    pub(super) slots: Arc<ConnectionSlots>,
+    pub(super) memory: Arc<ClientMemory>,
+    /// The pipes of gateway calls. They take no descriptor, and so no slot, but may be as many.
+    #[cfg_attr(not(any(feature = "gateway", test)), expect(dead_code, reason = "for the gateway"))]
+    gateway_calls: Arc<Semaphore>,
     connections: AtomicUsize,
     /// The connections of clients by their ids, without the pipes of gateway calls.
     clients: Mutex<BTreeMap<u64, Weak<ConnectionUsage>>>,
     next_id: AtomicU64,
     pub(super) closed: Arc<ClosedConnections>,
-    streams: AtomicUsize,
-    pub(super) partial: AtomicUsize,
-    pub(super) held_max: usize,
-    pub(super) held: AtomicUsize,
-    /// Notified when `held` reaches its limit.
+    /// Notified when the unread responses reach their limit.
     shortage: Notify,
     /// Locked by the task that [ends shortages](Self::end_shortages).
     shortage_task: tokio::sync::Mutex<()>,
@@ -91,28 +95,38 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
+    /// The default limits, for connections within the process.
     pub fn new(options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
-        Limits::with_share(options, closed, 1)
+        Limits::with_counters(Port::Client, ConnectionSlots::new(CONNECTIONS_MAX), Arc::default(), options, closed)
     }
 
-    pub fn for_monitoring(options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
-        Limits::with_share(options, closed, MONITORING_SHARE)
+    /// The limits of a member's ports of one kind.
+    pub fn of_port(port: Port, budget: &Budget, options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
+        let memory = match (port, budget.memory_limit) {
+            (Port::Client, _) => budget.memory.clone(),
+            (Port::Peer, _) | (_, None) => Arc::default(),
+            (_, Some(limit)) => Arc::new(ClientMemory::shared(limit / OPEN_PORT_SHARE, 0)),
+        };
+        Limits::with_counters(port, budget.slots.clone(), memory, options, closed)
     }
 
-    fn with_share(options: ServeOptions, closed: Arc<ClosedConnections>, share: usize) -> Arc<Self> {
-        let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
+    fn with_counters(
+        port: Port,
+        slots: Arc<ConnectionSlots>,
+        memory: Arc<ClientMemory>,
+        options: ServeOptions,
+        closed: Arc<ClosedConnections>,
+    ) -> Arc<Self> {
         Arc::new(Limits {
             options,
-            connections_max: (CONNECTIONS_MAX.min(files.saturating_sub(FILES_RESERVED)) / share).max(16),
+            port,
+            gateway_calls: Arc::new(Semaphore::new(slots.total().min(CONNECTIONS_MAX))),
+            slots,
+            memory,
             connections: AtomicUsize::new(0),
             clients: Mutex::default(),
             next_id: AtomicU64::new(0),
             closed,
-            streams: AtomicUsize::new(0),
-            partial: AtomicUsize::new(0),
-            held_max: SERVER_HELD_BYTES_MAX,
-            held: AtomicUsize::new(0),
             shortage: Notify::new(),
             shortage_task: tokio::sync::Mutex::default(),
             headers: AtomicUsize::new(0),
@@ -120,7 +134,26 @@ impl Limits {
         })
     }
 
-    /// Open connections.
+    /// Finds a place for a new connection; `None` if there are too many.
+    pub(super) fn admit(&self) -> Option<Place> {
+        let slot = self.slots.take(self.port)?;
+        let bytes = if self.memory.is_limited() { CONNECTION_BYTES } else { 0 };
+        Some(Place::Socket { slot, _charge: Some(self.memory.try_charge(Part::Connections, bytes)?) })
+    }
+
+    /// Finds a place for a connection to a full client port, in case it is a health check.
+    pub(super) fn admit_probe(&self) -> Option<Place> {
+        let slot = if self.port == Port::Client { self.slots.take(Port::Probe)? } else { return None };
+        Some(Place::Socket { slot, _charge: None })
+    }
+
+    /// The number of further connections that would be admitted now.
+    pub(super) fn free_places(&self) -> usize {
+        let free_bytes = self.memory.limit(Part::Connections).saturating_sub(self.memory.used(Part::Connections));
+        self.slots.free(self.port).min(free_bytes / CONNECTION_BYTES)
+    }
+
+    /// Open connections, without the pipes of gateway calls.
     pub fn connections(&self) -> usize {
         self.connections.load(Ordering::Relaxed)
     }
@@ -131,8 +164,23 @@ impl Limits {
 
     /// Open requests and streams, over all connections.
     pub fn streams(&self) -> usize {
-        self.streams.load(Ordering::Relaxed)
+        self.memory.used(Part::Streams) / STREAM_BYTES
     }
+}
+
+/// Counts a connection against the limits until it is dropped.
+pub(super) enum Place {
+    Socket {
+        slot: Slot,
+        _charge: Option<Charge>,
+    },
+    #[cfg(any(feature = "gateway", test))]
+    GatewayCall {
+        _permit: tokio::sync::OwnedSemaphorePermit,
+        _charge: Charge,
+    },
+    /// The host's own connections are not limited.
+    Host,
 }
 
 /// The resource usage of one connection; shared by its task and its calls.
@@ -140,6 +188,7 @@ pub(super) struct ConnectionUsage {
     pub limits: Arc<Limits>,
     pub address: ClientAddress,
     id: u64,
+    place: Place,
     /// The client's connection, if this is the pipe of a gateway call.
     parent: Option<Arc<ConnectionUsage>>,
     /// The connection's task ends when this is cancelled.
@@ -148,6 +197,8 @@ pub(super) struct ConnectionUsage {
     /// Whether the socket is full.
     is_blocked: AtomicBool,
     has_progress: AtomicBool,
+    /// The bytes that were received since the last [look](Self::take_received).
+    received: AtomicUsize,
     unread: Unread,
     partial: AtomicUsize,
     certificate: OnceLock<Arc<ClientCertificate>>,
@@ -155,34 +206,44 @@ pub(super) struct ConnectionUsage {
 
 impl ConnectionUsage {
     /// Counts a connection whose task ends when `closing` is cancelled.
-    pub fn of_client(limits: Arc<Limits>, address: ClientAddress, closing: CancellationToken) -> Arc<Self> {
-        let usage = ConnectionUsage::new(limits, address, closing, None);
+    pub fn of_client(limits: Arc<Limits>, place: Place, address: ClientAddress, closing: CancellationToken) -> Arc<Self> {
+        let usage = ConnectionUsage::new(limits, place, address, closing, None);
+        usage.limits.connections.fetch_add(1, Ordering::Relaxed);
         lock(&usage.limits.clients).insert(usage.id, Arc::downgrade(&usage));
         usage
     }
 
     /// Counts a connection of the host program.
     pub fn of_host(limits: Arc<Limits>) -> Arc<Self> {
-        ConnectionUsage::of_client(limits, ClientAddress::Host, CancellationToken::new())
+        ConnectionUsage::of_client(limits, Place::Host, ClientAddress::Host, CancellationToken::new())
     }
 
     /// Counts the pipe of a gateway call that this connection's client makes.
+    ///
+    /// # Errors
+    /// ResourceExhausted, if there are too many, or if the connection was admitted only for a health check.
     #[cfg(any(feature = "gateway", test))]
-    pub fn for_call(self: &Arc<Self>) -> Arc<Self> {
-        ConnectionUsage::new(self.limits.clone(), self.address, self.closing.clone(), Some(self.clone()))
+    pub fn for_call(self: &Arc<Self>) -> Result<Arc<Self>, Status> {
+        let limits = &self.limits;
+        let permit = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe()).ok_or_else(too_many_requests)?;
+        let bytes = if limits.memory.is_limited() { GATEWAY_CALL_BYTES } else { 0 };
+        let charge = limits.memory.try_charge(Part::Connections, bytes).ok_or_else(too_many_requests)?;
+        let place = Place::GatewayCall { _permit: permit, _charge: charge };
+        Ok(ConnectionUsage::new(limits.clone(), place, self.address, self.closing.clone(), Some(self.clone())))
     }
 
-    fn new(limits: Arc<Limits>, address: ClientAddress, closing: CancellationToken, parent: Option<Arc<Self>>) -> Arc<Self> {
-        limits.connections.fetch_add(1, Ordering::Relaxed);
+    fn new(limits: Arc<Limits>, place: Place, address: ClientAddress, closing: CancellationToken, parent: Option<Arc<Self>>) -> Arc<Self> {
         Arc::new(ConnectionUsage {
             id: limits.next_id.fetch_add(1, Ordering::Relaxed),
             limits,
             address,
+            place,
             parent,
             closing,
             has_close_reason: AtomicBool::new(false),
             is_blocked: AtomicBool::new(false),
             has_progress: AtomicBool::new(false),
+            received: AtomicUsize::new(0),
             unread: Unread::default(),
             partial: AtomicUsize::new(0),
             certificate: OnceLock::new(),
@@ -196,6 +257,11 @@ impl ConnectionUsage {
 
     pub fn is_gateway_call(&self) -> bool {
         self.parent.is_some()
+    }
+
+    /// Whether the port was full, so that the connection gets only one health check.
+    pub fn is_probe(&self) -> bool {
+        matches!(&self.place, Place::Socket { slot, .. } if slot.port == Port::Probe)
     }
 
     /// Closes the client's connection. Only the first reason is counted and logged.
@@ -232,8 +298,17 @@ impl ConnectionUsage {
     }
 
     /// Records that the peer has sent bytes.
-    pub fn note_read(&self) {
+    pub fn note_read(&self, bytes: usize) {
         self.has_progress.store(true, Ordering::Relaxed);
+        // Only the connection's task uses the count, so it needs no atomic addition.
+        self.received.store(self.received.load(Ordering::Relaxed).saturating_add(bytes), Ordering::Relaxed);
+    }
+
+    /// The bytes that the peer has sent since the last call.
+    pub fn take_received(&self) -> usize {
+        let bytes = self.received.load(Ordering::Relaxed);
+        self.received.store(0, Ordering::Relaxed);
+        bytes
     }
 
     /// Records that the socket accepted bytes. Unless it was full, it would have done so for a dead peer too.
@@ -251,8 +326,7 @@ impl ConnectionUsage {
 
     /// Counts a stream; `None` if there are too many.
     pub fn open_stream(self: &Arc<Self>) -> Option<OpenStream> {
-        let open = OpenStream { usage: self.clone() };
-        (self.limits.streams.fetch_add(1, Ordering::Relaxed) < SERVER_STREAMS_MAX).then_some(open)
+        self.limits.memory.try_add(Part::Streams, STREAM_BYTES).then(|| OpenStream { usage: self.clone(), request_bytes: 0 })
     }
 
     /// Returns an empty counter for large headers.
@@ -270,20 +344,48 @@ impl Drop for ConnectionUsage {
     fn drop(&mut self) {
         if self.parent.is_none() {
             lock(&self.limits.clients).remove(&self.id);
+            self.limits.connections.fetch_sub(1, Ordering::Relaxed);
         }
-        self.limits.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Counts an open stream until it is dropped.
+/// Counts an open stream until it is dropped, and its request until that is answered.
 pub(super) struct OpenStream {
     pub usage: Arc<ConnectionUsage>,
+    request_bytes: usize,
+}
+
+impl OpenStream {
+    /// Counts the headers or the complete message of the request, at their decompressed size.
+    ///
+    /// # Errors
+    /// ResourceExhausted, if the server's limit would be exceeded.
+    pub fn count_request(&mut self, bytes: usize) -> Result<(), Status> {
+        if bytes > UNCOUNTED_REQUEST_BYTES {
+            if !self.usage.limits.memory.try_add(Part::Requests, bytes) {
+                return Err(too_many_requests());
+            }
+            self.request_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    pub fn release_request(&mut self) {
+        if self.request_bytes > 0 {
+            self.usage.limits.memory.release(Part::Requests, std::mem::take(&mut self.request_bytes));
+        }
+    }
 }
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.usage.limits.streams.fetch_sub(1, Ordering::Relaxed);
+        self.release_request();
+        self.usage.limits.memory.release(Part::Streams, STREAM_BYTES);
     }
+}
+
+fn too_many_requests() -> Status {
+    Status::resource_exhausted("etcdserver: too many requests")
 }
 
 /// Counts the memory of large headers until it is dropped.
@@ -302,7 +404,12 @@ impl HeaderBytes {
         let all = self.limits.headers.fetch_add(bytes, Ordering::Relaxed) + bytes - self.bytes;
         self.limits.headers.fetch_sub(self.bytes, Ordering::Relaxed);
         self.bytes = bytes;
-        bytes <= HEADER_BYTES_FREE || (bytes <= HEADER_BYTES_MAX && all <= SERVER_HEADER_BYTES_MAX)
+
+        let (free, all_max) = match self.limits.memory.shared_bytes() {
+            Some(shared) => (LIMITED_HEADER_BYTES_FREE, (shared / LIMITED_HEADER_SHARE).min(SERVER_HEADER_BYTES_MAX)),
+            None => (HEADER_BYTES_FREE, SERVER_HEADER_BYTES_MAX),
+        };
+        bytes <= free || (bytes <= HEADER_BYTES_MAX && all <= all_max)
     }
 }
 
@@ -322,19 +429,20 @@ impl PartialBytes {
     /// Adds `bytes` to the count.
     ///
     /// # Errors
-    /// ResourceExhausted, if the connection's or the server's limit is exceeded.
+    /// ResourceExhausted, if the connection's limit is exceeded, or the server's by a message that is not small.
     pub fn grow(&mut self, bytes: usize) -> Result<(), Status> {
         self.bytes += bytes;
         let here = self.usage.partial.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let all = self.usage.limits.partial.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let fits = here <= PARTIAL_BYTES_MAX && all <= SERVER_PARTIAL_BYTES_MAX;
-        if fits { Ok(()) } else { Err(Status::resource_exhausted("etcdserver: too many requests")) }
+        let memory = &self.usage.limits.memory;
+        let all = memory.add(Part::Requests, bytes);
+        let fits = here <= PARTIAL_BYTES_MAX && (self.bytes <= UNCOUNTED_REQUEST_BYTES || all <= memory.limit(Part::Requests));
+        if fits { Ok(()) } else { Err(too_many_requests()) }
     }
 }
 
 impl Drop for PartialBytes {
     fn drop(&mut self) {
         self.usage.partial.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.usage.limits.partial.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.usage.limits.memory.release(Part::Requests, self.bytes);
     }
 }

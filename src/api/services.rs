@@ -19,7 +19,7 @@ use crate::telemetry::metrics::Metrics;
 
 use super::cluster::check_learner;
 use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL};
-use super::watch::{WatchService, admit_with_first_leader, requires_leader};
+use super::watch::{WatchStream, admit_with_first_leader, requires_leader};
 use super::{Api, auth, diagnostics, kv, permissions};
 
 /// Prefix of the error for a call addressed to another cluster. The call was not executed.
@@ -55,7 +55,6 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     let ending = api.clone();
     let api = &Arc::new(api.clone());
     let limit = api.member.options.max_request_bytes + MESSAGE_OVERHEAD;
-    let services = REFLECTION.clone()?.add_service(WatchService { api: api.clone(), max_request_bytes: limit });
     let member = api.member.clone();
     let router = Router::new(limit, slow, metrics.clone())
         .guard(move |path, headers, certificate| {
@@ -76,7 +75,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(KV, "Txn", api, |api, call, request| kv::txn(api.member.clone(), call, request))
         .unary(KV, "Compact", api, |api, call, request| async move { api.compact(&call.caller, request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.member.clone(), call, request))
-        .service_stream("etcdserverpb.Watch", "Watch")
+        .duplex("etcdserverpb.Watch", "Watch", api, |api, opened| WatchStream::open(api, opened))
         .unary(LEASE, "LeaseGrant", api, |api, call, request| async move { api.lease_grant(&call.caller, request).await })
         .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move { api.lease_revoke(call.caller, request).await })
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
@@ -114,7 +113,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         })
         .service_stream("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo")
         .service_stream("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo")
-        .services(services);
+        .services(REFLECTION.clone()?);
     let router = auth::add_methods(router, api);
     Ok(router)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use h2::client::SendRequest;
 use http::{HeaderMap, Request};
@@ -14,12 +15,11 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::grpc::{CallInfo, Credentials, MaybeStreamed, Responses, Router, STREAM_STALL, Streamed};
+use super::grpc::{CallInfo, Credentials, MaybeStreamed, OpenedStream, Responses, Router, STREAM_STALL, Streamed};
 use super::http::{Checks, Http, Versions};
 use super::watch::requires_leader;
 use super::{App, Limits, Listener, ServeOptions, Serving};
 use crate::error::{ApplyError, Error};
-use crate::proto::etcdserverpb::watch_server::{Watch, WatchServer};
 use crate::proto::etcdserverpb::{
     AlarmMember, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, SnapshotRequest, SnapshotResponse, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
@@ -27,6 +27,8 @@ use crate::proto::etcdserverpb::{
 use crate::proto::{EncodedKv, KeyValue};
 use crate::telemetry::metrics::{CloseReason, Metrics};
 use crate::telemetry::status::{Leader, LocalHealth};
+pub(super) use crate::util::connection_slots::ConnectionSlots;
+pub(super) use crate::util::memory::{ClientMemory, Part};
 
 pub const MIB: usize = 1 << 20;
 
@@ -143,19 +145,11 @@ async fn delete(_: Arc<State>, _: CallInfo, _: DeleteRangeRequest) -> Result<Del
 }
 
 /// Responds to each watch request with its position in the stream; `created` is set unless the request is empty.
-struct Echo;
-
-#[tonic::async_trait]
-impl Watch for Echo {
-    type WatchStream = std::pin::Pin<Box<dyn futures_util::Stream<Item = Result<WatchResponse, Status>> + Send>>;
-
-    async fn watch(&self, request: tonic::Request<tonic::Streaming<WatchRequest>>) -> Result<tonic::Response<Self::WatchStream>, Status> {
-        let mut requests = request.into_inner();
-        let answers = futures_util::stream::poll_fn(move |cx| requests.poll_next_unpin(cx)).enumerate().map(|(at, request)| {
-            request.map(|request| WatchResponse { watch_id: at as i64, created: request.request_union.is_some(), ..Default::default() })
-        });
-        Ok(tonic::Response::new(Box::pin(answers)))
-    }
+fn echo(_: &Arc<State>, opened: OpenedStream<WatchRequest>) -> BoxStream<'static, Result<WatchResponse, Status>> {
+    let answers = opened.requests.enumerate().map(|(at, request)| {
+        request.map(|request| WatchResponse { watch_id: at as i64, created: request.request_union.is_some(), ..Default::default() })
+    });
+    answers.boxed()
 }
 
 /// Responds with an endless stream of 1 KiB messages.
@@ -213,11 +207,10 @@ pub fn app(state: &Arc<State>, metrics: &Arc<Metrics>) -> App {
         .bidi_stream("etcdserverpb.Lease", "LeaseKeepAlive", state, keep_alive)
         .unary("v3lockpb.Lock", "Lock", state, lock)
         .server_stream("v3electionpb.Election", "Observe", None, state, observe)
-        .service_stream("etcdserverpb.Watch", "Watch")
+        .duplex("etcdserverpb.Watch", "Watch", state, echo)
         .server_stream("etcdserverpb.Maintenance", "Snapshot", Some(STREAM_STALL), state, snapshot)
         .server_stream("endless", "Steady", Some(STREAM_STALL), state, endless)
-        .server_stream("endless", "Any", None, state, endless)
-        .services(tonic::service::Routes::new(WatchServer::new(Echo)));
+        .server_stream("endless", "Any", None, state, endless);
     let http = Http::new(state.clone(), metrics.clone(), VERSIONS);
     App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), ..App::default() }
 }

@@ -12,7 +12,9 @@
 //!
 //! On an `https` URL, a connection starts with a TLS handshake, and the protocol is detected from the decrypted stream; see
 //! [`tls`](crate::net::tls). If an `http` URL shares the address, TLS is detected from the first byte. The gateway calls this server over
-//! in-memory connections ([`pipe_server`]), which are counted like any other.
+//! in-memory connections ([`pipe_server`]), which take memory but no slot.
+//!
+//! A full client port still answers health checks: a few further connections each get one HTTP/1 request that is no gateway call.
 //!
 //! # Invariants
 //! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
@@ -30,16 +32,15 @@
 //! headers for each open stream (up to [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in
 //! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
-//! Across all connections that share one [`Limits`]: [`SERVER_PARTIAL_BYTES_MAX`](super::limits) of incomplete requests,
-//! [`SERVER_HELD_BYTES_MAX`](super::limits) of responses (plus one response and one message per connection),
-//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection), and
-//! [`SERVER_STREAMS_MAX`](super::limits) streams. A server has three `Limits`, one each for clients, peers and `listen-metrics-urls`.
+//! Across all connections that share one [`Limits`]: the [parts](crate::util::memory) for connections, streams, requests and responses, and
+//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection). Without
+//! `memory-limit`, each connection may hold one further response and one message.
 //!
 //! The limit on responses is checked twice: before a request is handled and, if the handler had to wait, before a large response is
 //! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
 //!
 //! # Caveats
-//! - Results that a handler has not encoded yet are not counted: a request that waited for the log or for a thread returns its pairs as
+//! - Without `memory-limit`, results that a handler has not encoded yet are not limited here: a request that waited for the log or for a thread returns its pairs as
 //!   slices of data that the store holds or has read. The member limits the results of long reads, and the events queued for a watch stream.
 //! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
@@ -95,6 +96,10 @@ pub(crate) use threads::ConnectionThreads;
 
 /// How long a new connection may take to send the bytes that identify its protocol.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a connection to a full port may take to begin its health check, and to finish it. Beyond it, the connection is closed.
+const PROBE_PREFACE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first byte of a TLS handshake. No HTTP request starts with this byte.
 const TLS_HANDSHAKE: u8 = 22;
@@ -418,14 +423,14 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         };
         backoff.reset();
 
-        if limits.connections() >= limits.connections_max {
+        let Some(place) = limits.admit().or_else(|| app.current().http.as_ref().and_then(|_| limits.admit_probe())) else {
             limits.closed.record(CloseReason::TooManyConnections, address);
             continue;
-        }
+        };
 
         let security = listener.security();
         let closing = connections.cut.child_token();
-        let usage = ConnectionUsage::of_client(limits.clone(), address, closing.clone());
+        let usage = ConnectionUsage::of_client(limits.clone(), place, address, closing.clone());
         let app = app.clone();
         let stop = stop.child_token();
         let interceptor = app.current().grpc.as_ref().and_then(|router| router.interceptor.clone());
@@ -445,7 +450,32 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
 }
 
 /// Serves one connection, from its first byte.
-async fn connection(stream: SocketStream, security: Security, mut usage: Arc<ConnectionUsage>, mut app: App, stop: CancellationToken) {
+async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
+    if usage.is_probe() {
+        // Boxed, so that it does not enlarge the future of every connection.
+        return Box::pin(probe_connection(stream, security, usage, app, stop)).await;
+    }
+    admitted_connection(stream, security, usage, app, stop).await;
+}
+
+/// Serves a connection to a full port. Its slot is one of few, so it may keep that only briefly.
+async fn probe_connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
+    let served = async {
+        unless_silent(PROBE_PREFACE_TIMEOUT, stream.readable()).await?;
+        unless_silent(PROBE_TIMEOUT, admitted_connection(stream, security, usage.clone(), app, stop)).await
+    };
+    if served.await.is_none() {
+        usage.close(CloseReason::TooManyConnections);
+    }
+}
+
+async fn admitted_connection(
+    stream: SocketStream,
+    security: Security,
+    mut usage: Arc<ConnectionUsage>,
+    mut app: App,
+    stop: CancellationToken,
+) {
     let tls = match stop.run_until_cancelled(security.acceptor(&stream)).await {
         Some(Ok(tls)) => tls,
         Some(Err(err)) if err.kind() == io::ErrorKind::TimedOut => return usage.close(CloseReason::NoRequest),
@@ -459,17 +489,17 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
                 SocketStream::Tls(_) | SocketStream::Pipe(_) => return,
             };
             // The handshake's future is boxed, so that it does not enlarge the future of connections without TLS.
-            let accepted = stop.run_until_cancelled(Box::pin(tls.accept(socket, &usage.limits.closed))).await;
+            let limits = usage.limits.clone();
+            let free_places = || limits.free_places();
+            let accepted = stop.run_until_cancelled(Box::pin(tls.accept(socket, &limits.closed, &free_places))).await;
             let Some(stream) = accepted.flatten() else { return };
             if let Some(certificate) = Acceptor::client_certificate(&stream) {
                 // A caller whose certificate the cluster has not issued gets separate limits, and a router of its own.
                 if let Some((limits, router)) = app.uncertified.take()
                     && !certificate.is_certified()
                 {
-                    if limits.connections() >= limits.connections_max {
-                        return usage.close(CloseReason::TooManyConnections);
-                    }
-                    usage = ConnectionUsage::of_client(limits, usage.address, usage.closing.clone());
+                    let Some(place) = limits.admit() else { return usage.close(CloseReason::TooManyConnections) };
+                    usage = ConnectionUsage::of_client(limits, place, usage.address, usage.closing.clone());
                     app.grpc = Some(router);
                 }
                 usage.set_certificate(certificate);
@@ -482,6 +512,7 @@ async fn connection(stream: SocketStream, security: Security, mut usage: Arc<Con
     let mut io = ConnectionIo::new(stream, usage.clone());
     let Some(is_http2) = stop.run_until_cancelled(unless_silent(PREFACE_TIMEOUT, io.is_http2())).await else { return };
     match is_http2 {
+        Some(Ok(true)) if usage.is_probe() => usage.close(CloseReason::TooManyConnections),
         Some(Ok(true)) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => usage.close(CloseReason::Starting),
         Some(Ok(true)) => http2::serve(io, usage, app, stop).await,
         Some(Ok(false)) => http1::serve(io, usage, app, stop).await,

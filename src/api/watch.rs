@@ -6,21 +6,17 @@
 //!
 //! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::{BoxFuture as SendFuture, Fuse};
-use futures_util::{FutureExt, Stream, StreamExt};
+use bytes::{Bytes, BytesMut};
+use futures_util::future::{BoxFuture, Fuse};
+use futures_util::{FutureExt, StreamExt};
 use http::HeaderMap;
+use prost::Message;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
-use tonic::codec::{Codec, CompressionEncoding, EncodeBuf, Encoder};
-use tonic::codegen::{Body, BoxFuture, StdError};
-use tonic::server::{Grpc, NamedService, StreamingService};
-use tonic::{Request, Response, Status, Streaming};
-use tonic_prost::{ProstCodec, ProstDecoder};
+use tonic::Status;
 
 use crate::error::{ApplyError, Error};
 use crate::member::Member;
@@ -29,16 +25,12 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchRequest, WatchResponse};
 use crate::state::mvcc::watch::{Session, WatchAnswer, encode_answer};
 
-use super::grpc::{Admission, Credentials};
+use super::grpc::{Admission, Credentials, OpenedStream, Replies, Requests, begin_message};
 use super::{Api, permissions, status};
 
 /// Maximum responses queued in a session before the client's next request is read. Beyond it, the client has to read responses first: its
 /// requests wait in the connection, and eventually in the client.
 const BACKLOG_MAX: usize = 128;
-
-/// Maximum request size on a stream that may be compressed. tonic decompresses on the connection's thread, which also runs Raft, and keeps
-/// the buffer for the life of the stream.
-const COMPRESSED_REQUEST_MAX: usize = 64 << 10;
 
 /// Maximum jitter added to the progress interval, in percent, so that many streams do not all send their progress responses at once.
 const PROGRESS_JITTER_PERCENT: u32 = 10;
@@ -86,7 +78,7 @@ pub(super) fn admit_with_first_leader(
 impl Api {
     /// Resolves to an error when a long-lived stream must be closed: the server is stopping, the client requires a leader and there has
     /// been none for [`LEADERLESS_CHECKS`] election timeouts, or the stream renews leases and the member sheds its clients.
-    pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> SendFuture<'static, Error> {
+    pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> BoxFuture<'static, Error> {
         let member = self.member.clone();
         let stop = self.stop.clone();
         let requires_leader = requires_leader(headers);
@@ -127,105 +119,9 @@ async fn until_leaderless(election_timeout: Duration, has_leader: impl Fn() -> b
 pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 
 /// A response that is ready to be written.
-pub(crate) struct Frame {
+struct Frame {
     head: WatchResponse,
     bodies: Vec<Bytes>,
-}
-
-/// Encodes frames, decodes requests.
-#[derive(Clone, Copy, Debug, Default)]
-struct WatchCodec;
-
-impl Codec for WatchCodec {
-    type Encode = Frame;
-    type Decode = WatchRequest;
-    type Encoder = WatchEncoder;
-    type Decoder = ProstDecoder<WatchRequest>;
-
-    fn encoder(&mut self) -> WatchEncoder {
-        WatchEncoder
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        ProstCodec::<WatchResponse, WatchRequest>::default().decoder()
-    }
-}
-
-struct WatchEncoder;
-
-impl Encoder for WatchEncoder {
-    type Item = Frame;
-    type Error = Status;
-
-    fn encode(&mut self, frame: Frame, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        out.reserve(frame.bodies.iter().map(Bytes::len).sum::<usize>() + 128);
-        encode_answer(&frame.head, &frame.bodies, out).map_err(status)
-    }
-}
-
-/// The tonic service.
-#[derive(Clone)]
-pub(crate) struct WatchService {
-    pub api: Arc<Api>,
-    /// Maximum size of a request, in bytes.
-    pub max_request_bytes: usize,
-}
-
-impl NamedService for WatchService {
-    const NAME: &'static str = "etcdserverpb.Watch";
-}
-
-impl<B> tonic::codegen::Service<http::Request<B>> for WatchService
-where
-    B: Body + Send + 'static,
-    B::Error: Into<StdError> + Send + 'static,
-{
-    type Response = http::Response<tonic::body::Body>;
-    type Error = std::convert::Infallible;
-    type Future = BoxFuture<Self::Response, Self::Error>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let api = self.api.clone();
-        let is_compressed = request.headers().get("grpc-encoding").is_some_and(|encoding| encoding == "gzip");
-        let limit = if is_compressed { self.max_request_bytes.min(COMPRESSED_REQUEST_MAX) } else { self.max_request_bytes };
-        Box::pin(async move {
-            if request.uri().path() != "/etcdserverpb.Watch/Watch" {
-                return Ok(Status::unimplemented("unknown method for service etcdserverpb.Watch").into_http());
-            }
-            let grpc = Grpc::new(WatchCodec).apply_max_message_size_config(Some(limit), None);
-            let mut grpc = grpc.accept_compressed(CompressionEncoding::Gzip);
-            Ok(grpc.streaming(Open(api), request).await)
-        })
-    }
-}
-
-struct Open(Arc<Api>);
-
-impl StreamingService<WatchRequest> for Open {
-    type Response = Frame;
-    type ResponseStream = WatchStream;
-    type Future = std::future::Ready<Result<Response<WatchStream>, Status>>;
-
-    fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        let api = &self.0;
-        let credentials = request.extensions().get::<Credentials>().cloned().unwrap_or_default();
-        let stream = WatchStream {
-            end: api.stream_end(super::methods::WATCH.path, request.metadata().as_ref()).fuse(),
-            reports_rewinds: request.metadata().contains_key(REPORT_REWINDS),
-            session: api.member.watch(),
-            member: api.member.clone(),
-            credentials,
-            requests: Some(request.into_inner()),
-            every: api.info.watch_progress_interval,
-            progress: None,
-            encoding: None,
-        };
-        std::future::ready(Ok(Response::new(stream)))
-    }
 }
 
 /// An interval whose first tick is one period from now.
@@ -242,17 +138,31 @@ pub(crate) struct WatchStream {
     /// The client's credentials, which are checked each time a watch is created.
     credentials: Credentials,
     /// The request stream; `None` once the client has closed its side.
-    requests: Option<Streaming<WatchRequest>>,
+    requests: Option<Requests<WatchRequest>>,
     every: Duration,
     progress: Option<Interval>,
     /// The next response, while another thread encodes it.
-    encoding: Option<BoxFuture<Frame, Error>>,
+    encoding: Option<BoxFuture<'static, Result<Frame, Error>>>,
     reports_rewinds: bool,
     /// See [`Api::stream_end`].
-    end: Fuse<SendFuture<'static, Error>>,
+    end: Fuse<BoxFuture<'static, Error>>,
 }
 
 impl WatchStream {
+    pub(super) fn open(api: &Api, opened: OpenedStream<WatchRequest>) -> WatchStream {
+        WatchStream {
+            end: api.stream_end(super::methods::WATCH.path, &opened.headers).fuse(),
+            reports_rewinds: opened.headers.contains_key(REPORT_REWINDS),
+            session: api.member.watch(),
+            member: api.member.clone(),
+            credentials: opened.credentials,
+            requests: Some(opened.requests),
+            every: api.info.watch_progress_interval,
+            progress: None,
+            encoding: None,
+        }
+    }
+
     fn take(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
@@ -308,47 +218,59 @@ impl Frame {
     }
 }
 
-impl Stream for WatchStream {
-    type Item = Result<Frame, Status>;
+impl Replies for WatchStream {
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<(), Status>> {
+        let Frame { head, bodies } = ready!(self.poll_frame(cx))?;
+        begin_message(head.encoded_len() + bodies.iter().map(Bytes::len).sum::<usize>(), out)?;
+        Poll::Ready(encode_answer(&head, &bodies, out).map_err(status))
+    }
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = &mut *self;
-        if this.member.is_quarantined() {
-            return Poll::Ready(Some(Err(status(ApplyError::Corrupt.into()))));
+    fn prepared_bytes(&mut self) -> usize {
+        self.session.catch_up_bytes()
+    }
+}
+
+impl WatchStream {
+    /// Handles the client's requests, and returns the next response.
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, Status>> {
+        if self.member.is_quarantined() {
+            return Poll::Ready(Err(status(ApplyError::Corrupt.into())));
         }
-        while this.session.backlog() < BACKLOG_MAX {
-            let Some(requests) = &mut this.requests else { break };
+        while self.session.backlog() < BACKLOG_MAX {
+            let Some(requests) = &mut self.requests else { break };
             match requests.poll_next_unpin(cx) {
-                Poll::Ready(Some(Ok(request))) => this.take(request),
-                Poll::Ready(Some(Err(err))) => return Poll::Ready(Some(Err(err))),
+                Poll::Ready(Some(request)) => self.take(request?),
                 // The client has closed its side but may still be reading, so its watches continue, as in etcd.
-                Poll::Ready(None) => this.requests = None,
+                Poll::Ready(None) => self.requests = None,
                 Poll::Pending => break,
             }
         }
+
         // Skip the progress tick while responses are pending, or progress notifications would pile up for a slow reader.
-        if this.session.backlog() == 0
-            && let Some(progress) = &mut this.progress
+        if self.session.backlog() == 0
+            && let Some(progress) = &mut self.progress
             && progress.poll_tick(cx).is_ready()
         {
-            this.session.notify_progress();
+            self.session.notify_progress();
         }
+
         loop {
-            if let Some(encoding) = &mut this.encoding {
+            if let Some(encoding) = &mut self.encoding {
                 let Poll::Ready(frame) = encoding.as_mut().poll(cx) else { break };
-                this.encoding = None;
-                return Poll::Ready(Some(frame.map_err(status)));
+                self.encoding = None;
+                return Poll::Ready(frame.map_err(status));
             }
-            let Poll::Ready(answer) = this.session.poll_next(cx) else { break };
-            if let Some(frame) = answer.map_err(status).and_then(|answer| this.encode(answer)).transpose() {
-                return Poll::Ready(Some(frame));
+            let Poll::Ready(answer) = self.session.poll_next(cx) else { break };
+            if let Some(frame) = self.encode(answer.map_err(status)?)? {
+                return Poll::Ready(Ok(frame));
             }
         }
+
         // Check again, now that the waker is registered.
-        if this.member.is_quarantined() {
-            return Poll::Ready(Some(Err(status(ApplyError::Corrupt.into()))));
+        if self.member.is_quarantined() {
+            return Poll::Ready(Err(status(ApplyError::Corrupt.into())));
         }
-        this.end.poll_unpin(cx).map(|err| Some(Err(status(err))))
+        self.end.poll_unpin(cx).map(|err| Err(status(err)))
     }
 }
 

@@ -87,7 +87,9 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(MEMBER, "enable-grpc-gateway", Bool, "true", "Serve the JSON gateway, /v3/..., on the client URLs.", config.enable_grpc_gateway = boolean),
     Flag { name: "feature-gates", kind: List, default: "", help: "Comma-separated feature gates of etcd, as Gate=true. InitialCorruptCheck and CompactHashCheck are on by default.", group: MEMBER, effect: FlagEffect::Set(feature_gates::set) },
     set!(MEMBER, "threads", Number, "0", "Number of threads that serve clients, at most 256. 0: the number of CPUs that the cgroup and CPU set allow, minus one. Not an etcd flag.", config.threads = uint),
-    set!(MEMBER, "value-cache-bytes", Number, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that the machine and cgroup allow. Not an etcd flag.", config.value_cache_bytes = cache_bytes),
+    set!(MEMBER, "value-cache-bytes", Number, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that the machine and cgroup allow. Not an etcd flag.", config.value_cache_bytes = unless_zero),
+    set!(MEMBER, "memory-limit", Number, "0", "Memory that the member may take, in bytes; at least 134217728. Caches and buffers are derived from it, and beyond them clients are slowed or refused. 0: each buffer has a fixed limit. Not an etcd flag.", config.memory_limit = unless_zero),
+    set!(MEMBER, "max-connections", Number, "0", "Maximum number of connections on all ports together; at least 64. 0: derived from the limit of open files, at most 60000. Not an etcd flag.", config.max_connections = unless_zero),
 
     set!(CLUSTER, "advertise-client-urls", List, "", "Comma-separated client URLs of this member to advertise. Empty: the listen-client-urls.", config.advertise_client_urls = urls),
     set!(CLUSTER, "initial-advertise-peer-urls", List, "", "Comma-separated peer URLs of this member to advertise to the cluster. Empty: those in initial-cluster, or else the listen-peer-urls.", config.initial_advertise_peer_urls = urls),
@@ -311,8 +313,8 @@ fn batch_limit(value: &str) -> Parsed<usize> {
     Ok(usize::try_from(int::<i64>(value)?).ok().filter(|limit| *limit > 0).unwrap_or(1_000))
 }
 
-fn cache_bytes(value: &str) -> Parsed<Option<usize>> {
-    Ok(Some(uint(value)?).filter(|bytes| *bytes > 0))
+fn unless_zero(value: &str) -> Parsed<Option<usize>> {
+    Ok(Some(uint(value)?).filter(|number| *number > 0))
 }
 
 fn outputs(value: &str) -> Parsed<Vec<LogOutput>> {

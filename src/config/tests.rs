@@ -52,6 +52,13 @@ fn errors_name_the_setting_and_its_value() {
         (|c| c.compaction_batch_limit = 0, "compaction-batch-limit is 0"),
         (|c| c.watch_progress_notify_interval = Duration::ZERO, "watch-progress-notify-interval is 0ns"),
         (|c| c.value_cache_bytes = Some(1), "value-cache-bytes is 1"),
+        (|c| c.max_connections = Some(63), "max-connections is 63; it must be at least 64"),
+        (|c| c.memory_limit = Some(256), "memory-limit is 256 bytes; it must be at least 134217728"),
+        (
+            |c| (c.memory_limit, c.max_request_bytes) = (Some(1 << 28), 1 << 24),
+            "memory-limit is 268435456 bytes; it must be at least 32 times",
+        ),
+        (|c| (c.memory_limit, c.value_cache_bytes) = (Some(1 << 28), Some(1 << 27)), "value-cache-bytes is 134217728; it must be at most"),
         (|c| c.auto_compaction_retention = "-5".into(), "auto-compaction-retention is \"-5\""),
         (|c| c.threads = THREADS_MAX + 1, "threads is 257"),
         (|c| c.name = "a".repeat(1025), "name is 1025 bytes long"),

@@ -31,6 +31,7 @@ impl Config {
         self.validate_access()?;
         self.validate_discovery()?;
         self.validate_limits()?;
+        self.validate_budget()?;
         self.auto_compaction().map(drop)
     }
 

@@ -683,7 +683,7 @@ async fn open(
     let rate = host.rate;
     let clock: Clock = Arc::new(move || started.elapsed().mul_f64(rate));
     let log_barrier = LogBarrier(Arc::new(move || stepper.drain()));
-    let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier) };
+    let history = HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier), ..HistoryOptions::default() };
     let metrics = Metrics::new(ETCD_VERSION, "3.7");
     let machine = load_state_machine(&config, Arc::new(mem), &history, &clock, &metrics.counters)?;
     check_log_matches(&machine, &wal).await.map_err(OpenError::into_error)?;

@@ -350,6 +350,21 @@ impl EmbedConfig {
         with_auto_restore(auto_restore: bool);
     }
 
+    /// Sets [`memory_limit`](Config::memory_limit) of [`server`](Self::server), in bytes. It also covers the node's own ports, but not its
+    /// mirror.
+    #[must_use]
+    pub fn with_memory_limit(mut self, bytes: usize) -> Self {
+        self.server.memory_limit = Some(bytes);
+        self
+    }
+
+    /// Sets [`max_connections`](Config::max_connections) of [`server`](Self::server). It covers all ports of the node, in any role.
+    #[must_use]
+    pub fn with_max_connections(mut self, connections: usize) -> Self {
+        self.server.max_connections = Some(connections);
+        self
+    }
+
     /// Checks every setting by itself and against the others, and normalizes the JOIN list.
     ///
     /// # Errors
@@ -365,6 +380,7 @@ impl EmbedConfig {
             return invalid("KV_START_TIMEOUT is 0s; a start needs some time, such as 1m");
         }
 
+        self.server.validate_budget()?;
         self.validate_backup()?;
         if !self.mirror.is_empty() && self.mirror_max_bytes == 0 {
             return invalid("KV_MIRROR_MAX_BYTES is 0; it must be a positive number of bytes");

@@ -37,7 +37,7 @@ use super::probe::foreign::ForeignCluster;
 use super::probe::status::ClientStatus;
 use super::reconcile::ReplacementStatus;
 use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
-use crate::api::{App, Limits, Listener, ServeOptions, Serving};
+use crate::api::{App, Limits, Listener, Port, ServeOptions, Serving};
 use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::embed::cluster::context::NodeContext;
@@ -347,8 +347,8 @@ impl StatusSource for Report {
 ///
 /// # Errors
 /// `Io`, naming the address.
-pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) -> Result<Option<Serving>> {
-    let Some(port) = port else { return Ok(None) };
+pub(super) async fn open(ip: IpAddr, config: &EmbedConfig, report: &Arc<Report>) -> Result<Option<Serving>> {
+    let Some(port) = config.health_port else { return Ok(None) };
     let listener = Listener::tcp(SocketAddr::new(ip, port), false).await.map_err(|error| error.of_setting("KV_HEALTH_PORT"))?;
 
     let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
@@ -358,7 +358,7 @@ pub(super) async fn open(ip: IpAddr, port: Option<u16>, report: &Arc<Report>) ->
 
     let defaults = Config::default();
     let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
-    let limits = Limits::for_monitoring(options, report.facts().metrics.closed_connections());
+    let limits = Limits::of_port(Port::Monitoring, &config.server.budget(), options, report.facts().metrics.closed_connections());
     Ok(Some(Serving::start(listener, limits, App { grpc: None, http: Some(Arc::new(http)), ..App::default() })))
 }
 

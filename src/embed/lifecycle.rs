@@ -232,7 +232,7 @@ impl Supervisor<'_> {
         let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         self.outputs.connect(&self.config, &self.security, None)?;
         self.outputs.open_mirror(&self.config).await?;
-        self.health_port = health::open(ip, self.config.health_port, &self.outputs.report).await?;
+        self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
         self.open_endpoint().await?;
         self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
 
@@ -336,7 +336,7 @@ impl Supervisor<'_> {
 
         // The ports open before the join: the health port reports on the wait, and the bootstrap needs the peer port.
         if self.health_port.is_none() {
-            self.health_port = health::open(config.listening_ip()?, config.health_port, &outputs.report).await?;
+            self.health_port = health::open(config.listening_ip()?, &config, &outputs.report).await?;
         }
         let show = |why: String| outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(why)).1));
         tokio::select! {

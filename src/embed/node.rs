@@ -106,6 +106,7 @@ impl Node {
     async fn start_thread(mut config: EmbedConfig, is_supervised: bool) -> Result<Node> {
         config.validate()?;
         config.resolve_paths();
+        config.server.share_budget();
 
         let control = Arc::new(Control { is_supervised, ..Control::default() });
         // Dropping this future cancels the start.

@@ -91,9 +91,10 @@ struct Control {
 impl Control {
     /// Locks the controller, and updates its unwritten bytes.
     fn controller(&self) -> MutexGuard<'_, Controller> {
-        let unwritten = self.current.get().history().unwritten_bytes();
+        let store = self.current.get();
+        let unwritten = store.history().unwritten_bytes();
         let mut controller = lock(&self.controller);
-        controller.set_unwritten(unwritten);
+        controller.set_unwritten(unwritten, store.history().unwritten_limit());
         controller
     }
 

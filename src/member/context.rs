@@ -27,7 +27,7 @@ use tokio_util::task::TaskTracker;
 use super::admission::Admission;
 use super::leadership::LeaderTracker;
 use super::node_controls::NodeControls;
-use crate::config::AutoCompaction;
+use crate::config::{AutoCompaction, Budget};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::Divergence;
 use crate::raft::machine::StateMachine;
@@ -78,6 +78,7 @@ pub(crate) struct UserOptions {
 pub(crate) struct MemberOptions {
     /// The initial value of [`NodeControls::divergence`].
     pub divergence: Option<Divergence>,
+    pub budget: Budget,
     /// Puts are rejected when more bytes than this are in use. `None` disables the quota.
     pub quota_bytes: Option<u64>,
     pub max_request_bytes: usize,

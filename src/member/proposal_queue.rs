@@ -21,16 +21,17 @@ use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
-use crate::storage::wal::{MAX_QUEUED_BYTES, Room};
+use crate::storage::wal::Room;
 
 /// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. With more batches in flight, each
-/// batch would be smaller, and with fewer, the disk would be idle during apply. `queue_bytes` is at least the size of the largest request.
+/// batch would be smaller, and with fewer, the disk would be idle during apply.
 pub(super) const COMMANDS: BatchLimits =
-    BatchLimits { queue_len: 20_000, queue_bytes: 32 << 20, batch_len: 1024, batch_size: 2 << 20, in_flight: 2 };
+    BatchLimits { queue_len: 20_000, queue_bytes: 0, batch_len: 1024, batch_size: 2 << 20, in_flight: 2 };
 
-/// Proposals pause while more than this many bytes are queued for the log's disk: half of the log's own limit. This happens when only the
-/// leader's disk stalls.
-const LOG_QUEUED_BYTES: u64 = MAX_QUEUED_BYTES / 2;
+/// Returns an empty queue of commands, whose bytes the member's budget limits.
+pub(super) fn command_queue<R>(ctx: &MemberContext) -> Batcher<Command, R> {
+    Batcher::new(BatchLimits { queue_bytes: ctx.options.budget.proposal_bytes, ..COMMANDS })
+}
 
 pub(super) struct ProposalQueue {
     ctx: Arc<MemberContext>,
@@ -42,7 +43,7 @@ pub(super) struct ProposalQueue {
 
 impl ProposalQueue {
     pub fn new(ctx: Arc<MemberContext>, fitness: Arc<Fitness>, pacer: WritePacer) -> Arc<ProposalQueue> {
-        Arc::new(ProposalQueue { ctx, fitness, pacer, commands: Batcher::new(COMMANDS), is_handover_expected: AtomicBool::new(false) })
+        Arc::new(ProposalQueue { commands: command_queue(&ctx), ctx, fitness, pacer, is_handover_expected: AtomicBool::new(false) })
     }
 
     /// The number of commands waiting to be proposed.
@@ -132,7 +133,13 @@ impl ProposalQueue {
         let store = self.ctx.store();
         let history = store.history();
         let is_state_behind = if self.is_handover_expected.load(Ordering::Relaxed) { history.is_far_behind() } else { history.is_behind() };
-        is_state_behind || self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES || self.ctx.wal.room_for(bytes, pending) == Room::Pending
+        is_state_behind || self.is_log_backlogged() || self.ctx.wal.room_for(bytes, pending) == Room::Pending
+    }
+
+    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. The log's own limit is at least twice as
+    /// high.
+    fn is_log_backlogged(&self) -> bool {
+        self.ctx.wal.queued_bytes() > self.ctx.options.budget.proposal_bytes as u64
     }
 
     /// Waits until the storage has caught up and the queue has room.
@@ -212,7 +219,7 @@ impl ProposalQueue {
             }
 
             // Commits need not wait for this member's disk, so its log queue could overflow, which would stop the member.
-            while self.ctx.leadership.is_leader() && self.ctx.wal.queued_bytes() > LOG_QUEUED_BYTES {
+            while self.ctx.leadership.is_leader() && self.is_log_backlogged() {
                 if self.ctx.pause(BACKLOG_POLL_INTERVAL).await.is_err() {
                     return;
                 }

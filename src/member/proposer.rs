@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::batcher::{Batcher, ReplySender, answer_all};
 use super::context::{LEADER_BACKOFF, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
-use super::proposal_queue::{COMMANDS, ProposalQueue};
+use super::proposal_queue::{COMMANDS, ProposalQueue, command_queue};
 use super::request_size::request_bytes;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::{MESSAGE_BYTES_MAX, Request as _};
@@ -59,7 +59,7 @@ pub(crate) struct Proposer {
 
 impl Proposer {
     pub(super) fn new(ctx: Arc<MemberContext>, leader: Arc<LeaderClient>, queue: Arc<ProposalQueue>) -> Arc<Proposer> {
-        Arc::new(Proposer { ctx, leader, queue, forwarded: Batcher::new(COMMANDS) })
+        Arc::new(Proposer { forwarded: command_queue(&ctx), ctx, leader, queue })
     }
 
     /// Proposes a command and waits until it is applied here. If there is capacity, the command is queued immediately rather than on the

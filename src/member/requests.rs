@@ -46,9 +46,8 @@ use crate::state::mvcc::{Pin, txn};
 use crate::util::environment;
 use crate::util::sync::{lock, read};
 
-/// How many long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further reads buffer [`HOLD_BYTES_MIN`], and read
-/// the rest a second time.
-pub(super) const HELD_ANSWERS_MAX: usize = 32;
+/// A few long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further reads buffer this much, and read the rest a
+/// second time.
 const HOLD_BYTES_MIN: usize = 64 << 10;
 
 /// The result of a Range. `pin` pins its revision, and is `None` if nothing remains to be fetched.
@@ -57,7 +56,7 @@ pub(crate) struct RangeAnswer {
     pub pin: Option<Pin>,
     pub keys_only: bool,
     pub header: ResponseHeader,
-    /// One of the [`HELD_ANSWERS_MAX`] permits, if the result may use a large buffer.
+    /// One of the budget's permits for long reads, if the result may use a large buffer.
     pub held: Option<OwnedSemaphorePermit>,
 }
 

@@ -13,7 +13,6 @@ use tonic::{Code, Status};
 
 use super::Proxy;
 use super::renewals::RenewalService;
-use super::watch::WatchService;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
@@ -24,7 +23,6 @@ use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::watch_server::WatchServer;
 use crate::proto::etcdserverpb::{
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest,
     TxnResponse,
@@ -54,7 +52,6 @@ struct AnyResponse {
 
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
-    let watch = WatchServer::new(WatchService(proxy.clone())).max_decoding_message_size(limit);
     let stop = proxy.stop.clone();
     // Do not log slow requests: Lock and Campaign calls may wait indefinitely, and the store logs slow requests itself.
     let mut router = Router::new(limit, Duration::MAX, metrics.clone())
@@ -83,7 +80,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
             proxy.range_stream(proxy.caller(&call), request).await
         })
-        .service_stream("etcdserverpb.Watch", "Watch")
+        .duplex("etcdserverpb.Watch", "Watch", proxy, super::watch::open)
         .unary(
             LEASE,
             "LeaseTimeToLive",
@@ -107,7 +104,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         .unary("grpc.health.v1.Health", "Check", proxy, |_, _, _: HealthCheckRequest| async {
             Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
         })
-        .services(Routes::new(watch).add_service(RenewalService(proxy.clone())));
+        .services(Routes::new(RenewalService(proxy.clone())));
 
     router = if proxy.client.is_of_embedded_node() {
         // A forwarded call would end with the server at which it waits. Here it fails over, as the host's own locks do.

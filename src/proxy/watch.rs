@@ -11,21 +11,22 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, AbortHandle, BoxStream, FuturesOrdered, SelectAll};
 use tokio::time::{Instant, sleep_until};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
 
 use super::Proxy;
 use crate::api::watch::REPORT_REWINDS;
-use crate::api::{Credentials, status};
+use crate::api::{OpenedStream, Requests, status};
 use crate::client::{Client, WatchMessage, Watcher};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::state::mvcc::watch::{LIMITS, NO_WATCH};
+use crate::state::mvcc::watch::{LIMITS, NO_WATCH, TOO_MANY_WATCHES};
+use crate::util::memory::{Charge, ClientMemory};
 use crate::util::silence::unless_silent;
 use crate::util::sync::lock;
 
@@ -49,33 +50,25 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) struct WatchService(pub Arc<Proxy>);
-
-#[tonic::async_trait]
-impl Watch for WatchService {
-    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
-
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        let client = self.0.client_for(&request.extensions().get::<Credentials>().cloned().unwrap_or_default());
-        let requires_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
-        let progress = StreamProgress::new(request.metadata().contains_key(REPORT_REWINDS));
-        let stream = WatchStream {
-            proxy: self.0.clone(),
-            client,
-            requires_leader,
-            requests: Some(request.into_inner()),
-            creations: FuturesOrdered::new(),
-            held: None,
-            messages: SelectAll::new(),
-            states: BTreeMap::new(),
-            next_id: 0,
-            responses: VecDeque::new(),
-            progress,
-            retry_at: None,
-            notify_at: Instant::now() + PROGRESS_INTERVAL,
-        };
-        Ok(Response::new(stream::try_unfold(stream, |mut stream| async { stream.next().await.map(|next| Some((next, stream))) }).boxed()))
-    }
+/// Returns the responses of a new stream.
+pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> BoxStream<'static, Result<WatchResponse, Status>> {
+    let stream = WatchStream {
+        proxy: proxy.clone(),
+        client: proxy.client_for(&opened.credentials),
+        memory: opened.memory,
+        requires_leader: opened.headers.get("hasleader").is_some_and(|value| value == "true"),
+        requests: Some(opened.requests),
+        creations: FuturesOrdered::new(),
+        held: None,
+        messages: SelectAll::new(),
+        states: BTreeMap::new(),
+        next_id: 0,
+        responses: VecDeque::new(),
+        progress: StreamProgress::new(opened.headers.contains_key(REPORT_REWINDS)),
+        retry_at: None,
+        notify_at: Instant::now() + PROGRESS_INTERVAL,
+    };
+    stream::try_unfold(stream, |mut stream| async { stream.next().await.map(|next| Some((next, stream))) }).boxed()
 }
 
 struct WatchState {
@@ -84,6 +77,7 @@ struct WatchState {
     watcher: Arc<Mutex<Watcher>>,
     abort: AbortHandle,
     is_local: bool,
+    _charge: Charge,
 }
 
 /// The result of creating a watch: the watcher, the revision for the response, and whether the watch is local.
@@ -92,10 +86,12 @@ type Created = Result<(Watcher, i64, bool)>;
 struct WatchStream {
     proxy: Arc<Proxy>,
     client: Client,
+    memory: Arc<ClientMemory>,
     requires_leader: bool,
     /// `None` once the caller has closed its side.
-    requests: Option<Streaming<WatchRequest>>,
-    creations: FuturesOrdered<BoxFuture<'static, (WatchCreateRequest, Created)>>,
+    requests: Option<Requests<WatchRequest>>,
+    /// `None` is a watch for which there is no memory.
+    creations: FuturesOrdered<BoxFuture<'static, Option<(WatchCreateRequest, Charge, Created)>>>,
     /// A request that waits for the creations.
     held: Option<RequestUnion>,
     /// The messages of all watches, each with its watch's id.
@@ -137,7 +133,10 @@ impl WatchStream {
                     Some(request) => self.held = request.request_union,
                     None => self.requests = None,
                 },
-                Some((request, created)) = self.creations.next() => self.finish_creation(request, created)?,
+                Some(creation) = self.creations.next() => match creation {
+                    Some((request, charge, created)) => self.finish_creation(request, charge, created)?,
+                    None => self.refuse(TOO_MANY_WATCHES.into()),
+                },
                 Some((id, message)) = self.messages.next() => self.take_message(id, message)?,
                 () = sleep_until(self.retry_at.unwrap_or(self.notify_at)), if self.retry_at.is_some() => self.request_owed_progress(),
                 () = sleep_until(self.notify_at) => {
@@ -161,9 +160,20 @@ impl WatchStream {
     fn take_request(&mut self, request: RequestUnion) {
         match request {
             RequestUnion::CreateRequest(request) => {
+                // The fields are copied, because a slice would keep the whole message in memory.
+                let charge = self.memory.try_charge_watch(request.key.len() + request.range_end.len() + size_of_val(&request.filters[..]));
+                let charged = charge.map(|charge| {
+                    let key = Bytes::copy_from_slice(&request.key);
+                    let range_end = Bytes::copy_from_slice(&request.range_end);
+                    (WatchCreateRequest { key, range_end, ..request }, charge)
+                });
+
                 let proxy = self.proxy.clone();
                 let client = self.client.clone();
-                self.creations.push_back(Box::pin(async move { (request.clone(), create(&proxy, &client, request).await) }));
+                self.creations.push_back(Box::pin(async move {
+                    let (request, charge) = charged?;
+                    Some((request.clone(), charge, create(&proxy, &client, request).await))
+                }));
             }
             RequestUnion::CancelRequest(cancel) if self.states.contains_key(&cancel.watch_id) => {
                 self.end(WatchResponse { canceled: true, ..self.response(cancel.watch_id, self.revision()) });
@@ -196,12 +206,12 @@ impl WatchStream {
         });
     }
 
-    fn finish_creation(&mut self, request: WatchCreateRequest, created: Created) -> Result<(), Status> {
+    fn finish_creation(&mut self, request: WatchCreateRequest, charge: Charge, created: Created) -> Result<(), Status> {
         let created = match created {
             Ok(_) if request.watch_id != 0 && self.states.contains_key(&request.watch_id) => {
                 Err(Error::Config("mvcc: duplicate watch ID provided on the WatchStream".into()))
             }
-            Ok(_) if self.states.len() >= WATCHES_MAX => Err(Error::Config("etcdserver: too many watches".into())),
+            Ok(_) if self.states.len() >= WATCHES_MAX => Err(Error::Config(TOO_MANY_WATCHES.into())),
             created => created,
         };
         let (watcher, revision, is_local) = match created {
@@ -221,7 +231,7 @@ impl WatchStream {
         let polled = watcher.clone();
         let (messages, abort) = stream::abortable(stream::poll_fn(move |cx| lock(&polled).poll_next_unpin(cx)));
         self.messages.push(messages.map(move |message| (id, message)).boxed());
-        self.states.insert(id, WatchState { request, watcher, abort, is_local });
+        self.states.insert(id, WatchState { request, watcher, abort, is_local, _charge: charge });
         self.responses.push_back(WatchResponse { created: true, ..self.response(id, revision) });
         Ok(())
     }

@@ -110,7 +110,7 @@ impl Fixture {
         let dir = tempdir();
         let backend = Interrupted::new(Sled::open_with(&dir.path().join("state"), false).unwrap());
         // Without a cache, reads reach the backend.
-        let machine = open_on(backend.clone(), HistoryOptions { cache_bytes: 0, log_barrier: None });
+        let machine = open_on(backend.clone(), HistoryOptions { cache_bytes: 0, ..HistoryOptions::default() });
         let store = machine.store();
 
         let [removed, compacted, _, middle] = [0, 1, 2, 3].map(|round| write_round(&machine, round));

@@ -15,7 +15,7 @@ use super::{LogId, Membership, RaftEntry, StoredMembership, Vote, encode_payload
 use crate::error::{Error, Result};
 use crate::proto::internal;
 use crate::state::snapshot::Item;
-use crate::storage::history::{History, HistoryOptions, META_BYTES_MAX, META_NAME_BYTES_MAX};
+use crate::storage::history::{History, HistoryOptions, META_BYTES_MAX, META_NAME_BYTES_MAX, TAIL_BYTES_HIGH};
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogEntry, Wal, WalOptions, WriteCallback};
 use crate::storage::{Backend, Record, Revision, files};
@@ -25,7 +25,7 @@ use crate::util::progress::Progress;
 pub(crate) const BATCH_BYTES: usize = 2 << 20;
 
 /// History options for a single pass, where a cache would only waste memory.
-pub(crate) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, log_barrier: None };
+pub(crate) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, unwritten_bytes: TAIL_BYTES_HIGH, log_barrier: None };
 
 /// A metadata key and its value.
 pub(crate) type Meta = (&'static [u8], Bytes);

@@ -16,7 +16,7 @@ use super::{DRAIN, NodeHooks, OpenMember, Origin, StandaloneHooks, concurrency};
 use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
-use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, ServeOptions, Serving};
+use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, Port, ServeOptions, Serving};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::Result;
 use crate::member::Member;
@@ -117,16 +117,18 @@ impl OpenMember {
 
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let closed = self.metrics.closed_connections();
+        let budget = &self.member.options.budget;
+        let limits_of = |port, options: &ServeOptions| Limits::of_port(port, budget, options.clone(), closed.clone());
         let limits = match origin {
             #[cfg(feature = "testing")]
-            Origin::Memory(memory) => memory.client_port.limits(&options, &closed),
-            _ => Limits::new(options.clone(), closed.clone()),
+            Origin::Memory(memory) => memory.client_port.limits(|| limits_of(Port::Client, &options)),
+            _ => limits_of(Port::Client, &options),
         };
-        let uncertified_limits = Limits::for_monitoring(options.clone(), closed.clone());
+        let uncertified_limits = limits_of(Port::Uncertified, &options);
         // Use separate limits, so that peers and health checks get through however busy the clients are.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
-        let peer_limits = Limits::new(options.clone(), closed.clone());
-        let metrics_limits = Limits::for_monitoring(options, closed);
+        let peer_limits = limits_of(Port::Peer, &options);
+        let metrics_limits = limits_of(Port::Monitoring, &options);
 
         let metrics = self.metrics.clone();
         metrics.set_source(Some(gauges(

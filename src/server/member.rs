@@ -147,7 +147,8 @@ impl OpenMember {
         if config.unsafe_no_fsync {
             tracing::warn!("unsafe-no-fsync: writes are not synced to disk, so a machine crash can lose acknowledged writes");
         }
-        let wal_options = WalOptions { clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
+        let cache_bytes = config.budget().log_cache_bytes;
+        let wal_options = WalOptions { cache_bytes, clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
         let peers = recovery::peer_urls(&dir, config, &identity);
         let is_embedded = !matches!(origin, Origin::Configured);
         let explain = |err| recovery::explain_lost_log(err, config, is_embedded, &peers, &identity);
@@ -313,6 +314,7 @@ impl OpenMember {
 
         let options = MemberOptions {
             divergence: config.divergence.clone(),
+            budget: config.budget(),
             quota_bytes: config.quota(),
             max_request_bytes: config.max_request_bytes,
             max_txn_ops: config.max_txn_ops,
@@ -420,7 +422,11 @@ fn start_clock() -> Clock {
 }
 
 fn history_options(config: &Config, wal: &Arc<Wal>) -> HistoryOptions {
-    HistoryOptions { cache_bytes: config.value_cache(), log_barrier: Some(log_barrier_of(wal)) }
+    HistoryOptions {
+        cache_bytes: config.value_cache(),
+        unwritten_bytes: config.budget().unwritten_bytes,
+        log_barrier: Some(log_barrier_of(wal)),
+    }
 }
 
 /// A barrier that delays writing the state until everything appended to the log is durable.

@@ -14,8 +14,8 @@ use futures_util::future::BoxFuture;
 use super::DRAIN;
 use super::bind::bind_all;
 use crate::api::http::{Access, Checks, Http, Versions};
-use crate::api::{App, Limits, Listener, Router, ServeOptions, Serving};
-use crate::config::{Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
+use crate::api::{App, Limits, Listener, Port, Router, ServeOptions, Serving};
+use crate::config::{Budget, Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::net::tls::Tls;
 use crate::telemetry::metrics::{ClosedConnections, Gauges, Metrics, WriteGauges};
@@ -37,6 +37,7 @@ pub(crate) struct Reason {
 pub(crate) struct Waiting {
     reason: Arc<Mutex<Reason>>,
     serving: Vec<Serving>,
+    budget: Budget,
     closed: Arc<ClosedConnections>,
 }
 
@@ -56,13 +57,23 @@ impl Waiting {
             Http::new(reason.clone(), metrics.clone(), versions).with_access(access)
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
-        let mut waiting = Waiting { reason: reason.clone(), serving: Vec::new(), closed: metrics.closed_connections() };
-        for (urls, app, setting) in [
-            (&config.listen_client_urls, App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) }, "listen-client-urls"),
-            (&config.listen_client_http_urls, app(http(&config.host_whitelist)), "listen-client-http-urls"),
-            (&config.listen_metrics_urls, app(http(&[])), "listen-metrics-urls"),
+        let mut waiting =
+            Waiting { reason: reason.clone(), serving: Vec::new(), budget: config.budget(), closed: metrics.closed_connections() };
+        for (urls, port, app, setting) in [
+            (
+                &config.listen_client_urls,
+                Port::Client,
+                App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) },
+                "listen-client-urls",
+            ),
+            (&config.listen_client_http_urls, Port::Client, app(http(&config.host_whitelist)), "listen-client-http-urls"),
+            (&config.listen_metrics_urls, Port::Monitoring, app(http(&[])), "listen-metrics-urls"),
         ] {
-            waiting.serve(bind_all(urls, &tls.client, config.socket_reuse_port, false).await.map_err(|err| err.of_setting(setting))?, &app);
+            waiting.serve(
+                bind_all(urls, &tls.client, config.socket_reuse_port, false).await.map_err(|err| err.of_setting(setting))?,
+                port,
+                &app,
+            );
         }
         Ok(waiting)
     }
@@ -75,12 +86,13 @@ impl Waiting {
         let router = add_service(Router::new(REQUEST_BYTES_MAX, Duration::MAX, Metrics::new(ETCD_VERSION, "")));
         let app = App { grpc: Some(Arc::new(router)), ..App::default() };
         let bound = bind_all(&config.listen_peer_urls, &tls.peer, config.socket_reuse_port, false).await;
-        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, &app);
+        self.serve(bound.map_err(|err| err.of_setting("listen-peer-urls"))?, Port::Peer, &app);
         Ok(())
     }
 
-    fn serve(&mut self, listeners: Vec<Listener>, app: &App) {
-        let limits = Limits::for_monitoring(ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None }, self.closed.clone());
+    fn serve(&mut self, listeners: Vec<Listener>, port: Port, app: &App) {
+        let options = ServeOptions { max_concurrent_streams: u32::MAX, keepalive: None };
+        let limits = Limits::of_port(port, &self.budget, options, self.closed.clone());
         self.serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
     }
 

@@ -339,6 +339,17 @@ impl Store {
         read(&self.state).index.live()
     }
 
+    /// An estimate of the memory that grows with the store: the index, and the description of each block.
+    pub fn index_bytes(&self) -> usize {
+        const OLDER_REVISION_BYTES: usize = 32;
+        const BLOCK_BYTES: usize = 256;
+
+        let history = self.history.stats();
+        let state = read(&self.state);
+        let older_revisions = (history.live_records as usize).saturating_sub(state.index.len());
+        state.index.estimated_bytes() + older_revisions * OLDER_REVISION_BYTES + history.blocks as usize * BLOCK_BYTES
+    }
+
     /// The disk space that deleting all keys would take before a compaction frees any.
     pub fn deletion_bytes(&self) -> u64 {
         read(&self.state).deletion_bytes

@@ -153,6 +153,8 @@ pub struct HistoryOptions {
     /// Maximum size of the caches in bytes: a quarter for large records, the rest for blocks. One block is kept even if it exceeds
     /// the limit.
     pub cache_bytes: usize,
+    /// Size of the tail above which [`History::is_behind`] returns true; at most [`TAIL_BYTES_HIGH`].
+    pub unwritten_bytes: usize,
     /// Called before committed changes are written; blocks until they may be written.
     pub log_barrier: Option<LogBarrier>,
 }
@@ -171,7 +173,7 @@ impl std::fmt::Debug for LogBarrier {
 
 impl Default for HistoryOptions {
     fn default() -> Self {
-        HistoryOptions { cache_bytes: 64 * 1024 * 1024, log_barrier: None }
+        HistoryOptions { cache_bytes: 64 * 1024 * 1024, unwritten_bytes: TAIL_BYTES_HIGH, log_barrier: None }
     }
 }
 
@@ -305,6 +307,7 @@ impl History {
         visit: &mut dyn FnMut(Revision, &Record) -> Result<()>,
     ) -> Result<(History, Saved)> {
         let limits = if backend.is_in_memory() { HistoryLimits { initial_cache_bytes: usize::MAX, ..LIMITS } } else { LIMITS };
+        let limits = HistoryLimits { behind_bytes: opts.unwritten_bytes, ..limits };
         History::open_limited(backend, opts, limits, visit)
     }
 
@@ -414,6 +417,11 @@ impl History {
         lock(&self.tail).bytes_without_dead_records() as u64
     }
 
+    /// See [`HistoryOptions::unwritten_bytes`].
+    pub(crate) fn unwritten_limit(&self) -> u64 {
+        self.limits.behind_bytes as u64
+    }
+
     /// An estimate of the waste that [`collect`](Self::collect) has yet to free. Blocks while the history is being written.
     pub(crate) fn collectable_bytes(&self) -> u64 {
         (lock(&self.writer).sparse.len() * block::BLOCK_BYTES / 2) as u64
@@ -437,13 +445,13 @@ impl History {
         open::corrupt(&*self.backend, format!("the record of revision {}.{} is missing or unreadable", revision.main, revision.sub))
     }
 
-    /// Whether the background writer is falling behind: the tail holds more than [`TAIL_BYTES_HIGH`]. Dead-record marks do not count:
-    /// client requests do not create them, so refusing requests would not reduce them.
+    /// Whether the background writer is falling behind: the tail holds more than [`HistoryOptions::unwritten_bytes`]. Dead-record marks do
+    /// not count: client requests do not create them, so refusing requests would not reduce them.
     pub fn is_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
-    /// Whether the tail holds more than twice [`TAIL_BYTES_HIGH`]. A follower then stops accepting entries, because a slow disk on a
+    /// Whether the tail holds more than twice as much. A follower then stops accepting entries, because a slow disk on a
     /// follower does not slow down the leader's proposers.
     pub fn is_far_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes

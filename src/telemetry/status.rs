@@ -46,7 +46,7 @@ mod tests;
 
 pub(crate) use format::unix_ms;
 pub use local::Readiness;
-pub(crate) use local::{Check, Leader, LocalHealth, Obstacle, Shortage, alarm_name};
+pub(crate) use local::{Check, Leader, LocalHealth, LowMemory, Obstacle, Shortage, alarm_name};
 pub(crate) use notes::{Clients, NodeNotes, NodeWarning, NotesSource, TroubledClient};
 
 /// How long a server may take to report its state. After this the page shows it as not answering.

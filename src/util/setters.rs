@@ -1,11 +1,16 @@
 //! Builder methods for structs with public fields.
 
 /// Defines methods that each set one field. A keyword before the type selects the conversion: `into` accepts anything that converts to the
-/// type, `some` does the same and wraps the value in `Some`, and `each` converts and collects the items of an iterator.
+/// type, `some` does the same and wraps the value in `Some`, `given` only wraps it, and `each` converts and collects the items of
+/// an iterator.
 macro_rules! setters {
     () => {};
     ($name:ident($field:ident: some $type:ty); $($rest:tt)*) => {
         $crate::util::setters::setters!(@define $name, $field, impl Into<$type>, Some($field.into()));
+        $crate::util::setters::setters!($($rest)*);
+    };
+    ($name:ident($field:ident: given $type:ty); $($rest:tt)*) => {
+        $crate::util::setters::setters!(@define $name, $field, $type, Some($field));
         $crate::util::setters::setters!($($rest)*);
     };
     ($name:ident($field:ident: into $type:ty); $($rest:tt)*) => {

@@ -5,6 +5,7 @@ mod availability;
 mod checkers;
 mod crash;
 mod disks;
+mod memory;
 mod mirrors;
 mod random;
 mod shortages;

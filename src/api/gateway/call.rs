@@ -82,7 +82,7 @@ impl Call {
     /// Calls a method. `send` sends the request, and runs concurrently with the call.
     ///
     /// # Errors
-    /// ResourceExhausted, if the server has too many connections. Each call counts as a connection.
+    /// ResourceExhausted, if the server has too many gateway calls.
     pub async fn start<F>(
         server: &PipeServer,
         usage: &Arc<ConnectionUsage>,
@@ -93,13 +93,9 @@ impl Call {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        if usage.limits.connections() >= usage.limits.connections_max {
-            return Err(Status::resource_exhausted("etcdserver: too many requests"));
-        }
-
         let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        let served = server.serve(far, usage.for_call());
+        let served = server.serve(far, usage.for_call()?);
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         // The peer is this server, which may fill the window with the smallest messages.

@@ -94,7 +94,7 @@ async fn unary_calls() {
     }
     assert_eq!(call(&server, "/v3/lease/grant", "{}").await.0, 501);
     server.until(|server| server.limits.connections() == 0 && server.limits.streams() == 0).await;
-    assert_eq!(server.limits.partial.load(Relaxed), 0);
+    assert_eq!(server.limits.memory.used(Part::Requests), 0);
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn call_is_cancelled_when_client_disconnects() {
         let mut stream = TcpStream::connect(server.addr).await.unwrap();
         stream.write_all(format!("POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{{}}").as_bytes()).await.unwrap();
         server.until(|server| server.limits.streams() == 1).await;
-        assert_eq!(server.limits.connections(), 2, "the client's connection and the pipe");
+        assert_eq!(server.limits.connections(), 1, "the pipe is no connection");
         if code == 200 {
             stream.readable().await.unwrap();
         }
@@ -233,7 +233,7 @@ async fn large_messages() {
     let (code, body) = call(&server, "/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{largest}AAAAAAAA{}"}}"#, "A".repeat(400))).await;
     assert!(code == 429 && body.contains("received message larger than max"), "{code} {body}");
     server.until(|server| server.limits.connections() == 0).await;
-    assert_eq!((server.limits.partial.load(Relaxed), server.limits.held.load(Relaxed)), (0, 0));
+    assert_eq!((server.limits.memory.used(Part::Requests), server.limits.memory.used(Part::Responses)), (0, 0));
 }
 
 #[tokio::test]
@@ -252,7 +252,7 @@ async fn incomplete_body_times_out() {
     let server = start(Access::default()).await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"POST /v3/kv/put HTTP/1.0\r\nHost: x\r\nContent-Length: 10\r\n\r\n{").await.unwrap();
-    server.until(|server| server.limits.partial.load(Relaxed) == 1).await;
+    server.until(|server| server.limits.memory.used(Part::Requests) == 1).await;
     tokio::time::pause();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();

@@ -78,6 +78,7 @@ impl ServerCall {
     /// Receives the single message of a request and runs the handler on it.
     pub async fn handle<T>(&mut self, in_flight: &InFlight, handler: &RequestHandler<T>) -> Result<T, Failure> {
         let message = self.receive(in_flight).await?;
+        self.open.count_request(message.len())?;
         let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         self.message = message.clone();
 
@@ -168,6 +169,10 @@ impl ServerCall {
                 return Ok(Some(message));
             }
 
+            if begun.is_none() {
+                // A stream would otherwise keep the allocation of its largest request.
+                *buf = BytesMut::from(&buf[..]);
+            }
             if begun.is_none() && !buf.is_empty() {
                 let mut partial = self.open.usage.partial();
                 partial.grow(buf.len())?;

@@ -12,6 +12,7 @@ use flate2::bufread::MultiGzDecoder;
 use h2::server::SendResponse;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
 use super::super::limits::ConnectionUsage;
@@ -57,11 +58,21 @@ pub(super) async fn gunzip(compressed: Bytes, limit: usize, usage: &Arc<Connecti
         message = Vec::new();
         let mut waiting = usage.partial();
         waiting.grow(compressed.len())?;
-        let permit = usage.limits.decompression.clone().acquire_owned().await;
-        // The permit is held until the result arrives here or, if the call is cancelled, until the thread finishes.
-        let all = tokio::task::spawn_blocking(move || (Gunzip::new(compressed).read(&mut message, limit + 1).map(|_| message), permit));
-        let (read, _permit) = all.await.map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?;
-        message = read?;
+        let decompress = move || {
+            Gunzip::new(compressed).read(&mut message, limit + 1)?;
+            waiting.grow(message.len())?;
+            Ok::<_, Status>((message, waiting))
+        };
+
+        // Wait in a task, because a stream is not polled while its client does not read, and would then keep the permit from all others.
+        let permit = usage.limits.decompression.clone().acquire_owned();
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let permit = permit.await;
+            // The thread holds the permit until it finishes, even if the call is cancelled.
+            tokio::task::spawn_blocking(move || (decompress(), permit).0).await
+        }));
+        let done = task.await.flatten().map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?;
+        message = done?.0;
     }
     if message.len() > limit {
         return Err(Status::resource_exhausted(format!("grpc: received message after decompression larger than max {limit}")));

@@ -1,4 +1,4 @@
-//! Calls that tonic services handle: Watch, server reflection, and a proxy's LeaseKeepAlive.
+//! Calls that tonic services handle: server reflection, and a proxy's LeaseKeepAlive.
 //!
 //! A service pulls request frames on demand, so h2's flow control slows a client that sends faster than the service reads. Responses are
 //! sent one frame at a time, as the peer opens its window.
@@ -9,7 +9,7 @@
 //! ```
 //!
 //! # Caveats
-//! - There is no stall timeout, because a watch may idle for days. A slow peer holds one frame here, which is counted, plus
+//! - There is no stall timeout, because a stream may idle for days. A slow peer holds one frame here, which is counted, plus
 //!   whatever the service buffers.
 
 use std::future::poll_fn;

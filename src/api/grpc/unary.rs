@@ -17,6 +17,7 @@ use super::call::{Failure, RequestHandler, STREAM_STALL, ServerCall, finish, sen
 use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
 use crate::telemetry::metrics::InFlight;
+use crate::util::memory::Part;
 
 /// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
 const DIRECT_MAX: usize = 64 << 10;
@@ -110,12 +111,18 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
         }
         // Free the request, because the client may be slow to read the response.
         call.message = Bytes::new();
+        call.open.release_request();
 
         let encoded = match outcome {
             // Wait before encoding a large response if other responses have used up the memory budget since the request was accepted.
             Ok(response) if !call.open.usage.has_room(Payload::Response) && response.held_len() > DIRECT_MAX => {
                 let usage = call.open.usage.clone();
-                let room = Box::pin(async { call.until_reset(pin!(usage.room(Payload::Response))).await }).await;
+                let bytes = response.held_len();
+                let room = Box::pin(async {
+                    let _waiting = usage.limits.memory.charge(Part::Reads, bytes);
+                    call.until_reset(pin!(usage.room(Payload::Response))).await
+                });
+                let room = room.await;
                 room.and_then(|()| Ok(response.into_encoded()?))
             }
             outcome => outcome.and_then(|response| Ok(response.into_encoded()?)),

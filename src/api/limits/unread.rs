@@ -3,7 +3,7 @@
 //! A client may read as slowly as it likes, or pause. Its responses are counted from when they are encoded until they have left for the
 //! socket, and two measures bound their sum:
 //!
-//! 1. *Back-pressure.* Beyond [`SERVER_HELD_BYTES_MAX`], a connection gets its responses one at a time, and so do its streams together.
+//! 1. *Back-pressure.* Beyond the limit, a connection gets its responses one at a time, and so do its streams together.
 //!    This alone absorbs a burst, such as one large event for a thousand watchers.
 //! 2. *Closing.* If that many bytes stay unread for [`SHORTAGE_TIMEOUT`], the connections with most of them are closed, until the rest fit.
 //!
@@ -15,9 +15,12 @@
 //! d                  1                  1     stays
 //! ```
 //!
+//! With `memory-limit`, one response for each connection may be too many. So these measures begin at half of the memory for responses. Once
+//! all of it is used, [no stream](Limits::is_exhausted) produces a message and large reads are refused, until the closing has made room.
+//!
 //! # Invariants
-//! - A connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client, and no
-//!   unary call waits for a watch that its client does not read.
+//! - Until then, a connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client,
+//!   and no unary call waits for a watch that its client does not read.
 //! - The bytes of a gateway call count for its client's connection, and that is the one that is closed.
 
 use std::cmp::Reverse;
@@ -34,15 +37,13 @@ use tokio::sync::Notify;
 
 use super::{ConnectionUsage, Limits};
 use crate::telemetry::metrics::CloseReason;
+use crate::util::memory::Part;
 use crate::util::silence::silence;
 use crate::util::sync::lock;
 
 /// Maximum bytes of unread unary responses per connection. Beyond it, the connection's further requests are not read and large responses
 /// are not encoded.
 pub(in crate::api) const HELD_BYTES_MAX: usize = 8 << 20;
-
-/// Maximum unread bytes across all connections. The module docs describe the behaviour beyond it.
-pub(super) const SERVER_HELD_BYTES_MAX: usize = 512 << 20;
 
 /// How long bytes must stay unread before they count against their connection in a shortage.
 pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -56,13 +57,15 @@ const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 /// The memory that a queued payload takes besides its bytes.
 const PAYLOAD_OVERHEAD: usize = 256;
 
-/// The two kinds of unread bytes, which do not wait for each other.
+/// The kinds of unread bytes, which do not wait for each other.
 #[derive(Clone, Copy)]
 pub(in crate::api) enum Payload {
     /// The response to a unary call, or a chunk of it.
     Response,
     /// The messages of a stream.
     Message,
+    /// The memory in which a stream prepares its next messages.
+    Prepared,
 }
 
 impl Payload {
@@ -77,7 +80,8 @@ impl Payload {
 pub(super) struct Unread {
     responses: Backlog,
     messages: Backlog,
-    /// Both kinds, including those of the connection's gateway calls.
+    prepared: Backlog,
+    /// All kinds, including those of the connection's gateway calls.
     total: Mutex<Total>,
 }
 
@@ -102,15 +106,28 @@ impl Unread {
         match payload {
             Payload::Response => &self.responses,
             Payload::Message => &self.messages,
+            Payload::Prepared => &self.prepared,
         }
     }
 }
 
 impl ConnectionUsage {
-    /// Whether another payload may be produced. A connection that holds none of this kind may always hold one.
+    /// Whether another payload may be produced.
     pub fn has_room(&self, payload: Payload) -> bool {
-        let bytes = self.unread.backlog(payload).bytes.load(Ordering::Relaxed);
-        bytes == 0 || !(payload.fills_connection(bytes) || self.limits.is_short())
+        self.fits(payload, matches!(payload, Payload::Response))
+    }
+
+    /// Like [`has_room`](Self::has_room). A message that is [prepared](Payload::Prepared) has its memory already, and frees it by leaving.
+    pub fn has_room_for_message(&self, is_prepared: bool) -> bool {
+        self.fits(Payload::Message, is_prepared)
+    }
+
+    /// With `is_exempt`, a connection that holds no payload of this kind may always hold one.
+    fn fits(&self, payload: Payload, is_exempt: bool) -> bool {
+        match self.unread.backlog(payload).bytes.load(Ordering::Relaxed) {
+            0 => is_exempt || !self.limits.is_exhausted(),
+            bytes => !(payload.fills_connection(bytes) || self.limits.is_short()),
+        }
     }
 
     /// Whether only a shortage keeps another payload from being produced. Its end wakes no task.
@@ -120,12 +137,23 @@ impl ConnectionUsage {
 
     /// Waits until another payload may be produced. The caller must [`hold`](Self::hold) it, or finish, within the same poll, because the
     /// next waiter has already been woken.
-    pub async fn room(&self, payload: Payload) {
+    pub fn room(&self, payload: Payload) -> impl Future<Output = ()> {
+        self.until_fits(payload, matches!(payload, Payload::Response))
+    }
+
+    /// Like [`room`](Self::room), for [`has_room_for_message`](Self::has_room_for_message).
+    pub fn room_for_message(&self, is_prepared: bool) -> impl Future<Output = ()> {
+        self.until_fits(Payload::Message, is_prepared)
+    }
+
+    async fn until_fits(&self, payload: Payload, is_exempt: bool) {
         let Backlog { bytes, released, .. } = self.unread.backlog(payload);
-        while !self.has_room(payload) {
+        while !self.fits(payload, is_exempt) {
             if payload.fills_connection(bytes.load(Ordering::Relaxed)) {
                 released.notified().await;
             } else {
+                // A shortage may also begin because the limit shrinks.
+                self.limits.shortage.notify_one();
                 // The connection's own bytes may stay unread for long after the shortage.
                 let _ = tokio::time::timeout(SHORTAGE_RECHECK, released.notified()).await;
             }
@@ -154,7 +182,7 @@ impl ConnectionUsage {
     /// Counts `bytes` as unread until the guard is dropped.
     pub fn hold(self: &Arc<Self>, payload: Payload, bytes: usize) -> HeldBytes {
         self.unread.backlog(payload).bytes.fetch_add(bytes, Ordering::Relaxed);
-        if self.limits.held.fetch_add(bytes, Ordering::Relaxed) + bytes >= self.limits.held_max {
+        if self.limits.memory.add(Part::Responses, bytes) >= self.limits.shortage_bytes() {
             self.limits.shortage.notify_one();
         }
         let mut total = lock(&self.client().unread.total);
@@ -193,7 +221,7 @@ impl Drop for HeldBytes {
 
         let backlog = self.usage.unread.backlog(self.payload);
         backlog.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.usage.limits.held.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.usage.limits.memory.release(Part::Responses, self.bytes);
         backlog.releases.fetch_add(1, Ordering::Relaxed);
         backlog.released.notify_one();
     }
@@ -211,8 +239,19 @@ impl AsRef<[u8]> for CountedBytes {
 }
 
 impl Limits {
+    /// The unread bytes at which a shortage begins.
+    fn shortage_bytes(&self) -> usize {
+        let limit = self.memory.limit(Part::Responses);
+        if self.memory.is_limited() { limit / 2 } else { limit }
+    }
+
     fn is_short(&self) -> bool {
-        self.held.load(Ordering::Relaxed) >= self.held_max
+        self.memory.used(Part::Responses) >= self.shortage_bytes()
+    }
+
+    /// Whether `memory-limit` leaves no room even for one message on each connection.
+    pub(in crate::api) fn is_exhausted(&self) -> bool {
+        self.memory.is_limited() && self.memory.is_full(Part::Responses)
     }
 
     /// Ends each lasting shortage by closing connections. Runs until the future is dropped.
@@ -241,7 +280,7 @@ impl Limits {
 
         let mut left: usize = holders.iter().map(|(bytes, _)| bytes).sum();
         for (bytes, connection) in holders {
-            if left < self.held_max {
+            if left < self.shortage_bytes() {
                 return;
             }
             connection.close(CloseReason::UnreadResponses);
@@ -273,7 +312,7 @@ mod tests {
         let mut read_soon = fast.hold(Payload::Message, 300 * MIB);
         let _unread = [
             largest.hold(Payload::Message, 90 * MIB),
-            largest.for_call().hold(Payload::Message, 200 * MIB),
+            largest.for_call().unwrap().hold(Payload::Message, 200 * MIB),
             large.hold(Payload::Response, 250 * MIB),
             small.hold(Payload::Message, MIB),
         ];
@@ -307,7 +346,7 @@ mod tests {
         assert!(idle.as_mut().now_or_never().is_none());
         assert!(connection.has_room(Payload::Message));
 
-        let burst = other.hold(Payload::Response, SERVER_HELD_BYTES_MAX);
+        let burst = other.hold(Payload::Response, 512 * MIB);
         assert!(tokio::time::timeout(Duration::from_secs(2), idle.as_mut()).await.is_err());
         assert!(connection.has_room(Payload::Response));
         assert!(other.has_room(Payload::Message));

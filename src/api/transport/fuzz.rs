@@ -13,6 +13,7 @@ use super::pipe_server;
 use crate::error::Error;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::telemetry::metrics::Metrics;
+use crate::util::memory::Part;
 
 /// The HPACK-encoded headers of a call to `/a/b` that may be compressed.
 const CALL: &[u8] = b"\x83\x86\x04\x04/a/b\x0f\x10\x10application/grpc\x00\x0dgrpc-encoding\x04gzip";
@@ -47,6 +48,6 @@ pub fn grpc_frames(mut input: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
     runtime.block_on(async { tokio::join!(send, pipe_server(ROUTER.clone()).serve_host(server, limits.clone())) });
     drop(runtime);
-    let bytes = [&limits.partial, &limits.held, &limits.headers].map(|bytes| bytes.load(Ordering::Relaxed));
+    let bytes = [limits.memory.used(Part::Requests), limits.memory.used(Part::Responses), limits.headers.load(Ordering::Relaxed)];
     assert_eq!((limits.connections(), limits.streams(), bytes), (0, 0, [0; 3]));
 }

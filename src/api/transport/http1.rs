@@ -84,6 +84,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             .max_headers(HEADERS_MAX)
             .max_buf_size(HEAD_BYTES_MAX)
             .half_close(true)
+            .keep_alive(!usage.is_probe())
             .serve_connection(TokioIo::new(io.clone()), service)
             .with_upgrades()
     );

@@ -34,6 +34,7 @@ use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::{App, PREFACE_TIMEOUT};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::environment::is_simulated;
+use crate::util::memory::{Charge, Part};
 use crate::util::silence::{silence, unless_silent};
 use crate::util::sync::lock;
 
@@ -41,8 +42,8 @@ use crate::util::sync::lock;
 /// stream beyond it is refused (RST_STREAM, REFUSED_STREAM).
 const STREAMS_MAX: u32 = 16_384;
 
-/// A request's headers are not counted up to this size, including [`FIELD_BYTES`] of overhead per field.
-const HEADERS_FREE: usize = 32 << 10;
+/// A request's headers count like its message up to this size, including [`FIELD_BYTES`] of overhead per field, and as large headers beyond.
+const SMALL_HEADERS_MAX: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
 /// Maximum streams that a peer may reset before the server has accepted them. The limit allows for all calls of a client timing out at
@@ -69,6 +70,12 @@ const STREAM_WINDOW: u32 = 512 << 10;
 /// Flow control window per connection: enough for a few concurrent large requests at full speed.
 const CONNECTION_WINDOW: u32 = 2 << 20;
 
+/// With `memory-limit`, both windows are divided by this, because a stream that does not read its requests keeps a full window.
+const LIMITED_WINDOW_DIVISOR: u32 = 8;
+
+/// The bytes that a connection may always receive while it accepts no requests.
+const WAITING_BYTES_FREE: usize = 16 << 10;
+
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
 const SEND_BUFFER: usize = 256 << 10;
 
@@ -94,6 +101,8 @@ struct Http2Connection {
     calls: FuturesUnordered<CallFuture>,
     /// Requests not yet handled; empty between polls, unless the peer has to read responses first.
     incoming: VecDeque<(Request<RecvStream>, SendResponse<Bytes>)>,
+    /// Counts the bytes that have arrived since the connection stopped accepting requests.
+    waiting: Option<Charge>,
     app: App,
     usage: Arc<ConnectionUsage>,
     meter: SharedMeter,
@@ -116,6 +125,7 @@ struct Http2Connection {
 /// Serves an HTTP/2 connection until it closes.
 pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let options = &usage.limits.options;
+    let divisor = if usage.limits.memory.is_limited() { LIMITED_WINDOW_DIVISOR } else { 1 };
     let mut builder = h2::server::Builder::new();
     builder
         .max_concurrent_streams(options.max_concurrent_streams.clamp(1, STREAMS_MAX))
@@ -125,8 +135,8 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .max_concurrent_reset_streams(RESETS_REMEMBERED)
         .reset_stream_duration(RESET_MEMORY)
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
-        .initial_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_window_size(STREAM_WINDOW / divisor)
+        .initial_connection_window_size(CONNECTION_WINDOW / divisor)
         .max_frame_size(FRAME_MAX)
         .max_send_buffer_size(SEND_BUFFER);
 
@@ -155,6 +165,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         out,
         calls: FuturesUnordered::new(),
         incoming: VecDeque::new(),
+        waiting: None,
         app,
         keepalive,
         preface_timer: is_remote.then(|| silence(PREFACE_TIMEOUT).boxed()),
@@ -192,10 +203,9 @@ fn close_reason(err: &h2::Error) -> Option<CloseReason> {
     Some(if code == Reason::ENHANCE_YOUR_CALM { CloseReason::Flood } else { CloseReason::ProtocolError })
 }
 
-/// The memory of a request's headers, or 0 if it is at most [`HEADERS_FREE`].
-fn large_headers(headers: &HeaderMap) -> usize {
-    let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + FIELD_BYTES).sum();
-    if bytes > HEADERS_FREE { bytes } else { 0 }
+/// The memory of a request's headers.
+fn header_bytes(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + FIELD_BYTES).sum()
 }
 
 /// Serves a request that is not gRPC.
@@ -248,6 +258,9 @@ impl Http2Connection {
         self.flush(cx)?;
         let was_waiting = self.usage.waits_for_shortage(Payload::Response);
         let ended = self.take_turns(cx);
+        if ended.is_pending() {
+            self.count_waiting_requests(cx)?;
+        }
         self.flush(cx)?;
 
         // Other connections end a shortage, and do not wake this one.
@@ -259,6 +272,37 @@ impl Http2Connection {
         }
 
         if ended.is_ready() { ended } else { self.poll_time(cx) }
+    }
+
+    /// Counts the requests that h2 buffers while the peer does not read its responses. Such peers may keep them for ever, so they get only
+    /// half of the memory for requests. Beyond it their requests are refused, which is safe to retry.
+    fn count_waiting_requests(&mut self, cx: &mut Context<'_>) -> Ended {
+        let received = self.usage.take_received();
+        if self.usage.may_accept() {
+            self.waiting.take_if(|_| self.incoming.is_empty());
+            return Ok(());
+        }
+
+        // The count includes other frames, but h2 buffers no more data than the window allows.
+        let memory = &self.usage.limits.memory;
+        let waiting = self.waiting.get_or_insert_with(|| memory.charge(Part::Requests, 0));
+        waiting.grow(received.min(CONNECTION_WINDOW as usize - waiting.bytes()));
+        if waiting.bytes() <= WAITING_BYTES_FREE || memory.used(Part::Requests) <= memory.limit(Part::Requests) / 2 {
+            return Ok(());
+        }
+
+        self.waiting = None;
+        loop {
+            for (_, mut respond) in self.incoming.drain(..) {
+                respond.send_reset(Reason::REFUSED_STREAM);
+            }
+            match self.conn.poll_accept(cx) {
+                Poll::Ready(Some(Ok(request))) => self.incoming.push_back(request),
+                Poll::Ready(Some(Err(err))) => return Err(close_reason(&err)),
+                Poll::Ready(None) => return Err(None),
+                Poll::Pending => return Ok(()),
+            }
+        }
     }
 
     /// Whether to poll for the next request instead of sleeping.
@@ -386,7 +430,7 @@ impl Http2Connection {
 
     /// Starts serving a request: gRPC through the router, anything else as plain HTTP.
     fn call(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) -> CallFuture {
-        let Some(open) = self.usage.open_stream() else {
+        let Some(mut open) = self.usage.open_stream() else {
             respond.send_reset(Reason::REFUSED_STREAM);
             return done();
         };
@@ -394,8 +438,17 @@ impl Http2Connection {
             return self.serve(request, respond, open);
         }
 
+        let bytes = header_bytes(request.headers());
+        if bytes <= SMALL_HEADERS_MAX {
+            if open.count_request(bytes).is_ok() {
+                return self.serve(request, respond, open);
+            }
+            respond.send_reset(Reason::REFUSED_STREAM);
+            return done();
+        }
+
         let mut held = self.usage.headers();
-        if !held.set(large_headers(request.headers())) {
+        if !held.set(bytes) {
             let mut response = Response::new(());
             *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
             // An error means that the client has disconnected.
@@ -403,9 +456,6 @@ impl Http2Connection {
             return done();
         }
         let call = self.serve(request, respond, open);
-        if held.bytes() == 0 {
-            return call;
-        }
         Box::pin(async move {
             call.await;
             drop(held);

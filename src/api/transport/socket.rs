@@ -36,6 +36,9 @@ use crate::util::sync::lock;
 /// allocation may be twice as large.
 const GATHER_MAX: usize = 64 << 10;
 
+/// The same with `memory-limit`, because each connection whose socket is full keeps its buffer.
+const LIMITED_GATHER_MAX: usize = 16 << 10;
+
 /// Buffer capacity that is retained between turns.
 const GATHER_KEPT: usize = 8 << 10;
 
@@ -62,6 +65,17 @@ pub(super) enum DetachedSocket {
 }
 
 impl SocketStream {
+    /// Waits until a newly accepted socket has received bytes, or has failed.
+    pub async fn readable(&self) {
+        // An error surfaces in the next read.
+        let _ = match self {
+            // A new socket may be reported as readable although it is empty.
+            SocketStream::Tcp(stream) => stream.peek(&mut [0]).await.map(drop),
+            SocketStream::Unix(stream) => stream.readable().await,
+            SocketStream::Tls(_) | SocketStream::Pipe(_) => Ok(()),
+        };
+    }
+
     /// Deregisters a newly accepted socket from this thread's event loop.
     pub fn detach(self) -> io::Result<DetachedSocket> {
         match self {
@@ -158,12 +172,13 @@ impl WriteBuffer {
 
     /// Buffers at least one byte of `bufs`, flushing first if the buffer is full.
     fn poll_gather(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        if self.gathered.len() >= GATHER_MAX {
+        let gather_max = if self.usage.limits.memory.is_limited() { LIMITED_GATHER_MAX } else { GATHER_MAX };
+        if self.gathered.len() >= gather_max {
             ready!(self.poll_flush(cx))?;
         }
         let before = self.gathered.len();
         for buf in bufs {
-            let len = buf.len().min(GATHER_MAX - self.gathered.len());
+            let len = buf.len().min(gather_max - self.gathered.len());
             self.gathered.extend_from_slice(&buf[..len]);
         }
         Poll::Ready(Ok(self.gathered.len() - before))
@@ -373,6 +388,7 @@ impl ConnectionIo {
             buf.put_slice(&self.sniffed.split_to(len));
             return Poll::Ready(Ok(()));
         }
+        let before = buf.filled().len();
         let read = match &mut self.half {
             ReadHalf::Tcp(half) => ready!(Pin::new(half).poll_read(cx, buf)),
             ReadHalf::Unix(half) => ready!(Pin::new(half).poll_read(cx, buf)),
@@ -381,7 +397,7 @@ impl ConnectionIo {
             }
             ReadHalf::Pipe(half) => ready!(Pin::new(half).poll_read(cx, buf)),
         };
-        self.usage.note_read();
+        self.usage.note_read(buf.filled().len() - before);
         Poll::Ready(read)
     }
 }

@@ -151,6 +151,8 @@ const SETTINGS: &[Setting] = &[
     setting("KV_QUOTA_BYTES", |config, text| {
         put(&mut config.server.quota_backend_bytes, text.parse().map_err(|_| "it must be a number of bytes; -1 for no quota".into()))
     }),
+    setting("KV_MEMORY_LIMIT", |config, text| put(&mut config.server.memory_limit, unless_zero(text, "bytes"))),
+    setting("KV_MAX_CONNECTIONS", |config, text| put(&mut config.server.max_connections, unless_zero(text, "connections"))),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
     setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))).with_former(Former::Path),
     setting("KV_BACKUP_SCHEDULE", |config, text| put(&mut backup(config).schedule, Ok(Some(text.into())))),
@@ -173,6 +175,11 @@ const SETTINGS: &[Setting] = &[
 fn put<T>(field: &mut T, value: Read<T>) -> Read<()> {
     *field = value?;
     Ok(())
+}
+
+fn unless_zero(text: &str, unit: &str) -> Read<Option<usize>> {
+    let number: usize = text.parse().map_err(|_| format!("it must be a number of {unit}; 0 selects the default"))?;
+    Ok((number > 0).then_some(number))
 }
 
 fn keyword(text: &str) -> String {

@@ -21,7 +21,7 @@ use super::shutdown::{DRAIN, ShutdownLimit, stop_server};
 #[cfg(feature = "simulation")]
 use super::simulated;
 use crate::api::peer::bootstrap_router;
-use crate::api::{App, Limits, Listener, ServeOptions, Serving};
+use crate::api::{App, Limits, Listener, Port, ServeOptions, Serving};
 use crate::backup::{NodeSite, RunsSchedule};
 use crate::config::{Config, ETCD_VERSION};
 use crate::embed::backups::{self, NodeBackups};
@@ -247,7 +247,7 @@ impl NodeParts {
         let options = ServeOptions { max_concurrent_streams: defaults.max_concurrent_streams, keepalive: defaults.grpc_keepalive() };
         let metrics = Metrics::new(ETCD_VERSION, "3.7");
         let router = bootstrap_router(&peer_port::handler(&self.node), defaults.warning_unary_request_duration, &metrics);
-        let limits = Limits::new(options, metrics.closed_connections());
+        let limits = Limits::of_port(Port::Peer, &config.server.budget(), options, metrics.closed_connections());
         self.bootstrap_port = Some(Serving::start(listener, limits, App { grpc: Some(Arc::new(router)), http: None, ..App::default() }));
         Ok(())
     }

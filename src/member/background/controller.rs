@@ -116,6 +116,7 @@ pub(super) struct Controller {
     /// The appended bytes when there was last no waste.
     waste_since: u64,
     unwritten: u64,
+    unwritten_limit: u64,
     /// Whether the member buffers twice as many unwritten bytes as a leader does.
     is_following: bool,
     log: u64,
@@ -137,6 +138,7 @@ impl Controller {
             blocked_until: 0,
             waste_since: 0,
             unwritten: 0,
+            unwritten_limit: TAIL_BYTES_HIGH as u64,
             is_following: false,
             log: 0,
             owed: 0.0,
@@ -174,8 +176,9 @@ impl Controller {
         self.observed = now;
     }
 
-    /// Sets the unwritten bytes, which grow even while the background writer is stalled.
-    pub fn set_unwritten(&mut self, bytes: u64) {
+    /// Sets the unwritten bytes, which grow even while the background writer is stalled, and their limit at a leader.
+    pub fn set_unwritten(&mut self, bytes: u64, limit: u64) {
+        self.unwritten_limit = limit;
         self.unwritten = bytes;
     }
 
@@ -200,8 +203,8 @@ impl Controller {
         let Observation { in_use, free, .. } = self.observed;
         let bounded = |room: u64| (in_use / 2).max(scaled(LIMIT_BYTES)).min(room / 2).max(scaled(LIMIT_BYTES_MIN));
         match debt {
-            Debt::Unwritten if self.is_following => 2 * TAIL_BYTES_HIGH as u64,
-            Debt::Unwritten => TAIL_BYTES_HIGH as u64,
+            Debt::Unwritten if self.is_following => 2 * self.unwritten_limit,
+            Debt::Unwritten => self.unwritten_limit,
             Debt::Compaction => bounded(free.min(self.quota.unwrap_or(u64::MAX))),
             Debt::Waste => bounded(free),
             Debt::Log => scaled(LOG_LIMIT_BYTES),

@@ -27,7 +27,7 @@ use tokio_util::either::Either;
 use super::admitted::{Admitted, RevokedFlag};
 use super::certificate;
 use super::files::Watched;
-use super::handshakes::Handshakes;
+use super::handshakes::{FreePlaces, Handshakes};
 use super::peer_address::PeerAddresses;
 use super::settings::{ServerSide, Settings};
 use super::verify::ClientVerifier;
@@ -161,13 +161,18 @@ impl Acceptor {
     }
 
     /// Performs the handshake. On failure, logs the error, counts it in `closed`, and returns `None`.
-    pub async fn accept(&self, stream: Either<TcpStream, UnixStream>, closed: &ClosedConnections) -> Option<ServerStream> {
+    pub async fn accept(
+        &self,
+        stream: Either<TcpStream, UnixStream>,
+        closed: &ClosedConnections,
+        free: FreePlaces<'_>,
+    ) -> Option<ServerStream> {
         let remote = if let Either::Left(tcp) = &stream {
             tcp.peer_addr().ok().map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()))
         } else {
             None
         };
-        let Failure { reason, error } = match self.handshake(stream, remote).await {
+        let Failure { reason, error } = match self.handshake(stream, remote, free).await {
             Ok(stream) => return Some(stream),
             Err(failure) => failure,
         };
@@ -185,10 +190,14 @@ impl Acceptor {
     }
 
     /// Exchanges the messages of the handshake. Returns the stream, and the settings that have verified it.
-    async fn negotiate(&self, stream: Either<TcpStream, UnixStream>) -> Result<(TlsStream<CountingSocket>, Arc<ServerSide>), Failure> {
+    async fn negotiate(
+        &self,
+        stream: Either<TcpStream, UnixStream>,
+        free: FreePlaces<'_>,
+    ) -> Result<(TlsStream<CountingSocket>, Arc<ServerSide>), Failure> {
         let handshakes = &self.0.handshakes;
         let mut waited = Duration::ZERO;
-        handshakes.wait_for_client(&mut waited, readable(&stream)).await??;
+        handshakes.wait_for_client(&mut waited, free, readable(&stream)).await??;
 
         // Spend no signature on a client that has given up meanwhile, or a long queue would never get shorter.
         let mut turn = handshakes.turn().await;
@@ -206,12 +215,17 @@ impl Acceptor {
                 ControlFlow::Continue(unfinished) => accepting = unfinished,
             }
             drop(turn.take());
-            handshakes.wait_for_client(&mut waited, wakeup.0.notified()).await?;
+            handshakes.wait_for_client(&mut waited, free, wakeup.0.notified()).await?;
         }
     }
 
-    async fn handshake(&self, stream: Either<TcpStream, UnixStream>, remote: Option<SocketAddr>) -> Result<ServerStream, Failure> {
-        let (mut stream, side) = self.negotiate(stream).await?;
+    async fn handshake(
+        &self,
+        stream: Either<TcpStream, UnixStream>,
+        remote: Option<SocketAddr>,
+        free: FreePlaces<'_>,
+    ) -> Result<ServerStream, Failure> {
+        let (mut stream, side) = self.negotiate(stream, free).await?;
 
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let presented = certificates.first();

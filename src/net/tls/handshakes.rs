@@ -21,14 +21,17 @@ use crate::util::stopwatch::{LAP_MAX, Stopwatch};
 /// How long a handshake may wait for its client in total. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// While more than [`WAITING_MAX`] handshakes wait for their clients, the timeout is [`CROWDED_TIMEOUT`]. Callers that never finish then
-/// give up their connections sooner, so that they do not lock others out.
+/// While more than [`WAITING_MAX`] handshakes wait for their clients, or more than the port has free places, the timeout is
+/// [`CROWDED_TIMEOUT`]. Callers that never finish then give up their connections sooner, so that they do not lock others out.
 pub(super) const WAITING_MAX: usize = 512;
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum handshakes whose first answer is queued for the threads. Further ones wait for a turn. The threads thus finish handshakes while
 /// they begin others, instead of answering the whole crowd before they finish the first.
 const TURNS_MAX: usize = 32;
+
+/// Returns the number of further connections that the port would admit.
+pub(crate) type FreePlaces<'a> = &'a (dyn Fn() -> usize + Sync);
 
 pub(super) struct Handshakes {
     /// The number of handshakes that are waiting for their clients.
@@ -52,7 +55,12 @@ impl Handshakes {
     ///
     /// # Errors
     /// The reason to close the connection, if the total is too long.
-    pub async fn wait_for_client<F: Future>(&self, waited: &mut Duration, event: F) -> Result<F::Output, CloseReason> {
+    pub async fn wait_for_client<F: Future>(
+        &self,
+        waited: &mut Duration,
+        free: FreePlaces<'_>,
+        event: F,
+    ) -> Result<F::Output, CloseReason> {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.waiting);
         let mut event = pin!(event);
@@ -64,7 +72,7 @@ impl Handshakes {
             if let Ok(output) = outcome {
                 return Ok(output);
             }
-            if *waited >= CROWDED_TIMEOUT && self.waiting.load(Ordering::Relaxed) > WAITING_MAX {
+            if *waited >= CROWDED_TIMEOUT && self.waiting.load(Ordering::Relaxed) > WAITING_MAX.min(free()) {
                 return Err(CloseReason::TooManyHandshakes);
             }
         }
@@ -93,7 +101,7 @@ mod tests {
         let handshakes = &Handshakes::default();
         let handshake = |_| async move {
             let mut waited = Duration::ZERO;
-            handshakes.wait_for_client(&mut waited, sleep(delay)).await
+            handshakes.wait_for_client(&mut waited, &|| usize::MAX, sleep(delay)).await
         };
         join_all((0..count).map(handshake)).await
     }
@@ -111,11 +119,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn stalled_handshakes_give_up_a_small_port() {
+        const PLACES: usize = 100;
+        let handshakes = &Handshakes::default();
+        let free = &|| PLACES - handshakes.waiting.load(Ordering::Relaxed);
+        for (delay, closed) in [(2 * CROWDED_TIMEOUT, PLACES / 2), (CROWDED_TIMEOUT / 2, 0)] {
+            let handshake = |_| async move {
+                let mut waited = Duration::ZERO;
+                handshakes.wait_for_client(&mut waited, free, sleep(delay)).await
+            };
+            let outcomes = join_all((0..PLACES).map(handshake)).await;
+            assert_eq!(outcomes.iter().filter(|outcome| outcome.is_err()).count(), closed);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn trickling_client_times_out() {
         let handshakes = Handshakes::default();
         let began = Instant::now();
         let mut waited = Duration::ZERO;
-        while handshakes.wait_for_client(&mut waited, sleep(LAP_MAX / 2)).await.is_ok() {}
+        while handshakes.wait_for_client(&mut waited, &|| usize::MAX, sleep(LAP_MAX / 2)).await.is_ok() {}
         assert_eq!(began.elapsed(), HANDSHAKE_TIMEOUT);
     }
 
@@ -126,6 +149,6 @@ mod tests {
             sleep(Duration::from_millis(10)).await;
         };
         let mut waited = Duration::ZERO;
-        assert_eq!(Handshakes::default().wait_for_client(&mut waited, answer_after_pause).await, Ok(()));
+        assert_eq!(Handshakes::default().wait_for_client(&mut waited, &|| usize::MAX, answer_after_pause).await, Ok(()));
     }
 }

@@ -68,7 +68,12 @@ impl Tls {
 pub(crate) enum Acceptor {}
 
 impl Acceptor {
-    pub async fn accept(&self, _: Either<TcpStream, UnixStream>, _: &ClosedConnections) -> Option<ServerStream> {
+    pub async fn accept(
+        &self,
+        _: Either<TcpStream, UnixStream>,
+        _: &ClosedConnections,
+        _: &(dyn Fn() -> usize + Sync),
+    ) -> Option<ServerStream> {
         match *self {}
     }
 

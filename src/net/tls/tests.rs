@@ -22,7 +22,7 @@ async fn shake(acceptor: &Acceptor, connector: &Connector) -> (Option<ServerStre
     let addr = listener.local_addr().unwrap();
     let server = async {
         let socket = Either::Left(listener.accept().await.unwrap().0);
-        let mut stream = acceptor.accept(socket, &ClosedConnections::default()).await?;
+        let mut stream = acceptor.accept(socket, &ClosedConnections::default(), &|| usize::MAX).await?;
         stream.write_all(b"x").await.unwrap();
         stream.flush().await.unwrap();
         Some(stream)
@@ -307,7 +307,8 @@ async fn silent_client_times_out() {
     let acceptor = Tls::open(&config(dir.path(), &Ca::new("a CA"))).unwrap().client.unwrap();
     let (ours, _silent) = UnixStream::pair().unwrap();
     let closed = ClosedConnections::default();
-    let accepted = tokio::time::timeout(std::time::Duration::from_secs(11), acceptor.accept(Either::Right(ours), &closed)).await;
+    let accepted =
+        tokio::time::timeout(std::time::Duration::from_secs(11), acceptor.accept(Either::Right(ours), &closed, &|| usize::MAX)).await;
     assert!(matches!(accepted, Ok(None)));
     assert_eq!(closed.counts(), [(CloseReason::HandshakeTimeout, 1)]);
 }
@@ -336,7 +337,7 @@ async fn handshakes_that_wait_for_the_server_are_not_closed() {
             client.write_all(&hello).await.unwrap();
             let acceptor = acceptor.clone();
             let closed = closed.clone();
-            tokio::spawn(async move { acceptor.accept(Either::Right(ours), &closed).await.is_some() });
+            tokio::spawn(async move { acceptor.accept(Either::Right(ours), &closed, &|| usize::MAX).await.is_some() });
             clients.push(client);
         }
         let mut impatient = clients.pop().unwrap();

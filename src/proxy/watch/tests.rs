@@ -1,7 +1,7 @@
 //! The conditions on which a proxy ends a whole watch stream.
 
-use tonic::Code;
 use tonic::transport::Endpoint;
+use tonic::{Code, Request, Streaming};
 
 use super::*;
 use crate::api::Listener;

@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use crate::api::transport::ConnectionThread;
-use crate::api::{App, Limits, Listener, ServeOptions, Serving};
+use crate::api::{App, Limits, Listener, Serving};
 use crate::error::Result;
 use crate::net::tls::Acceptor;
-use crate::telemetry::metrics::ClosedConnections;
 use crate::util::listening::Listening;
 use crate::util::sync::lock;
 
@@ -35,8 +34,8 @@ impl ClientPort {
         Ok(ClientPort { open: Mutex::default(), listen: Box::new(listen), limits: OnceLock::new(), is_kept: false.into(), thread })
     }
 
-    pub(in crate::server) fn limits(&self, options: &ServeOptions, closed: &Arc<ClosedConnections>) -> Arc<Limits> {
-        self.limits.get_or_init(|| Limits::new(options.clone(), closed.clone())).clone()
+    pub(in crate::server) fn limits(&self, create: impl FnOnce() -> Arc<Limits>) -> Arc<Limits> {
+        self.limits.get_or_init(create).clone()
     }
 
     /// Sends all further requests to `app`, also those on open connections. Opens the port if it is closed.

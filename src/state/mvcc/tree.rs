@@ -101,6 +101,9 @@ const LEAF_MIN: usize = KEYS_MAX / 4;
 /// Inner nodes with fewer children are merged with a neighbour if possible.
 const CHILDREN_MIN: usize = CHILDREN_MAX / 4;
 
+/// The memory of an entry besides its key and its value.
+const ENTRY_OVERHEAD: usize = 16;
+
 /// One step of a descent: from node `node` to its child `at`.
 #[derive(Clone, Copy)]
 struct DescentStep {
@@ -118,6 +121,8 @@ pub struct Tree<V> {
     height: usize,
     len: usize,
     live: usize,
+    /// The total length of all keys.
+    key_bytes: usize,
     /// The path of the last descent for a write, kept to reuse its memory.
     path: Vec<DescentStep>,
 }
@@ -132,7 +137,7 @@ impl<V: Weighted> Tree<V> {
     pub fn new() -> Tree<V> {
         let leaves = Pool::new();
         let inners = Pool::new();
-        let mut tree = Tree { leaves, inners, root: 0, height: 0, len: 0, live: 0, path: Vec::new() };
+        let mut tree = Tree { leaves, inners, root: 0, height: 0, len: 0, live: 0, key_bytes: 0, path: Vec::new() };
         tree.clear();
         tree
     }
@@ -144,9 +149,10 @@ impl<V: Weighted> Tree<V> {
         self.height = 0;
         self.len = 0;
         self.live = 0;
+        self.key_bytes = 0;
     }
 
-    #[cfg(test)]
+    /// The number of entries, live or not.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -159,6 +165,11 @@ impl<V: Weighted> Tree<V> {
     /// The number of live entries.
     pub fn live(&self) -> usize {
         self.live
+    }
+
+    /// An estimate of the tree's memory, without the heap memory of its values. It is too high where keys share long prefixes.
+    pub fn estimated_bytes(&self) -> usize {
+        self.key_bytes + self.len * (size_of::<V>() + ENTRY_OVERHEAD)
     }
 
     /// The value of `key`.
@@ -181,7 +192,7 @@ impl<V: Weighted> Tree<V> {
     #[cfg(any(test, feature = "internals"))]
     pub fn remove(&mut self, key: &[u8]) -> Option<V> {
         match self.descend(key) {
-            (leaf, Ok(i)) => Some(self.remove_at(leaf, i)),
+            (leaf, Ok(i)) => Some(self.remove_at(leaf, i, key)),
             (_, Err(_)) => None,
         }
     }
@@ -200,7 +211,7 @@ impl<V: Weighted> Tree<V> {
                 self.leaves.at_mut(leaf).values[i] = value;
                 self.settle(leaf, i);
             }
-            (Ok(i), Edit::Remove) => drop(self.remove_at(leaf, i)),
+            (Ok(i), Edit::Remove) => drop(self.remove_at(leaf, i, key)),
             (Err(i), Edit::Set(value)) => self.insert_at(leaf, i, key, value),
             (Err(_), Edit::Keep | Edit::Remove) => {}
         }
@@ -330,6 +341,7 @@ impl<V: Weighted> Tree<V> {
     /// Inserts an entry at position `i` of the leaf to which `path` leads.
     fn insert_at(&mut self, id: u32, i: usize, key: &[u8], value: V) {
         self.len += 1;
+        self.key_bytes += key.len();
         if value.live() {
             self.count(true);
         }
@@ -387,11 +399,12 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Removes entry `i` from the leaf to which `path` leads.
-    fn remove_at(&mut self, id: u32, i: usize) -> V {
+    fn remove_at(&mut self, id: u32, i: usize, key: &[u8]) -> V {
         let leaf = self.leaves.at_mut(id);
         let was_live = leaf.live >> i & 1 == 1;
         let value = leaf.remove(i);
         self.len -= 1;
+        self.key_bytes -= key.len();
         if was_live {
             self.count(false);
         }

@@ -122,6 +122,9 @@ pub(crate) const LIMITS: WatchLimits = WatchLimits {
 /// Maximum number of watches per server. Beyond this limit a new watch is canceled at once, with a reason.
 const WATCHES_MAX: usize = 1_000_000;
 
+/// The reason for refusing a watch beyond that number, or beyond the memory for watches.
+pub(crate) const TOO_MANY_WATCHES: &str = "etcdserver: too many watches";
+
 /// The watch id in responses that are for the whole stream.
 pub(crate) const NO_WATCH: i64 = -1;
 

@@ -30,9 +30,12 @@ use crate::storage::{Record, Revision};
 /// The size that a dead record adds to a change set.
 const DEAD_BYTES: usize = 48;
 
-/// The overhead of a meta value. Unlike a record, each meta value is a separate backend key, and the backend holds a page copy per key
-/// until the batch completes. If only their bytes were counted, one batch could hold so many leases that it would take gigabytes of memory.
+/// The overhead of a meta value in the tail.
 const META_OVERHEAD: usize = 256;
+
+/// The further size of a meta value in a batch. Unlike a record, each is a separate backend key, and the backend holds a page copy per key
+/// until the batch completes. An allocator keeps such a peak, because the pages that remain are scattered among the copies.
+const META_PAGE_BYTES: usize = 2 << 10;
 
 /// A record that was marked dead.
 #[derive(Clone, Copy, Debug)]
@@ -182,7 +185,7 @@ impl Tail {
         let mut bytes = 0;
         let within = |set: &&Arc<ChangeSet>| {
             let first = bytes == 0;
-            bytes += set.bytes.max(1);
+            bytes += set.bytes.max(1) + set.metas.len() * META_PAGE_BYTES;
             first || bytes <= max_bytes
         };
         self.sealed.iter().take(count).take_while(within).cloned().collect()

@@ -57,7 +57,7 @@ fn open(backend: &Arc<Mem>, cache_bytes: usize) -> Result<Opened> {
 
 fn open_limited(backend: &Arc<Mem>, cache_bytes: usize, limits: HistoryLimits) -> Result<Opened> {
     let mut records = BTreeMap::new();
-    let opts = HistoryOptions { cache_bytes, log_barrier: None };
+    let opts = HistoryOptions { cache_bytes, ..HistoryOptions::default() };
     let (history, saved) = History::open_limited(backend.clone(), opts, limits, &mut |rev, record| {
         assert!(records.last_key_value().is_none_or(|(last, _)| *last < rev), "{rev:?} is visited out of order");
         records.insert(rev, record.clone());

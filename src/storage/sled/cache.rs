@@ -21,6 +21,20 @@ const TOUCHES: usize = 65;
 /// The number of recently touched keys to remember. With more keys in use, trimming runs more often than necessary.
 const RECENT_KEYS: usize = 1024;
 
+/// The bytes of a batch for which one round of collection suffices, even with the smallest entries, and the least number of rounds.
+const ROUND_BYTES: usize = 1024;
+const ROUNDS_MIN: usize = 16;
+
+/// Frees the pages that a batch of `bytes` has replaced.
+///
+/// sled copies a page for each key that it changes, and leaves the old copy to an epoch-based collector. That frees a few hundred of them
+/// for every 128 calls to sled. A whole batch is one call, so the copies would pile up, and stay while the member is idle.
+pub(super) fn free_replaced_pages(bytes: usize) {
+    for _ in 0..ROUNDS_MIN + bytes / ROUND_BYTES {
+        ::sled::crossbeam_pin().flush();
+    }
+}
+
 /// Makes sled evict pages at the rate at which pages are touched.
 ///
 /// Each shard of sled's cache evicts pages once 64 accesses have queued up in it. So each time a fixed fraction of the window has been

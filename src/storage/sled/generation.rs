@@ -53,7 +53,7 @@ use ::sled::{Db, IVec, Tree};
 use bytes::Bytes;
 use rustix::io::Errno;
 
-use super::cache::CacheTrimmer;
+use super::cache::{CacheTrimmer, free_replaced_pages};
 use super::current::{GENERATION, directory_name};
 use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
@@ -359,6 +359,7 @@ impl Generation {
             return Err(self.fail(error));
         }
         self.trim(&[], bytes);
+        free_replaced_pages(bytes);
         Ok(())
     }
 

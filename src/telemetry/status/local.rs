@@ -44,11 +44,19 @@ pub(crate) struct LocalHealth {
     pub divergence: Option<Divergence>,
     /// The most serious reason why the member cannot serve, even if the cluster is healthy.
     pub unfit: Option<Cause>,
+    pub low_memory: Option<LowMemory>,
     pub is_damaged: bool,
     pub is_disk_full: bool,
     /// Whether the connected voters are a quorum only with one whose disk is full.
     pub is_quorum_full: bool,
     pub is_shedding: bool,
+}
+
+/// The index of keys and the leases leave too little of `memory-limit` for clients. This fails no check.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LowMemory {
+    pub state_bytes: u64,
+    pub limit: u64,
 }
 
 /// A process's knowledge of the leader.

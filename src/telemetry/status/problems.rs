@@ -212,6 +212,7 @@ impl Status {
         let has_server_problem = !problems.is_empty() || self.awaits_choice();
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
         problems.extend([self.shipping_problem(), self.stranded_problem(), self.store_problem()].into_iter().flatten());
+        problems.extend(self.memory_problem());
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
             NodeWarning::ServerFailed(why) => {
@@ -471,6 +472,23 @@ impl Status {
         let (used, Some(quota)) = self.space()? else { return None };
         let detail = format!("{} of {} are in use. Writes stop when the quota is reached.", bytes(used), bytes(quota));
         (percent(used, quota) >= SPACE_WARNING_PERCENT).then(|| warning("low-space", "The quota is nearly used up", detail, action))
+    }
+
+    fn memory_problem(&self) -> Option<Problem> {
+        let low = self.health.low_memory?;
+        let detail = format!(
+            "The index of keys and the leases take {} of the limit of {}. Clients are slowed or refused early, and further keys exceed \
+             the limit.",
+            bytes(low.state_bytes),
+            bytes(low.limit)
+        );
+        let setting = if self.role == NodeRole::Member { "--memory-limit" } else { "KV_MEMORY_LIMIT" };
+        let action = format!(
+            "Raise `{setting}`, and restart the servers one at a time. Or revoke leases, delete keys, and compact the history: \
+             `quorate usage {}` shows the keys.",
+            self.endpoints()
+        );
+        Some(warning("low-memory", "Keys and leases leave too little memory", detail, action))
     }
 
     fn backup_problem(&self) -> Option<Problem> {

@@ -55,7 +55,7 @@ fn waiting_write_is_admitted_as_soon_as_the_debt_is_paid() {
 #[test]
 fn follower_tolerates_twice_the_unwritten_bytes() {
     let mut controller = Controller::new(None);
-    controller.set_unwritten(TAIL_BYTES_HIGH as u64);
+    controller.set_unwritten(8 * MIB, 8 * MIB);
     assert_eq!(controller.pressure(), 1.0);
     controller.set_following(true);
     assert_eq!(controller.pressure(), 0.5);

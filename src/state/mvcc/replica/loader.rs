@@ -39,7 +39,7 @@ impl ReplicaLoader {
     /// Fails only if the in-memory history has a bug.
     pub fn new(bytes_max: usize) -> Result<ReplicaLoader> {
         // The cache shares its blocks with the backend, so it need not be limited.
-        let options = HistoryOptions { cache_bytes: usize::MAX / 2, log_barrier: None };
+        let options = HistoryOptions { cache_bytes: usize::MAX / 2, ..HistoryOptions::default() };
         let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
         // No other member compares hashes with this store, so compactions skip hashing.
         store.restored = i64::MAX;

@@ -10,6 +10,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use crate::error::Result;
 use crate::proto::EncodedKv;
 use crate::state::mvcc::{Event, Store};
+use crate::util::memory::Charge;
 
 /// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
@@ -37,6 +38,8 @@ pub(crate) struct Batch {
     pub events: Vec<Event>,
     plain: OnceLock<EncodedEvents>,
     with_prev: OnceLock<EncodedEvents>,
+    /// Counts a published batch once, however many queues hold it.
+    pub(super) charge: OnceLock<Charge>,
 }
 
 /// Encoded events, each with the tag of `WatchResponse.events` before it.
@@ -49,7 +52,7 @@ pub(crate) struct EncodedEvents {
 
 impl Batch {
     pub(super) fn new(revision: i64, events: Vec<Event>) -> Arc<Self> {
-        Arc::new(Batch { revision, events, plain: OnceLock::new(), with_prev: OnceLock::new() })
+        Arc::new(Batch { revision, events, plain: OnceLock::new(), with_prev: OnceLock::new(), charge: OnceLock::new() })
     }
 
     pub(super) fn cost(&self) -> usize {

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Waker;
 
 use bytes::Bytes;
@@ -20,11 +20,16 @@ use crate::error::{Error, Result};
 use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Committed, KeyRange, Store};
 use crate::telemetry::metrics::Counters;
+use crate::util::memory::{ClientMemory, Part};
 use crate::util::sync::lock;
 
 /// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this
 /// limit, groups that match further events fall behind.
 pub(super) const COMMIT_QUEUES: usize = 8;
+
+/// The memory of a queued batch besides its events and their encoding, and that of each queue's reference to it.
+const QUEUED_BATCH_BYTES: usize = 384;
+const QUEUED_REFERENCE_BYTES: usize = 16;
 
 /// The watchers that have the same range and filters, identified by session and watch id.
 #[derive(Default)]
@@ -55,6 +60,8 @@ pub(crate) struct WatchHub {
     has_error: AtomicBool,
     pub(super) limits: WatchLimits,
     pub(super) counters: Arc<Counters>,
+    /// Counts the watches and the queued events, if the hub is a member's.
+    pub(super) memory: OnceLock<Arc<ClientMemory>>,
 }
 
 /// Watch statistics, for metrics.
@@ -79,6 +86,8 @@ pub(super) struct Registry {
     /// The newest store, once the original store has been replaced.
     store: Option<Arc<Store>>,
     error: Option<Error>,
+    /// The bytes of events that remained when queues were last dropped, because they had already left their queues.
+    undroppable_bytes: usize,
 }
 
 impl Registry {
@@ -132,8 +141,30 @@ impl WatchHub {
         let keys = BTreeMap::new();
         let spans = Intervals::new();
         let sessions = BTreeMap::new();
-        let registry = Registry { keys, spans, published: revision, watches: 0, sessions, next_session: 0, store: None, error: None };
-        WatchHub { registry: Mutex::new(registry), stores: AtomicU64::new(0), has_error: AtomicBool::new(false), limits: LIMITS, counters }
+        let registry = Registry {
+            keys,
+            spans,
+            published: revision,
+            watches: 0,
+            sessions,
+            next_session: 0,
+            store: None,
+            error: None,
+            undroppable_bytes: 0,
+        };
+        WatchHub {
+            registry: Mutex::new(registry),
+            stores: AtomicU64::new(0),
+            has_error: AtomicBool::new(false),
+            limits: LIMITS,
+            counters,
+            memory: OnceLock::new(),
+        }
+    }
+
+    /// Counts further watches and queued events in `memory`.
+    pub fn count_in(&self, memory: Arc<ClientMemory>) {
+        self.memory.get_or_init(|| memory);
     }
 
     /// A hub with bounds that a test can reach.
@@ -161,6 +192,35 @@ impl WatchHub {
     pub fn publish(&self, committed: &Committed) {
         // Wake the sessions only after releasing the locks, because sessions on other threads start running at once.
         self.queue(committed).into_iter().for_each(Waker::wake);
+        if let Some(memory) = self.memory.get().filter(|memory| memory.is_full(Part::Events)) {
+            self.drop_queues(memory).into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// Frees half of the memory for events by letting watches fall behind, first those of the long queues. Returns their wakers.
+    fn drop_queues(&self, memory: &ClientMemory) -> Vec<Waker> {
+        let mut woken = Vec::new();
+        let mut registry = lock(&self.registry);
+        let half = memory.limit(Part::Events) / 2;
+        // Otherwise each commit would visit all sessions, without freeing anything.
+        if memory.used(Part::Events) < registry.undroppable_bytes + half {
+            return woken;
+        }
+
+        for least_bytes in [half / 8, 0] {
+            for queue in registry.sessions.values() {
+                let mut state = lock(&queue.state);
+                if state.queued.bytes > least_bytes {
+                    state.drop_queued();
+                    woken.extend(queue.waker.take());
+                }
+            }
+            if memory.used(Part::Events) <= half {
+                break;
+            }
+        }
+        registry.undroppable_bytes = memory.used(Part::Events);
+        woken
     }
 
     /// Queues a commit for its watchers. Returns their wakers.
@@ -179,7 +239,7 @@ impl WatchHub {
             let mut deliver = |groups: &GroupsByFilter| {
                 for (filters, group) in groups {
                     if filters.passes(event.delete) {
-                        group.deliver(&batch, &mut woken);
+                        group.deliver(&batch, self.memory.get(), &mut woken);
                     }
                 }
             };
@@ -196,7 +256,7 @@ impl WatchHub {
                 share.group.mark_behind(committed.revision, &mut woken);
             } else {
                 let events = share.events.iter().map(|&number| committed.events[number as usize].clone()).collect();
-                share.group.deliver(&Batch::new(committed.revision, events), &mut woken);
+                share.group.deliver(&Batch::new(committed.revision, events), self.memory.get(), &mut woken);
             }
         }
         woken
@@ -321,8 +381,13 @@ impl WatchHub {
 }
 
 impl WatchGroup {
-    fn deliver(&self, batch: &Arc<Batch>, woken: &mut Vec<Waker>) {
+    fn deliver(&self, batch: &Arc<Batch>, memory: Option<&Arc<ClientMemory>>, woken: &mut Vec<Waker>) {
         let cost = batch.cost();
+        if let Some(memory) = memory {
+            // The encoding is a second copy of the events.
+            let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, 2 * cost + QUEUED_BATCH_BYTES));
+            charge.grow(self.members.len() * QUEUED_REFERENCE_BYTES);
+        }
         woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.push(id, batch, cost)));
     }
 

@@ -93,6 +93,15 @@ impl SessionQueueState {
         self.behind.insert(id, from);
     }
 
+    /// Marks the watches that have queued events as behind, and drops those events.
+    pub fn drop_queued(&mut self) {
+        while let Some((_, id)) = self.ready.by_ticket.pop_first() {
+            if let Some(first) = self.watches.get(&id).and_then(|watch| watch.waiting.first()) {
+                self.mark_behind(id, first.revision);
+            }
+        }
+    }
+
     /// Marks all watches as behind. Each watch resumes at the first revision that it has not received.
     pub fn mark_all_behind(&mut self, published: i64) {
         self.ready.by_ticket.clear();

@@ -16,13 +16,14 @@ use super::events::Batch;
 use super::hub::WatchHub;
 use super::lookup::Credit;
 use super::queue::EventQueue;
-use super::{EventFilter, NO_WATCH, WATCHES_MAX, sampling};
+use super::{EventFilter, NO_WATCH, TOO_MANY_WATCHES, WATCHES_MAX, sampling};
 use crate::error::{ApplyError, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::state::mvcc::{KeyRange, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
+use crate::util::memory::Charge;
 use crate::util::sync::lock;
 
 /// Maximum number of batch references that one catch-up step adds to the responses of all watches together. Beyond this limit, watches wait
@@ -48,6 +49,7 @@ struct OpenWatch {
     /// Whether the watch was canceled because its next revision was compacted. As in etcd, the id stays in use until the client also
     /// cancels the watch.
     compacted: bool,
+    _charge: Option<Charge>,
 }
 
 /// The watches of one client stream. Dropping it cancels them.
@@ -148,6 +150,15 @@ impl Session {
         self.answers.len()
     }
 
+    /// An estimate of the memory for events that are being read or wait to be polled. Frees those that were sent.
+    pub fn catch_up_bytes(&mut self) -> usize {
+        self.delivered_events.clear();
+        let has_events = |answer: &WatchAnswer| !answer.batches.is_empty() || answer.part.is_some();
+        let is_busy = self.step.is_some() || [self.answers.front(), self.answers.back()].into_iter().flatten().any(has_events);
+        // A step holds its events, and their encoding.
+        if is_busy { 2 * self.hub.limits.catch_up_bytes } else { 0 }
+    }
+
     pub fn store(&self) -> &Arc<Store> {
         &self.store
     }
@@ -183,9 +194,12 @@ impl Session {
         if request.start_revision < 0 {
             return Err(ApplyError::Compacted.to_string());
         }
-        // An empty key means the smallest possible key.
-        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
-        let range = KeyRange::new(&key, &request.range_end);
+        let key_bytes = request.key.len() + request.range_end.len();
+        let charge = self.hub.memory.get().map(|memory| memory.try_charge_watch(key_bytes).ok_or(TOO_MANY_WATCHES)).transpose()?;
+
+        // An empty key means the smallest possible key. The keys are copied, because a slice would keep the whole request in memory.
+        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&request.key) };
+        let range = KeyRange::new(&key, &Bytes::copy_from_slice(&request.range_end));
         if matches!(&range, KeyRange::Span(start, end) if start >= end) {
             return Err("mvcc: watcher range is empty".into());
         }
@@ -218,7 +232,7 @@ impl Session {
         // Also check the session's own count: watches canceled by a compaction are no longer in the hub, but still use memory here.
         if self.watchers.len() >= WATCHES_MAX || !self.hub.add(&range, filters, &self.queue, id) {
             self.forget(id);
-            return Err("etcdserver: too many watches".into());
+            return Err(TOO_MANY_WATCHES.into());
         }
         if request.watch_id == 0 {
             self.next_id += 1;
@@ -248,6 +262,7 @@ impl Session {
             start: request.start_revision,
             busy: false,
             compacted: false,
+            _charge: charge,
         };
         self.watchers.insert(id, watcher);
         Ok((id, revision))

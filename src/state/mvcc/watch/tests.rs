@@ -16,6 +16,7 @@ use crate::state::mvcc::Store;
 use crate::state::mvcc::model::both::poll;
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
+use crate::util::memory::{ClientMemory, Part};
 use crate::util::sync::lock;
 
 pub(crate) fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {
@@ -281,6 +282,72 @@ fn step_is_bounded_with_overlapping_ranges() {
     assert_eq!((found.histories.len(), found.nexts.len()), (RANGES, 2 * RANGES));
     let expected = (0..2 * RANGES).map(|id| (id as i64, KEYS - id / 2 + 1));
     assert_eq!(drain(&mut session), expected.collect());
+}
+
+/// A session with memory for two watches of [`create_long`].
+fn session_for_two_long_watches() -> (Session, Arc<ClientMemory>) {
+    let (_, store, hub) = furnished(LIMITS);
+    let memory = ClientMemory::with_limit(Part::Watches, 2500);
+    hub.count_in(memory.clone());
+    (Session::new(hub, store), memory)
+}
+
+/// Creates a watch with 1000 bytes of keys. Returns the reason why it was refused, if any.
+fn create_long(session: &mut Session) -> String {
+    session.create(&watch("k".repeat(600), &"l".repeat(400)));
+    std::iter::from_fn(|| poll(session)).last().unwrap().cancel_reason
+}
+
+#[test]
+fn watch_beyond_the_memory_for_watches_is_refused() {
+    let (mut session, _) = session_for_two_long_watches();
+    assert_eq!([(); 3].map(|()| create_long(&mut session)), ["", "", "etcdserver: too many watches"]);
+}
+
+#[test]
+fn ended_watches_no_longer_count() {
+    let (mut session, memory) = session_for_two_long_watches();
+    for id in 0..10 {
+        assert_eq!(create_long(&mut session), "");
+        session.cancel(id - 1);
+    }
+    drop(session);
+    assert_eq!(memory.used(Part::Watches), 0);
+}
+
+#[test]
+fn queues_of_stalled_streams_are_dropped_when_their_memory_is_used_up() {
+    const LIMIT: usize = 100_000;
+    const KEYS: usize = 20;
+    let (_, store, hub) = furnished(LIMITS);
+    let memory = ClientMemory::with_limit(Part::Events, LIMIT);
+    hub.count_in(memory.clone());
+    let open = |key: usize| {
+        let mut session = Session::new(hub.clone(), store.clone());
+        session.create(&watch(key.to_string(), ""));
+        session
+    };
+    let mut stalled: Vec<_> = (0..KEYS).map(open).collect();
+
+    for number in 0..10 * KEYS {
+        put(&store, &hub, [(number % KEYS).to_string()], &Bytes::from(vec![0; 1000]));
+        assert!(memory.used(Part::Events) < LIMIT);
+    }
+    assert!(hub.figures().slow > 0);
+    for session in &mut stalled {
+        assert_eq!(drain(session), BTreeMap::from([(0, 10)]));
+    }
+    assert_eq!(memory.used(Part::Events), 0);
+}
+
+#[test]
+fn event_for_many_streams_counts_once() {
+    let (_, store, hub) = furnished(LIMITS);
+    hub.count_in(ClientMemory::with_limit(Part::Events, 100_000));
+    let mut sessions: Vec<_> = (0..100).map(|_| Session::new(hub.clone(), store.clone())).collect();
+    sessions.iter_mut().for_each(|session| session.create(&watch("k".into(), "")));
+    put(&store, &hub, ["k".to_owned()], &Bytes::from(vec![0; 10_000]));
+    assert_eq!(hub.figures().pending, 100);
 }
 
 /// A step encodes the events for each range, so it must not hold a large value for all ranges at once.

@@ -1,0 +1,174 @@
+//! Streams whose requests and responses are independent of each other, as those of Watch are.
+//!
+//! The handler gets the requests as a stream, and returns its [`Replies`]. These are polled only while the connection has room for a
+//! message, so a client that does not read is not served either.
+//!
+//! # Invariants
+//! - An idle stream holds no buffer. Each message is encoded into a new one, which is freed once the client has read it.
+//! - There is no stall timeout, because a watch may idle for days.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::StreamExt;
+use futures_util::stream::{self, BoxStream};
+use h2::SendStream;
+use http::HeaderMap;
+use tonic::Status;
+
+use super::call::{Failure, ServerCall, by, finish, send_all, unless_reset};
+use super::format::{PREFIX, head, prefix, undecodable};
+use super::{CallFuture, Credentials};
+use crate::api::limits::{ConnectionUsage, HeldBytes, Payload};
+use crate::state::auth::Caller;
+use crate::telemetry::metrics::InFlight;
+use crate::util::memory::ClientMemory;
+
+/// Responses that are ready together are sent together, up to about this size.
+const BATCH_BYTES: usize = 32 << 10;
+
+/// The requests of a stream. They end when the client has closed its side.
+pub(crate) type Requests<M> = BoxStream<'static, Result<M, Status>>;
+
+/// A stream that a client has opened.
+pub(crate) struct OpenedStream<M> {
+    pub headers: HeaderMap,
+    pub credentials: Credentials,
+    pub memory: Arc<ClientMemory>,
+    pub requests: Requests<M>,
+}
+
+/// The responses of a stream.
+pub(crate) trait Replies: Send + 'static {
+    /// Appends the next response to `out`, after [`begin_message`]. The status that ends the stream is returned as an error, even if it is OK.
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<(), Status>>;
+
+    /// The memory of the responses that are being prepared. Called after each poll, if the memory is limited.
+    fn prepared_bytes(&mut self) -> usize {
+        0
+    }
+}
+
+impl<M: prost::Message + 'static> Replies for BoxStream<'static, Result<M, Status>> {
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<(), Status>> {
+        let message = ready!(self.poll_next_unpin(cx)).ok_or_else(|| Status::ok(""))??;
+        begin_message(message.encoded_len(), out)?;
+        message.encode_raw(out);
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// Appends the prefix of a message of `len` bytes, and reserves space for the message.
+///
+/// # Errors
+/// If the message exceeds gRPC's maximum size.
+pub(in crate::api) fn begin_message(len: usize, out: &mut BytesMut) -> Result<(), Status> {
+    let prefix = prefix(len)?;
+    out.reserve(PREFIX + len);
+    out.put_slice(&prefix);
+    Ok(())
+}
+
+/// Serves a stream until its replies fail, or the client resets it.
+pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
+    mut call: ServerCall,
+    in_flight: InFlight,
+    open: impl FnOnce(OpenedStream<M>) -> R,
+) -> CallFuture {
+    if let Err(status) = call.check_encoding() {
+        call.fail(&status, &in_flight);
+        return super::done();
+    }
+    let Ok(mut send) = call.respond.send_response(head(), false) else { return super::done() };
+
+    let usage = call.open.usage.clone();
+    let deadline = call.deadline;
+    let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
+    let credentials = Credentials { is_refused, address: usage.address, ..Credentials::new(&call.headers, usage.certificate()) };
+    let headers = call.headers.clone();
+    let in_flight = Arc::new(in_flight);
+
+    // Shared, because the stream stays open and counted after the client has closed its side.
+    let call = Arc::new(tokio::sync::Mutex::new(call));
+    let requests = requests(call.clone(), in_flight.clone());
+    let mut replies = open(OpenedStream { headers, credentials, memory: usage.limits.memory.clone(), requests });
+    Box::pin(async move {
+        let _call = call;
+        let sent = by(deadline, send_replies(&mut send, &mut replies, &usage, &in_flight)).await;
+        finish(&mut send, sent, &in_flight);
+    })
+}
+
+fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<ServerCall>>, in_flight: Arc<InFlight>) -> Requests<M> {
+    let requests = stream::try_unfold((call, in_flight, BytesMut::new()), |(call, in_flight, mut buf)| async move {
+        // The lock is never contended, and must not yield: that would split the responses into small batches.
+        let message = tokio::task::coop::unconstrained(call.lock()).await.next_message(&mut buf, true).await;
+        match message {
+            Ok(Some(message)) => {
+                in_flight.received(message.len());
+                Ok(Some((M::decode(message).map_err(undecodable)?, (call, in_flight, buf))))
+            }
+            Ok(None) if buf.is_empty() => Ok(None),
+            Ok(None) => Err(Status::unknown("unexpected EOF")),
+            Err(Failure::Status(status)) => Err(status),
+            // The sending side notices the reset too, and ends the call.
+            Err(Failure::Reset) => Ok(None),
+        }
+    });
+    requests.boxed()
+}
+
+async fn send_replies(
+    send: &mut SendStream<Bytes>,
+    replies: &mut dyn Replies,
+    usage: &Arc<ConnectionUsage>,
+    in_flight: &InFlight,
+) -> Result<(), Failure> {
+    let mut prepared: Option<HeldBytes> = None;
+    loop {
+        let batch = poll_fn(|cx| {
+            // Checked at each poll, because a stream may have been idle since long before a shortage.
+            if !usage.has_room_for_message(prepared.is_some()) {
+                return Poll::Ready(None);
+            }
+            let batch = poll_batch(replies, cx, in_flight);
+            if usage.limits.memory.is_limited() {
+                prepared = Some(replies.prepared_bytes()).filter(|bytes| *bytes > 0).map(|bytes| usage.hold(Payload::Prepared, bytes));
+            }
+            batch.map(Some)
+        });
+
+        let batch = unless_reset(pin!(batch), |cx| send.poll_reset(cx)).await?;
+        match batch {
+            Some((bytes, outcome)) => {
+                send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze())).await?;
+                outcome?;
+            }
+            None => {
+                let mut room = Box::pin(usage.room_for_message(prepared.is_some()));
+                unless_reset(room.as_mut(), |cx| send.poll_reset(cx)).await?;
+            }
+        }
+    }
+}
+
+/// Encodes the responses that are ready. Returns them, and the error that follows them, if any.
+fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFlight) -> Poll<(BytesMut, Result<(), Status>)> {
+    let mut out = BytesMut::new();
+    while out.len() < BATCH_BYTES {
+        let before = out.len();
+        match replies.poll_encode(cx, &mut out) {
+            Poll::Ready(Ok(())) => in_flight.sent(out.len() - before - PREFIX),
+            Poll::Ready(Err(status)) => {
+                out.truncate(before);
+                return Poll::Ready((out, Err(status)));
+            }
+            Poll::Pending if out.is_empty() => return Poll::Pending,
+            Poll::Pending => break,
+        }
+    }
+    Poll::Ready((out, Ok(())))
+}

@@ -1,0 +1,189 @@
+//! A member's [`Budget`]: the sizes that follow from `memory-limit` and `max-connections`, and the counters that enforce them.
+//!
+//! Caches and queues get fixed shares of the memory. The state and the clients [share](crate::util::memory) the rest:
+//!
+//! | use | share | of 256 MiB | without a limit |
+//! |---|---|---|---|
+//! | sled, threads, and buffers for peers and for background work | fixed | 32 | |
+//! | the cache of values | an eighth | 32 | [`Config::value_cache`] |
+//! | the cache of the log | a 64th | 4 | 16 |
+//! | unwritten changes, twice at a follower | a 32nd | 16 | 64 |
+//! | proposals that wait for the log | a 32nd | 8 | 32 |
+//! | the state and the clients | the rest | 164 | |
+
+use std::sync::Arc;
+
+use super::Config;
+use super::validate::invalid;
+use crate::error::Result;
+use crate::util::connection_slots::{ConnectionSlots, SLOTS_MIN};
+use crate::util::memory::{CONNECTION_BYTES, ClientMemory};
+
+/// Minimum of `memory_limit`: 128 MiB. [`Config::validate`] rejects a lower limit, which would leave next to nothing for keys and clients.
+pub const MEMORY_LIMIT_MIN: usize = 128 << 20;
+
+/// `memory_limit` must be at least this multiple of `max_request_bytes`, because a request is copied into the log, the state and events.
+const REQUESTS_PER_LIMIT: usize = 32;
+
+/// The memory that a member takes whatever its settings.
+const BASE_BYTES: usize = 32 << 20;
+
+/// The sizes without `memory-limit`, which a high limit does not exceed either.
+const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
+const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
+const PROPOSAL_BYTES_MAX: usize = 32 << 20;
+const LONG_READS_MAX: usize = 32;
+
+/// With less, writers would be slowed before the background writer has begun to write.
+const UNWRITTEN_BYTES_MIN: usize = 8 << 20;
+
+/// One long read may buffer its values for each multiple of this in the limit.
+const LIMIT_PER_LONG_READ: usize = 128 << 20;
+
+/// Allowance for a request's envelope and credentials.
+const REQUEST_OVERHEAD: usize = 1 << 20;
+
+/// The most connections by default.
+pub(crate) const CONNECTIONS_MAX: usize = 60_000;
+
+/// The descriptors for a member's files, listeners and outgoing connections, and those for the event loop of each thread.
+const OWN_FILES: usize = 64;
+const FILES_PER_THREAD: usize = 4;
+
+/// The host keeps a quarter of the descriptors by default, but no more than this.
+const HOST_FILES_MAX: usize = 4096;
+
+/// The sizes of a member's caches and queues, and the counters of its clients.
+#[derive(Clone, Debug)]
+pub(crate) struct Budget {
+    pub memory_limit: Option<usize>,
+    pub log_cache_bytes: usize,
+    /// Writes wait while more changes than this are only in memory and in the log.
+    pub unwritten_bytes: usize,
+    /// Writes wait while the queued proposals, or the entries that wait for the log's disk, exceed this.
+    pub proposal_bytes: usize,
+    /// The number of long reads that may buffer their values. Further ones read them twice.
+    pub long_reads: usize,
+    pub memory: Arc<ClientMemory>,
+    pub slots: Arc<ConnectionSlots>,
+}
+
+/// Budgets are equal if they have the same counters.
+impl PartialEq for Budget {
+    fn eq(&self, other: &Budget) -> bool {
+        Arc::ptr_eq(&self.memory, &other.memory)
+    }
+}
+
+impl Config {
+    /// The most connections on all ports together: [`max_connections`](Config::max_connections), or else as many as the process's limit of
+    /// open files allows, up to 60,000. That default leaves the host a quarter of the limit, up to 4096, and the member's own files. With
+    /// [`memory_limit`](Config::memory_limit), it is at most one connection for each 64 KiB.
+    pub fn max_connections(&self) -> usize {
+        self.max_connections.unwrap_or_else(|| {
+            let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
+            let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
+            let by_memory = self.memory_limit.map_or(usize::MAX, |limit| limit / (2 * CONNECTION_BYTES));
+            default_connections(files, self.threads()).min(by_memory)
+        })
+    }
+
+    /// The [shared](Self::share_budget) budget, or else one with new counters.
+    pub(crate) fn budget(&self) -> Budget {
+        if let Some(shared) = &self.shared_budget {
+            return shared.clone();
+        }
+
+        let limit = self.memory_limit.unwrap_or(usize::MAX);
+        let request_bytes = self.max_request_bytes.saturating_add(REQUEST_OVERHEAD).saturating_mul(2);
+        let log_cache_bytes = (limit / 64).min(LOG_CACHE_BYTES_MAX);
+        let unwritten_bytes = (limit / 32).clamp(UNWRITTEN_BYTES_MIN, UNWRITTEN_BYTES_MAX);
+        let proposal_bytes = (limit / 32).max(request_bytes).min(PROPOSAL_BYTES_MAX);
+
+        let memory = self.memory_limit.map_or_else(ClientMemory::default, |limit| {
+            let fixed = BASE_BYTES + self.value_cache() + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
+            ClientMemory::shared(limit.saturating_sub(fixed), request_bytes)
+        });
+        Budget {
+            memory_limit: self.memory_limit,
+            log_cache_bytes,
+            unwritten_bytes,
+            proposal_bytes,
+            long_reads: self.memory_limit.map_or(LONG_READS_MAX, |limit| (limit / LIMIT_PER_LONG_READ).clamp(1, LONG_READS_MAX)),
+            memory: Arc::new(memory),
+            slots: ConnectionSlots::new(self.max_connections()),
+        }
+    }
+
+    /// Makes this configuration and its clones use the same counters, as all ports of an embedded node must.
+    pub(crate) fn share_budget(&mut self) {
+        self.shared_budget = Some(self.budget());
+    }
+
+    pub(crate) fn validate_budget(&self) -> Result<()> {
+        if let Some(connections) = self.max_connections.filter(|connections| *connections < SLOTS_MIN) {
+            let expected = format!("it must be at least {SLOTS_MIN}, because peers and health checks keep a share");
+            return Err(invalid("max-connections", connections, expected));
+        }
+
+        let Some(limit) = self.memory_limit else { return Ok(()) };
+        if limit < MEMORY_LIMIT_MIN {
+            return Err(invalid("memory-limit", format!("{limit} bytes"), format!("it must be at least {MEMORY_LIMIT_MIN} (128 MiB)")));
+        }
+        if self.max_request_bytes > limit / REQUESTS_PER_LIMIT {
+            let least = self.max_request_bytes.saturating_mul(REQUESTS_PER_LIMIT);
+            let expected = format!("it must be at least {REQUESTS_PER_LIMIT} times max-request-bytes, which is {least}");
+            return Err(invalid("memory-limit", format!("{limit} bytes"), expected));
+        }
+        match self.value_cache_bytes.filter(|bytes| *bytes > limit / 4) {
+            Some(bytes) => Err(invalid("value-cache-bytes", bytes, format!("it must be at most a quarter of memory-limit, {}", limit / 4))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn default_connections(files: usize, threads: usize) -> usize {
+    let reserved = (files / 4).min(HOST_FILES_MAX) + OWN_FILES + FILES_PER_THREAD * threads;
+    files.saturating_sub(reserved).clamp(SLOTS_MIN, CONNECTIONS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn default_connections_leave_descriptors_for_the_host_and_the_threads() {
+        assert_eq!(default_connections(1024, 1), 700);
+        assert_eq!(default_connections(1024, 64), 448);
+        assert_eq!(default_connections(1024, 256), SLOTS_MIN);
+        assert_eq!(default_connections(usize::MAX, 1), CONNECTIONS_MAX);
+    }
+
+    #[test]
+    fn sizes_follow_the_memory_limit() {
+        let config = Config::default().with_memory_limit(256 * MIB);
+        let budget = config.budget();
+        let sizes = [config.value_cache(), budget.log_cache_bytes, budget.unwritten_bytes, budget.proposal_bytes];
+        assert_eq!(sizes.map(|bytes| bytes / MIB), [32, 4, 8, 8]);
+        assert_eq!(budget.memory.shared_bytes(), Some(164 * MIB));
+    }
+
+    #[test]
+    fn tightest_valid_settings_leave_memory_for_clients() {
+        let mut config = Config::default().with_memory_limit(MEMORY_LIMIT_MIN).with_max_connections(SLOTS_MIN);
+        config.max_request_bytes = MEMORY_LIMIT_MIN / REQUESTS_PER_LIMIT;
+        config.value_cache_bytes = Some(MEMORY_LIMIT_MIN / 4);
+        config.validate().unwrap();
+        assert!(config.budget().memory.shared_bytes() >= Some(MEMORY_LIMIT_MIN / 4));
+    }
+
+    #[test]
+    fn only_a_shared_budget_is_the_same_for_clones() {
+        let mut config = Config::default();
+        assert_ne!(config.clone().budget(), config.budget());
+        config.share_budget();
+        assert_eq!(config.clone().budget(), config.budget());
+    }
+}

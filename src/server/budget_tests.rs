@@ -1,0 +1,121 @@
+//! Tests that a running member counts its state, its reads and its connections in one budget.
+
+use std::sync::Arc;
+
+use harness::until;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::transport::{Channel, Endpoint};
+
+use super::Server;
+use crate::api::Port;
+use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
+use crate::storage::{history, wal};
+use crate::util::memory::{ClientMemory, Part};
+
+fn everything() -> RangeRequest {
+    RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() }
+}
+
+/// Starts a member with a client port and a peer port. `adjust` may change its budget.
+async fn start(adjust: impl FnOnce(&mut Budget)) -> (tempfile::TempDir, Server, Budget) {
+    let dir = tempfile::tempdir().unwrap();
+    let any: Url = "http://127.0.0.1:0".parse().unwrap();
+    let config = Config::default().with_data_dir(dir.path()).with_listen_client_urls([any.clone()]).with_listen_peer_urls([any]);
+    let config = config.with_memory_limit(MEMORY_LIMIT_MIN).with_max_connections(64);
+    let mut budget = config.budget();
+    adjust(&mut budget);
+    let server = Server::start(Config { shared_budget: Some(budget.clone()), ..config }).await.unwrap();
+    (dir, server, budget)
+}
+
+async fn status_page(server: &Server) -> String {
+    let mut stream = TcpStream::connect(server.client_addrs()[0]).await.unwrap();
+    stream.write_all(b"GET /status.json HTTP/1.0\r\n\r\n").await.unwrap();
+    let mut page = String::new();
+    stream.read_to_string(&mut page).await.unwrap();
+    assert!(page.contains("problems"), "{page}");
+    page
+}
+
+#[test]
+fn sizes_without_a_limit_are_those_of_the_storage() {
+    let budget = Config::default().budget();
+    assert_eq!(budget.log_cache_bytes, wal::CACHE_BYTES);
+    assert_eq!(budget.unwritten_bytes, history::TAIL_BYTES_HIGH);
+    assert_eq!(budget.proposal_bytes as u64, wal::MAX_QUEUED_BYTES / 2);
+}
+
+#[tokio::test]
+async fn ports_share_the_connections_and_peers_keep_theirs() {
+    let (_dir, server, budget) = start(|_| {}).await;
+    let for_clients = budget.slots.free(Port::Client);
+    let mut open = Vec::new();
+    for _ in 0..for_clients {
+        open.push(TcpStream::connect(server.client_addrs()[0]).await.unwrap());
+    }
+    until("the clients have their slots", async || budget.slots.free(Port::Client) == 0).await;
+    assert_eq!(budget.slots.free(Port::Peer), 32);
+
+    open.push(TcpStream::connect(server.peer_addrs()[0]).await.unwrap());
+    until("the peer has its slot", async || budget.slots.free(Port::Peer) == 31).await;
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn health_warns_while_keys_leave_too_little_memory() {
+    let (_dir, server, budget) = start(|budget| budget.memory = Arc::new(ClientMemory::shared(1 << 20, 1 << 20))).await;
+    let client = server.client();
+    client.lease_grant(0, 1000).await.unwrap();
+    until("the lease is counted", async || budget.memory.used(Part::State) > 0).await;
+    assert!(!status_page(&server).await.contains("low-memory"));
+
+    let key = "k".repeat(900_000);
+    client.put(key.clone(), "").await.unwrap();
+    until("health warns", async || status_page(&server).await.contains("low-memory")).await;
+
+    client.delete(key).await.unwrap();
+    let revision = client.put("other", "").await.unwrap().header.unwrap().revision;
+    client.compact(revision).await.unwrap();
+    until("the warning ends", async || !status_page(&server).await.contains("low-memory")).await;
+    server.shutdown().await.unwrap();
+}
+
+/// Writes 20 values of 10 kB, and connects to the client port.
+async fn fill(server: &Server) -> KvClient<Channel> {
+    for number in 0..20u8 {
+        server.client().put(format!("key{number:02}"), vec![number; 10_000]).await.unwrap();
+    }
+    KvClient::new(Endpoint::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy())
+}
+
+#[tokio::test]
+async fn large_reads_are_refused_while_their_memory_is_used_up() {
+    let (_dir, server, budget) = start(|_| {}).await;
+    let mut kv = fill(&server).await;
+    let _others = budget.memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
+
+    assert_eq!(kv.range(everything()).await.unwrap_err().message(), "etcdserver: too many requests");
+    let read = RequestOp { request: Some(request_op::Request::RequestRange(everything())) };
+    let txn = TxnRequest { success: vec![read], ..TxnRequest::default() };
+    assert_eq!(kv.txn(txn).await.unwrap_err().message(), "etcdserver: too many requests");
+    assert_eq!(kv.range(RangeRequest { limit: 1, ..everything() }).await.unwrap().into_inner().kvs.len(), 1);
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn large_reads_are_served_while_memory_is_scarce() {
+    let (_dir, server, budget) = start(|_| {}).await;
+    let mut kv = fill(&server).await;
+    for request in [everything(), RangeRequest { sort_order: 2, ..everything() }] {
+        let all = kv.range(request.clone()).await.unwrap().into_inner().kvs;
+        assert_eq!(all.len(), 20);
+
+        let _others = budget.memory.charge(Part::Reads, budget.memory.limit(Part::Reads) / 4 * 3);
+        assert!(kv.range(request).await.unwrap().into_inner().kvs == all);
+    }
+    until("no read is counted", async || budget.memory.used(Part::Reads) == 0).await;
+    server.shutdown().await.unwrap();
+}

@@ -1,0 +1,129 @@
+//! Divides `max-connections` among the kinds of callers, on all ports of a member together.
+//!
+//! Each kind has reserved slots that no other kind can take. The remaining slots go to the first caller, so that a member with many clients
+//! and a node with many peers both get by with the same limit.
+//!
+//! | kind | reserved | at most | of 700 slots: reserved, at most |
+//! |---|---|---|---|
+//! | clients | a quarter | the rest | 175, 627 |
+//! | peers | a 16th, and at least 32 | the rest | 43, 495 |
+//! | monitoring, uncertified callers | a 64th, from 4 to 64 | an eighth | 10, 87 |
+//! | probes | the same | the reserved ones | 10, 10 |
+
+use std::sync::{Arc, Mutex};
+
+use super::sync::lock;
+
+/// The least total at which every kind has its reserved slots.
+pub(crate) const SLOTS_MIN: usize = 64;
+
+/// A kind of caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    Client,
+    Peer,
+    /// The ports for metrics and health, which are open to anyone.
+    Monitoring,
+    /// A caller on a node's peer port that lacks the cluster's certificate.
+    Uncertified,
+    /// A caller on a full client port, which gets one health check.
+    Probe,
+}
+
+const PORTS: usize = Port::Probe as usize + 1;
+
+/// The open connections of each kind.
+#[derive(Debug)]
+pub(crate) struct ConnectionSlots {
+    total: usize,
+    reserved: [usize; PORTS],
+    most: [usize; PORTS],
+    taken: Mutex<[usize; PORTS]>,
+}
+
+impl ConnectionSlots {
+    /// `total` must be at least [`SLOTS_MIN`].
+    pub fn new(total: usize) -> Arc<ConnectionSlots> {
+        let few = (total / 64).clamp(4, 64);
+        let reserved = [total / 4, (total / 16).max(32), few, few, few];
+        let most = [total, total, total / 8, total / 8, few];
+        Arc::new(ConnectionSlots { total, reserved, most, taken: Mutex::default() })
+    }
+
+    /// Slots for these numbers of clients and probes only.
+    #[cfg(test)]
+    pub fn for_clients(clients: usize, probes: usize) -> Arc<ConnectionSlots> {
+        let slots = [clients, 0, 0, 0, probes];
+        Arc::new(ConnectionSlots { total: clients + probes, reserved: slots, most: slots, taken: Mutex::default() })
+    }
+
+    pub fn total(&self) -> usize {
+        self.total
+    }
+
+    /// The number of further connections that a kind can get now.
+    pub fn free(&self, port: Port) -> usize {
+        self.free_beside(&lock(&self.taken), port)
+    }
+
+    fn free_beside(&self, taken: &[usize; PORTS], port: Port) -> usize {
+        let own = port as usize;
+        let of_others: usize = (0..PORTS).filter(|kind| *kind != own).map(|kind| taken[kind].max(self.reserved[kind])).sum();
+        self.total.saturating_sub(of_others).min(self.most[own]).saturating_sub(taken[own])
+    }
+
+    /// Takes a slot until the result is dropped; `None` if none is free.
+    pub fn take(self: &Arc<Self>, port: Port) -> Option<Slot> {
+        let mut taken = lock(&self.taken);
+        if self.free_beside(&taken, port) == 0 {
+            return None;
+        }
+        taken[port as usize] += 1;
+        Some(Slot { slots: self.clone(), port })
+    }
+}
+
+/// Counts a connection until it is dropped.
+pub(crate) struct Slot {
+    slots: Arc<ConnectionSlots>,
+    pub port: Port,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        lock(&self.slots.taken)[self.port as usize] -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALL: [Port; PORTS] = [Port::Client, Port::Peer, Port::Monitoring, Port::Uncertified, Port::Probe];
+
+    fn take_all(slots: &Arc<ConnectionSlots>, port: Port) -> Vec<Slot> {
+        std::iter::from_fn(|| slots.take(port)).collect()
+    }
+
+    #[test]
+    fn a_kind_alone_gets_its_maximum() {
+        let slots = ConnectionSlots::new(700);
+        assert_eq!(ALL.map(|port| take_all(&slots, port).len()), [627, 495, 87, 87, 10]);
+    }
+
+    #[test]
+    fn no_kind_takes_the_reserved_slots_of_another() {
+        for total in [SLOTS_MIN, 700, 60_000] {
+            for first in ALL {
+                let slots = ConnectionSlots::new(total);
+                let mut taken = take_all(&slots, first);
+                for port in ALL.into_iter().filter(|port| *port != first) {
+                    let own = take_all(&slots, port);
+                    assert!(own.len() >= slots.reserved[port as usize], "{port:?} after {first:?} of {total}");
+                    taken.extend(own);
+                }
+                assert_eq!(taken.len(), total);
+            }
+        }
+    }
+}

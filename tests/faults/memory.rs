@@ -1,0 +1,193 @@
+//! The memory of members as the kernel sees it: under a flood of clients, with idle watch streams, and with many leases.
+//!
+//! The tests print their figures. `QUORATE_FLOOD_CLIENTS` (default 400) and `QUORATE_FLOOD_MIB` (default 128) set the size of the flood, and
+//! `QUORATE_FLOOD_SECONDS` (default 20) the length of each of its two phases.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, stream};
+use harness::build::{blob, range, watch};
+use harness::pb::kv_client::KvClient;
+use harness::pb::{PutRequest, RangeRequest};
+use harness::watch::Watch;
+use harness::{Cluster, Member, TIMEOUT, binary, eventually};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tonic::transport::{Channel, Endpoint};
+
+const MIB: usize = 1 << 20;
+const LIMIT_MIB: usize = 256;
+const VALUE_BYTES: usize = 10 << 10;
+
+/// The number of prefixes over which the keys and the watches are spread.
+const GROUPS: usize = 200;
+
+fn setting(name: &str, default: usize) -> usize {
+    harness::setting(name).map_or(default, |value| value as usize)
+}
+
+/// A number from the status file of a member's process.
+fn status_field(member: &Member, name: &str) -> usize {
+    let text = std::fs::read_to_string(format!("/proc/{}/status", member.process().id())).unwrap();
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap()
+}
+
+fn anonymous_mib(member: &Member) -> usize {
+    status_field(member, "RssAnon:") >> 10
+}
+
+/// The highest memory in MiB, threads and descriptors of any of the members, over a period.
+async fn peaks(members: &[&Member], period: Duration) -> [usize; 3] {
+    let descriptors = |member: &Member| std::fs::read_dir(format!("/proc/{}/fd", member.process().id())).unwrap().count();
+    let began = Instant::now();
+    let mut peaks = [0; 3];
+    while began.elapsed() < period {
+        for member in members {
+            let now = [anonymous_mib(member), status_field(member, "Threads:"), descriptors(member)];
+            peaks = std::array::from_fn(|at| peaks[at].max(now[at]));
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    peaks
+}
+
+/// A connection of its own, with small windows, so that a client that does not read soon stalls the server.
+fn connect(member: &Member) -> Channel {
+    let endpoint = Endpoint::from_shared(member.url()).unwrap();
+    endpoint.initial_stream_window_size(64 << 10).initial_connection_window_size(256 << 10).connect_lazy()
+}
+
+/// The calls of a flood that have succeeded.
+#[derive(Default)]
+struct Served {
+    puts: AtomicUsize,
+    lists: AtomicUsize,
+    events: AtomicUsize,
+}
+
+/// Writes, lists and watches one group of keys. Every tenth client writes large values.
+async fn busy_client(channel: Channel, number: usize, served: Arc<Served>) {
+    let prefix = format!("/{:03}/", number % GROUPS);
+    let end = format!("/{:03}0", number % GROUPS);
+    let watching = async {
+        loop {
+            if let Ok(mut watch) = Watch::open(channel.clone(), watch(&prefix, &end, 0), false).await {
+                while let Ok(Some(response)) = watch.answers.message().await {
+                    served.events.fetch_add(response.events.len(), Ordering::Relaxed);
+                }
+            }
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+
+    let calling = async {
+        let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        let value = blob(if number % 10 == 1 { MIB } else { VALUE_BYTES });
+        loop {
+            let put = PutRequest { key: format!("{prefix}client{number}").into(), value: value.clone(), ..PutRequest::default() };
+            served.puts.fetch_add(kv.put(put).await.is_ok().into(), Ordering::Relaxed);
+            let list = RangeRequest { limit: 50, ..range(&prefix, &end) };
+            served.lists.fetch_add(kv.range(list).await.is_ok().into(), Ordering::Relaxed);
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    tokio::join!(watching, calling);
+}
+
+/// Watches all keys, from the first revision or from now on, asks for a long list, and reads neither.
+async fn stalled_client(channel: Channel, start_revision: i64) {
+    let _watch = Watch::open(channel.clone(), watch("/", "0", start_revision), false).await;
+    let _list = KvClient::new(channel).range_stream(RangeRequest { limit: 200, ..range("/", "0") }).await;
+    std::future::pending().await
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn flood_stays_within_the_memory_limit() {
+    quorate::system::raise_open_file_limit();
+    let limit = format!("--memory-limit={}", LIMIT_MIB * MIB);
+    let mut cluster = Cluster::builder(binary()).flag(limit).flag("--election-timeout=3000").flag("--quota-backend-bytes=-1").start().await;
+    let (leader, followers) = cluster.roles().await;
+    let all: Vec<&Member> = (0..3).map(|at| &cluster[at]).collect();
+    println!("idle: {:?} (MiB, threads, descriptors)", peaks(&all, Duration::from_secs(1)).await);
+
+    let client = cluster[leader].client();
+    let term = client.status().await.unwrap().raft_term;
+    let value = blob(VALUE_BYTES);
+    let fill = async |number: usize| {
+        let key = format!("/{:03}/{number}", number % GROUPS);
+        eventually("a put", TIMEOUT, async || client.put(&key, value.clone()).await).await;
+    };
+    stream::iter(0..setting("QUORATE_FLOOD_MIB", 128) * MIB / VALUE_BYTES).for_each_concurrent(200, fill).await;
+    println!("filled: {:?}", peaks(&all, Duration::from_secs(1)).await);
+
+    let served = Arc::new(Served::default());
+    let mut clients = JoinSet::new();
+    for number in 0..setting("QUORATE_FLOOD_CLIENTS", 400) {
+        let channel = connect(&cluster[leader]);
+        match number % 10 {
+            0 => clients.spawn(stalled_client(channel, 1)),
+            5 => clients.spawn(stalled_client(channel, 0)),
+            _ => clients.spawn(busy_client(channel, number, served.clone())),
+        };
+    }
+    let phase = Duration::from_secs(setting("QUORATE_FLOOD_SECONDS", 20) as u64);
+    let with_quorum = peaks(&all, phase).await;
+    let counts = [&served.puts, &served.lists, &served.events].map(|count| count.load(Ordering::Relaxed));
+    println!("flood: {with_quorum:?}; served {counts:?} (puts, lists, events)");
+    assert_eq!(cluster[followers[0]].client().status().await.unwrap().raft_term, term);
+
+    followers.iter().for_each(|follower| cluster[*follower].kill());
+    let without_quorum = peaks(&[&cluster[leader]], phase).await;
+    println!("flood without a quorum: {without_quorum:?}");
+    assert!(with_quorum[0].max(without_quorum[0]) < LIMIT_MIB * 5 / 4);
+    assert!(counts.iter().all(|count| *count > 0));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn idle_watch_streams_keep_neither_requests_nor_responses() {
+    const STREAMS: usize = 200;
+    let cluster = Cluster::builder(binary()).size(1).start().await;
+    let client = cluster[0].client();
+    let revision = client.put("key", blob(MIB)).await.unwrap();
+    let before = anonymous_mib(&cluster[0]);
+
+    let mut streams = Vec::new();
+    for _ in 0..STREAMS {
+        // The range is empty, so the watch is refused.
+        let mut stream = Watch::open(client.channel(), watch(&"b".repeat(MIB), "a", 0), false).await.unwrap();
+        assert!(stream.answers.message().await.unwrap().unwrap().canceled);
+        let create = harness::pb::watch_request::RequestUnion::CreateRequest(watch("key", "", revision));
+        stream.requests.send(harness::pb::WatchRequest { request_union: Some(create) }).await.unwrap();
+        while stream.answers.message().await.unwrap().unwrap().events.is_empty() {}
+        streams.push(stream);
+    }
+
+    let kept = anonymous_mib(&cluster[0]).saturating_sub(before);
+    println!("{STREAMS} idle streams keep {kept} MiB");
+    assert!(kept < STREAMS / 4);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn granted_leases_take_at_most_twice_their_memory_after_a_restart() {
+    const LEASES: usize = 100_000;
+    const SETTLE: Duration = Duration::from_secs(5);
+    let mut cluster = Cluster::builder(binary()).size(1).start().await;
+    let empty = anonymous_mib(&cluster[0]);
+    let client = cluster[0].client();
+    let grant = async |_: usize| _ = eventually("a grant", TIMEOUT, async || client.grant_lease(Duration::from_secs(3600)).await).await;
+    stream::iter(0..LEASES).for_each_concurrent(64, grant).await;
+    sleep(SETTLE).await;
+    let granted = anonymous_mib(&cluster[0]) - empty;
+
+    cluster[0].stop().await;
+    cluster[0].launch().await;
+    sleep(SETTLE).await;
+    let restarted = anonymous_mib(&cluster[0]) - empty;
+    println!("{LEASES} leases take {granted} MiB when granted, and {restarted} MiB after a restart");
+    assert!(granted <= 2 * restarted);
+}
