@@ -34,6 +34,7 @@ mod body;
 mod cluster;
 mod diagnostics;
 mod downgrade;
+mod fields;
 #[cfg_attr(not(feature = "gateway"), path = "api/gateway/off.rs")]
 pub(crate) mod gateway;
 mod grpc;

@@ -72,7 +72,7 @@ use crate::error::{Error, Result};
 use args::{Matched, match_args, required, utf8};
 use assignments::{ServerArgs, apply, etcd_variables, flag_of_variable, from_env};
 pub use backup::{BackupCommand, RestoreCommand};
-pub use cluster::ClusterSource;
+pub use cluster::{AccessFlags, ClusterSource};
 pub use cluster_admin::{ClusterCommand, ClusterOperation};
 pub use diagnostics::{TopCommand, UsageCommand};
 pub use log::PrintLog;

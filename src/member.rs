@@ -9,7 +9,7 @@
 //! # A read
 //! A linearizable read waits for the [read index](read_index). A write is acknowledged only after it was applied locally, so a sole voter
 //! reads immediately; otherwise a quorum must confirm the leader, and all pending reads share one confirmation round. The read then runs on
-//! the caller's task, except that long reads run on a small dedicated thread pool.
+//! the caller's task, except that [long reads](long_reads) take turns on a small thread pool.
 //!
 //! # Components
 //! Each component takes its dependencies in its constructor; [`Member::start`] wires them together and spawns the background tasks.
@@ -67,6 +67,7 @@ use fitness::Fitness;
 use leader_client::LeaderClient;
 use leadership::LeaderTracker;
 use leases::LeaseKeeper;
+use long_reads::LongReads;
 use maintenance::Maintenance;
 use membership::ClusterMembership;
 use node_controls::NodeControls;
@@ -109,6 +110,7 @@ mod leadership;
 mod leases;
 mod log_retention;
 mod login_pacer;
+mod long_reads;
 mod lost_entries;
 mod maintenance;
 pub(crate) mod membership;
@@ -166,6 +168,7 @@ pub(crate) struct Member {
     catch_ups: CatchUpQueue,
     held_answers: Arc<Semaphore>,
     pub sampler: Arc<Sampler>,
+    pub long_reads: LongReads,
     /// Held during a [scan](Self::usage).
     usage_turn: tokio::sync::Mutex<()>,
 }
@@ -239,6 +242,7 @@ impl Member {
             held_answers: Arc::new(Semaphore::new(ctx.options.budget.long_reads)),
             sampler: Arc::default(),
             usage_turn: tokio::sync::Mutex::default(),
+            long_reads: LongReads::new(ctx.runtime.clone()),
             ctx,
             pacer,
             fitness,

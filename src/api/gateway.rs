@@ -29,7 +29,7 @@
 //! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
 //!   blocking thread, so they do not delay other work.
 //! - A call is cancelled when its client disconnects. Over HTTP/1, a client may only have closed its sending side, so that applies just to
-//!   [open-ended](Route::is_open_ended) calls. The others end soon anyway, and are answered.
+//!   [open-ended](Route::is_open_ended) calls. The others are answered, unless the transport finds that the client has gone.
 //!
 //! # Caveats
 //! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is [printed](printer) as it arrives. If the call fails midway, the

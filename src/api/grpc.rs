@@ -17,6 +17,7 @@
 //! - At most `limit` bytes of a message are buffered, and it is [counted](super::limits) until the call is answered.
 //! - A call's handler is dropped when the client resets the stream, the connection closes or the deadline (`grpc-timeout`) passes. Handlers
 //!   must therefore be cancel safe.
+//! - A request with [many fields](super::fields) is decoded on a blocking thread, one at a time. A large response is encoded there too.
 //! - Every started call is counted as handled exactly once; a dropped call counts as `Canceled`.
 //!
 //! # Caveats
@@ -235,9 +236,29 @@ impl Router {
         Resp: IntoEncoded,
         E: Into<Failure> + Send + 'static,
     {
+        self.unary_decoded_by(service, method, state, |message| Req::decode(message).map_err(undecodable), handler)
+    }
+
+    /// As [`unary`](Self::unary), with a function that decodes the request or refuses it.
+    pub fn unary_decoded_by<S, F, Req, Fut, Resp, E>(
+        self,
+        service: &'static str,
+        method: &'static str,
+        state: &S,
+        decode: impl Fn(Bytes) -> Result<Req, Status> + Send + Sync + 'static,
+        handler: F,
+    ) -> Self
+    where
+        S: Clone + Send + Sync + 'static,
+        F: Fn(S, CallInfo, Req) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Resp, E>> + Send + 'static,
+        Req: 'static,
+        Resp: IntoEncoded,
+        E: Into<Failure> + Send + 'static,
+    {
         let state = state.clone();
         let handler: Arc<UnaryHandler> = Arc::new(move |info, message| {
-            let response = handler(state.clone(), info, Req::decode(message)?);
+            let response = handler(state.clone(), info, decode(message)?);
             Ok(Box::pin(response.map(unary::box_response)))
         });
         self.add_unary(service, method, handler)
@@ -272,8 +293,9 @@ impl Router {
         let stream_end = self.stream_end.clone();
         let path = format!("/{service}/{method}");
         let stats = self.stats.clone();
-        let handler: Arc<call::RequestHandler<_>> =
-            Arc::new(move |info, message| Ok(Box::pin(handler(state.clone(), info, Req::decode(message)?).err_into())));
+        let handler: Arc<call::RequestHandler<_>> = Arc::new(move |info, message| {
+            Ok(Box::pin(handler(state.clone(), info, Req::decode(message).map_err(undecodable)?).err_into()))
+        });
         self.direct(service, method, MethodKind::ServerStream, move |call| {
             let end: BoxFuture<'static, Error> =
                 if stall.is_none() { stream_end(&path, &call.headers) } else { Box::pin(std::future::pending()) };

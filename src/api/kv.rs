@@ -21,6 +21,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::member::{Member, RangeAnswer};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
+use crate::state::mvcc::allowance::record_work;
 use crate::state::mvcc::range::{self, Hit, RangeResult};
 use crate::state::mvcc::txn;
 use crate::util::memory::{Charge, Part};
@@ -96,8 +97,24 @@ impl RangeAnswer {
 }
 
 /// Collects the whole response in memory. Disk reads run on a blocking thread.
-pub(crate) async fn collect(member: &Member, answer: RangeAnswer) -> Result<RangeResponse> {
-    if answer.result.held { answer.collect() } else { member.blocking(move || answer.collect()).await? }
+pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<RangeResponse> {
+    if answer.result.held {
+        return answer.collect();
+    }
+
+    let mut hits = std::mem::take(&mut answer.result.hits).into_iter();
+    let mut kvs = Vec::with_capacity(hits.len());
+    let pin = answer.pin.take();
+    let keys_only = answer.keys_only;
+    let fetching = member.long_reads.run(move |allowance| {
+        for hit in hits.by_ref() {
+            let work = record_work(hit.len);
+            kvs.push(hit.fetch(pin.as_ref(), keys_only)?);
+            allowance.charge(work)?;
+        }
+        Ok(std::mem::take(&mut kvs))
+    });
+    Ok(RangeResponse { kvs: fetching.await?, ..answer.collect()? })
 }
 
 /// Rechecks a read's credentials after the read failed with `refused`. The users may have changed while the read waited, or this member may

@@ -1,14 +1,21 @@
 //! The Lease service.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeRequest,
     LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use crate::state::auth::Caller;
+use crate::state::lease::{STEP_LEASES, TimeToLive};
 use crate::util::sync::lock;
 
 use super::Api;
+
+/// How often a request for the keys of a lease polls while a long write is changing them.
+const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Api {
     pub async fn lease_grant(&self, caller: &Caller, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
@@ -42,12 +49,12 @@ impl Api {
         }
         self.member.reads.barrier().await?;
         let remaining = self.member.leases.remaining(request.id).await?;
-        let found = lock(&self.member.machine.lessor).time_to_live(request.id, self.member.machine.expiry_time(), request.keys);
-        // Also check the returned keys: this member may have been lagging, or keys may have been attached to the lease in the meantime.
-        if self.check_admin(caller).is_err() {
-            let auth = self.member.auth();
-            found.iter().flat_map(|found| &found.keys).try_for_each(|key| auth.check_range(caller, key, &[]))?;
-        }
+        let found = loop {
+            if let Some(found) = self.settled_time_to_live(caller, &request) {
+                break found?;
+            }
+            self.member.pause(MOVING_KEYS_POLL_INTERVAL).await?;
+        };
         let header = Some(self.member.header_now());
         // If only one of the two lookups above found the lease, it was granted or revoked between them.
         Ok(match found {
@@ -58,16 +65,38 @@ impl Api {
         })
     }
 
+    /// Looks up a lease. Returns `None` if its keys are wanted, and a long write has changed only some of them so far.
+    fn settled_time_to_live(&self, caller: &Caller, request: &LeaseTimeToLiveRequest) -> Option<Result<Option<TimeToLive>, ApplyError>> {
+        let machine = &self.member.machine;
+        let auth = self.member.auth();
+        let lessor = lock(&machine.lessor);
+        if request.keys && machine.are_keys_moving.load(Ordering::SeqCst) {
+            return None;
+        }
+        // Check the keys again: this member may have been lagging, or keys may have been attached to the lease in the meantime.
+        let checked = if request.keys { auth.check_lease_read(caller, request.id, &lessor) } else { Ok(()) };
+        Some(checked.map(|()| lessor.time_to_live(request.id, machine.expiry_time(), request.keys)))
+    }
+
     /// Lists the leases that this member knows. As in etcd, no other member is consulted, so it works without a quorum but may miss the
     /// newest leases. The caller needs the permission to read the keys of every lease.
-    pub fn leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse> {
+    pub async fn leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse> {
         let header = Some(self.member.header_now());
-        let auth = self.member.auth();
-        auth.check_known(caller)?;
-        let lessor = lock(&self.member.machine.lessor);
-        let ids = lessor.leases();
-        if auth.check_admin(caller).is_err() {
-            ids.iter().try_for_each(|id| auth.check_lease_read(caller, *id, &lessor))?;
+        self.check_known(caller)?;
+        let ids = lock(&self.member.machine.lessor).leases();
+
+        if self.check_admin(caller).is_err() {
+            let check = |ids: &[i64]| {
+                let auth = self.member.auth();
+                let lessor = lock(&self.member.machine.lessor);
+                ids.iter().try_for_each(|id| auth.check_lease_read(caller, *id, &lessor))
+            };
+            for step in ids.chunks(STEP_LEASES) {
+                check(step)?;
+                if step.len() == STEP_LEASES {
+                    tokio::task::yield_now().await;
+                }
+            }
         }
         Ok(LeaseLeasesResponse { header, leases: ids.into_iter().map(|id| LeaseStatus { id }).collect() })
     }

@@ -1,11 +1,15 @@
 //! The key or range that stands for a request in the log and in samples. Nothing else is taken from a request, so neither values nor
-//! passwords can reach them.
+//! passwords can reach them. Of a response, only the number of deleted keys is taken.
+
+use std::any::Any;
 
 use bytes::Bytes;
 use prost::Message;
 
+use super::fields;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use crate::proto::v3lockpb::{LockRequest, UnlockRequest};
 
@@ -23,6 +27,11 @@ impl RequestKeys {
 
     /// The keys of an encoded request to the method with this name.
     pub fn decode(method: &str, message: Bytes) -> RequestKeys {
+        if fields::is_long(method, &message) {
+            let first = fields::first_operation(&message).filter(|_| method == "Txn").and_then(|first| RequestOp::decode(first).ok());
+            return RequestKeys::of_txn(&TxnRequest { success: Vec::from_iter(first), ..TxnRequest::default() });
+        }
+
         let single = |key| RequestKeys { key, range_end: Bytes::new() };
         let keys = match method {
             "Range" | "RangeStream" => RangeRequest::decode(message).map(|range| RequestKeys::new(&range.key, &range.range_end)),
@@ -52,4 +61,18 @@ impl RequestKeys {
             }
         }
     }
+}
+
+/// The number of keys that a DeleteRange or a Txn has deleted; 0 for any other response.
+pub(crate) fn deleted_keys(response: &dyn Any) -> u64 {
+    if let Some(delete) = response.downcast_ref::<DeleteRangeResponse>() {
+        return delete.deleted.unsigned_abs();
+    }
+    let responses = response.downcast_ref::<TxnResponse>().into_iter().flat_map(|txn| &txn.responses);
+    let deleted = responses.map(|operation| match &operation.response {
+        Some(Response::ResponseDeleteRange(delete)) => deleted_keys(delete),
+        Some(Response::ResponseTxn(nested)) => deleted_keys(nested),
+        _ => 0,
+    });
+    deleted.sum()
 }

@@ -3,24 +3,25 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::HeaderMap;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::error::{Error, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::unary::CLUSTER;
 use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
-    DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest,
+    DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest, TxnRequest,
 };
 use crate::proto::health::{HealthCheckRequest, HealthListRequest};
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::Metrics;
 
 use super::cluster::check_learner;
-use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL};
+use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL, undecodable};
 use super::watch::{WatchStream, admit_with_first_leader, requires_leader};
-use super::{Api, auth, diagnostics, kv, permissions};
+use super::{Api, auth, diagnostics, fields, kv, permissions, status};
 
 /// Prefix of the error for a call addressed to another cluster. The call was not executed.
 pub(crate) const OTHER_CLUSTER: &str = "this member belongs to another cluster";
@@ -33,6 +34,10 @@ fn check_cluster(ours: u64, headers: &HeaderMap) -> Result<(), Status> {
         }
         _ => Ok(()),
     }
+}
+
+fn decode_txn(message: Bytes, max_ops: usize) -> Result<TxnRequest, Status> {
+    fields::decode_txn(message, max_ops).map_err(undecodable)?.ok_or_else(|| status(ApplyError::TooManyOps.into()))
 }
 
 /// The reflection services. They never change, and take milliseconds to build, so all servers in the process share them.
@@ -52,6 +57,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     const CLUSTER: &str = "etcdserverpb.Cluster";
     const MAINTENANCE: &str = "etcdserverpb.Maintenance";
     const HEALTH: &str = "grpc.health.v1.Health";
+    let max_txn_ops = api.member.options.max_txn_ops;
     let ending = api.clone();
     let api = &Arc::new(api.clone());
     let limit = api.member.options.max_request_bytes + MESSAGE_OVERHEAD;
@@ -72,7 +78,13 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(KV, "Range", api, |api, call, request| kv::range(api.member.clone(), call, request))
         .unary(KV, "Put", api, |api, call, request| async move { api.member.put(call.caller, request).await })
         .unary(KV, "DeleteRange", api, |api, call, request| async move { api.member.delete_range(call.caller, request).await })
-        .unary(KV, "Txn", api, |api, call, request| kv::txn(api.member.clone(), call, request))
+        .unary_decoded_by(
+            KV,
+            "Txn",
+            api,
+            move |message| decode_txn(message, max_txn_ops),
+            |api, call, request| kv::txn(api.member.clone(), call, request),
+        )
         .unary(KV, "Compact", api, |api, call, request| async move { api.compact(&call.caller, request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.member.clone(), call, request))
         .duplex("etcdserverpb.Watch", "Watch", api, |api, opened| WatchStream::open(api, opened))
@@ -81,7 +93,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
             api.time_to_live(&call.caller, request).await.map_err(|err| api.leaderless(err))
         })
-        .unary(LEASE, "LeaseLeases", api, |api, call, _: LeaseLeasesRequest| async move { api.leases(&call.caller) })
+        .unary(LEASE, "LeaseLeases", api, |api, call, _: LeaseLeasesRequest| async move { api.leases(&call.caller).await })
         .bidi_stream(LEASE, "LeaseKeepAlive", api, |api, credentials, request| async move {
             let caller = if api.member.machine.is_auth_enabled() { credentials.caller(&api.member)? } else { Caller::host() };
             api.keep_alive(&caller, request).await.map_err(|err| api.leaderless(err))

@@ -141,8 +141,6 @@ pub(crate) struct WatchStream {
     requests: Option<Requests<WatchRequest>>,
     every: Duration,
     progress: Option<Interval>,
-    /// The next response, while another thread encodes it.
-    encoding: Option<BoxFuture<'static, Result<Frame, Error>>>,
     reports_rewinds: bool,
     /// See [`Api::stream_end`].
     end: Fuse<BoxFuture<'static, Error>>,
@@ -153,13 +151,12 @@ impl WatchStream {
         WatchStream {
             end: api.stream_end(super::methods::WATCH.path, &opened.headers).fuse(),
             reports_rewinds: opened.headers.contains_key(REPORT_REWINDS),
-            session: api.member.watch(),
+            session: api.member.network_watch(),
             member: api.member.clone(),
             credentials: opened.credentials,
             requests: Some(opened.requests),
             every: api.info.watch_progress_interval,
             progress: None,
-            encoding: None,
         }
     }
 
@@ -183,22 +180,12 @@ impl WatchStream {
         }
     }
 
-    /// Encodes the events of an answer: inline or, if that would be slow, on a blocking thread, which may wait for the disk.
-    fn encode(&mut self, mut answer: WatchAnswer) -> Result<Option<Frame>, Status> {
+    fn encode(&self, mut answer: WatchAnswer) -> Result<Frame, Error> {
         if answer.compact_revision > 0 && !self.reports_rewinds {
             answer.cancel_reason.clear();
         }
-        if !answer.is_long() {
-            let bodies = answer.bodies(self.session.store()).map_err(status)?;
-            return Ok(Some(Frame::new(&self.member, answer, bodies)));
-        }
-        let member = self.member.clone();
-        let store = self.session.store().clone();
-        self.encoding = Some(Box::pin(async move {
-            let (bodies, answer) = member.blocking(move || (answer.bodies(&store), answer)).await?;
-            Ok(Frame::new(&member, answer, bodies?))
-        }));
-        Ok(None)
+        let bodies = answer.bodies(self.session.store())?;
+        Ok(Frame::new(&self.member, answer, bodies))
     }
 }
 
@@ -254,18 +241,9 @@ impl WatchStream {
             self.session.notify_progress();
         }
 
-        loop {
-            if let Some(encoding) = &mut self.encoding {
-                let Poll::Ready(frame) = encoding.as_mut().poll(cx) else { break };
-                self.encoding = None;
-                return Poll::Ready(frame.map_err(status));
-            }
-            let Poll::Ready(answer) = self.session.poll_next(cx) else { break };
-            if let Some(frame) = self.encode(answer.map_err(status)?)? {
-                return Poll::Ready(Ok(frame));
-            }
+        if let Poll::Ready(answer) = self.session.poll_next(cx) {
+            return Poll::Ready(answer.and_then(|answer| self.encode(answer)).map_err(status));
         }
-
         // Check again, now that the waker is registered.
         if self.member.is_quarantined() {
             return Poll::Ready(Err(status(ApplyError::Corrupt.into())));

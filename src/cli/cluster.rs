@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fmt;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches};
 
 use super::args::{apply, utf8};
-use super::flag::{self, Flag, FlagEffect, ValueKind, invalid, path, set};
+use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, invalid, path, set, text};
 use crate::config::{TlsFiles, Url, parse_endpoint, parse_endpoints};
 use crate::error::{Error, Result};
 
@@ -45,9 +46,28 @@ pub enum ClusterSource {
     },
 }
 
+/// The values of etcdctl's flags for logging in and for TLS without verification. A command that has them keeps them beside its
+/// [`ClusterSource`].
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct AccessFlags {
+    /// A name, or `name:password`. Both fields are empty unless their flag is given.
+    pub(crate) user: String,
+    pub(crate) password: String,
+    pub(crate) skips_verification: bool,
+    /// Whether endpoints without a scheme use TLS, even without TLS files.
+    is_secure: bool,
+}
+
+// The output omits the password.
+impl fmt::Debug for AccessFlags {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AccessFlags").field("skips_verification", &self.skips_verification).finish_non_exhaustive()
+    }
+}
+
 #[derive(Default)]
 struct ClusterFlags {
-    endpoints: Vec<Url>,
+    endpoints: String,
     tls: TlsFiles,
     data_dir: Option<PathBuf>,
 }
@@ -56,38 +76,84 @@ const GROUP: &str = "The cluster";
 
 #[rustfmt::skip]
 static FLAGS: &[Flag<ClusterFlags>] = &[
-    set!(GROUP, "endpoints", ValueKind::List, "", "Comma-separated client URLs of the members.", endpoints = parse_endpoints),
+    set!(GROUP, "endpoints", ValueKind::List, "", "Comma-separated client URLs of the members.", endpoints = endpoint_list),
     set!(GROUP, "cacert", ValueKind::Text, "", "Path of the CA certificates to verify https endpoints with, in PEM.", tls.ca = path),
     set!(GROUP, "cert", ValueKind::Text, "", "Path of the client certificate for https endpoints, in PEM.", tls.cert = path),
     set!(GROUP, "key", ValueKind::Text, "", "Path of the private key of the client certificate, in PEM.", tls.key = path),
     set!(GROUP, "data-dir", ValueKind::Text, "", "Path of an embedded node's data directory, which lists the servers.", data_dir = path),
 ];
 
+#[rustfmt::skip]
+static ACCESS_FLAGS: &[Flag<AccessFlags>] = &[
+    set!(GROUP, "user", ValueKind::Text, "", "The user, as name or name:password. Unlike ETCDCTL_USER, other local users can see it.",
+        user = text),
+    set!(GROUP, "password", ValueKind::Text, "", "The password of a user that is given by its name alone.", password = text),
+    set!(GROUP, "insecure-skip-tls-verify", ValueKind::Bool, "false", "Accept any certificate of an https endpoint.",
+        skips_verification = boolean),
+    set!(GROUP, "insecure-transport", ValueKind::Bool, "true", "If false, endpoints without a scheme use TLS even without TLS files.",
+        is_secure = negated),
+];
+
+fn negated(value: &str) -> Parsed<bool> {
+    boolean(value).map(|value| !value)
+}
+
+/// Checks a list of endpoints. Their default scheme depends on other flags.
+fn endpoint_list(value: &str) -> Parsed<String> {
+    parse_endpoints(value).map(|_| value.to_owned())
+}
+
 pub(super) fn args() -> impl Iterator<Item = Arg> {
     flag::args(FLAGS)
 }
 
+pub(super) fn access_args() -> impl Iterator<Item = Arg> {
+    flag::args(ACCESS_FLAGS)
+}
+
 pub(super) fn parse(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<ClusterSource> {
+    parse_source(matches, env, None)
+}
+
+/// As [`parse`], for a command with [`access_args`].
+pub(super) fn parse_with_access(
+    matches: &ArgMatches,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<(ClusterSource, AccessFlags)> {
+    let mut access = AccessFlags::default();
+    apply(matches, ACCESS_FLAGS, &mut access)?;
+    Ok((parse_source(matches, env, Some(&access))?, access))
+}
+
+fn parse_source(
+    matches: &ArgMatches,
+    env: impl IntoIterator<Item = (OsString, OsString)>,
+    access: Option<&AccessFlags>,
+) -> Result<ClusterSource> {
     let mut flags = ClusterFlags::default();
     apply(matches, FLAGS, &mut flags)?;
-    let ClusterFlags { mut endpoints, tls, data_dir } = flags;
+    let ClusterFlags { endpoints: list, tls, data_dir } = flags;
 
     let env: BTreeMap<OsString, OsString> = env.into_iter().filter(|(_, value)| !value.is_empty()).collect();
     let variable = |name: &str| env.get(&OsString::from(name)).cloned();
     let file = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
     let tls = TlsFiles { ca: file(tls.ca, "ETCDCTL_CACERT"), cert: file(tls.cert, "ETCDCTL_CERT"), key: file(tls.key, "ETCDCTL_KEY") };
-    if endpoints.is_empty()
-        && data_dir.is_none()
+
+    // etcdctl uses TLS for an address without a scheme if it has TLS files, or is told to.
+    let is_tls = !tls.is_empty() || access.is_some_and(|access| access.is_secure);
+    let urls_of = |list: &str, is_tls| list.split(',').map(|text| parse_endpoint(text, is_tls)).collect::<Result<Vec<Url>, String>>();
+    let mut endpoints = Vec::new();
+    if !list.is_empty() {
+        endpoints = urls_of(&list, is_tls && access.is_some()).map_err(|why| invalid("--endpoints", &list, &why))?;
+    } else if data_dir.is_none()
         && let Some(list) = variable("ETCDCTL_ENDPOINTS")
     {
         let list = utf8(list, "ETCDCTL_ENDPOINTS")?;
-        // etcdctl uses TLS for an address without a scheme if it has TLS files.
-        let urls: Result<Vec<Url>, String> = list.split(',').map(|text| parse_endpoint(text, !tls.is_empty())).collect();
-        endpoints = urls.map_err(|why| invalid("ETCDCTL_ENDPOINTS", &list, &why))?;
+        endpoints = urls_of(&list, is_tls).map_err(|why| invalid("ETCDCTL_ENDPOINTS", &list, &why))?;
     }
 
     let has_nodes = data_dir.is_some() || NODE_VARIABLES.into_iter().any(|name| variable(name).is_some());
-    let lacks_ca = tls.ca.is_none() && endpoints.iter().any(Url::is_tls);
+    let lacks_ca = tls.ca.is_none() && !access.is_some_and(|access| access.skips_verification) && endpoints.iter().any(Url::is_tls);
     if has_nodes && (endpoints.is_empty() || lacks_ca) {
         return Ok(ClusterSource::Nodes { data_dir, endpoints });
     }

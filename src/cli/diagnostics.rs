@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Arg, ArgMatches, Command};
 
 use super::args::{apply, values};
-use super::cluster::{self, ClusterSource};
+use super::cluster::{self, AccessFlags, ClusterSource};
 use super::flag::{self, Flag, FlagEffect, Parsed, ValueKind, boolean, set, uint};
 use crate::config::parse_duration;
 use crate::error::Result;
@@ -18,7 +18,9 @@ use crate::telemetry::sampler::DURATION_MAX;
 pub struct UsageCommand {
     /// Where to look for the cluster.
     pub cluster: ClusterSource,
-    /// Only keys with this prefix are counted.
+    /// The flags for logging in to it.
+    pub access: AccessFlags,
+    /// Only keys with this prefix are counted. It may have the escapes that reports use, such as `\xff`.
     pub prefix: String,
     /// The number of path segments after the prefix by which keys are grouped.
     pub depth: u32,
@@ -32,6 +34,8 @@ pub struct UsageCommand {
 pub struct TopCommand {
     /// Where to look for the cluster.
     pub cluster: ClusterSource,
+    /// The flags for logging in to it.
+    pub access: AccessFlags,
     /// How long to sample.
     pub duration: Duration,
     /// The number of path segments by which keys are grouped.
@@ -44,8 +48,8 @@ const USAGE_DESCRIPTION: &str = "Show the keys, current bytes and bytes of histo
 rewritten keys, and how much a compaction would free. One member reads its history for this, even if the quota is used up. If \
 authentication is enabled, the user needs the role root.";
 
-const TOP_DESCRIPTION: &str = "Sample all members for some seconds, and show their requests, bytes, time, watches and events: by client, \
-and by method and prefix. If authentication is enabled, the user needs the role root.";
+const TOP_DESCRIPTION: &str = "Sample all members for some seconds, and show their requests, bytes, time, deletions, watches and events: \
+by client, and by method and prefix. If authentication is enabled, the user needs the role root.";
 
 struct ReportFlags {
     depth: u32,
@@ -72,11 +76,11 @@ fn duration(value: &str) -> Parsed<Duration> {
 }
 
 pub(super) fn commands() -> [Command; 2] {
-    let prefix = Arg::new("PREFIX").help("Count only the keys with this prefix.");
+    let prefix = Arg::new("PREFIX").help(r"Count only the keys with this prefix. It may have escapes such as \xff, as in the output.");
     let usage = Command::new("usage").about("Show the prefixes and keys that fill the store.").long_about(USAGE_DESCRIPTION);
     let top = Command::new("top").about("Show the clients and requests that load the cluster.").long_about(TOP_DESCRIPTION);
     [usage.arg(prefix), top.args(flag::args(TOP_FLAGS))]
-        .map(|command| command.args(flag::args(FLAGS)).args(cluster::args()).after_help(cluster::NOTES))
+        .map(|command| command.args(flag::args(FLAGS)).args(cluster::args()).args(cluster::access_args()).after_help(cluster::NOTES))
 }
 
 fn parse_flags(matches: &ArgMatches) -> Result<ReportFlags> {
@@ -88,10 +92,12 @@ fn parse_flags(matches: &ArgMatches) -> Result<ReportFlags> {
 
 pub(super) fn parse_usage(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<UsageCommand> {
     let ReportFlags { depth, json, .. } = parse_flags(matches)?;
-    Ok(UsageCommand { cluster: cluster::parse(matches, env)?, prefix: values(matches, "PREFIX").collect(), depth, json })
+    let (cluster, access) = cluster::parse_with_access(matches, env)?;
+    Ok(UsageCommand { cluster, access, prefix: values(matches, "PREFIX").collect(), depth, json })
 }
 
 pub(super) fn parse_top(matches: &ArgMatches, env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<TopCommand> {
     let ReportFlags { depth, duration, json } = parse_flags(matches)?;
-    Ok(TopCommand { cluster: cluster::parse(matches, env)?, duration, depth, json })
+    let (cluster, access) = cluster::parse_with_access(matches, env)?;
+    Ok(TopCommand { cluster, access, duration, depth, json })
 }

@@ -187,7 +187,7 @@ impl InProcess {
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let call = HostCall::without_key(self, methods::LEASE_LEASES, &());
         self.member().reads.barrier().await?;
-        Ok(call.end(self.api().leases(&self.caller()))?.leases.into_iter().map(|lease| lease.id).collect())
+        Ok(call.end(self.api().leases(&self.caller()).await)?.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {

@@ -12,9 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::FutureExt;
 use openraft::EntryPayload;
-use openraft::storage::RaftStateMachine;
 use prost::Message;
 
 use crate::api;
@@ -23,7 +21,6 @@ use crate::member::RangeAnswer;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchResponse};
 use crate::proto::internal::{Applied, Command};
 use crate::proto::{EncodedKv, KeyValue};
-use crate::raft::apply::Applier;
 use crate::raft::machine::StateMachine;
 use crate::raft::{Proposal, RaftEntry, log_id, log_id_to_proto};
 use crate::state::lease::{Lessor, LessorOptions};
@@ -80,7 +77,7 @@ impl Index {
 
 /// The applied state of a member: store, leases and watch hub, without log and network.
 pub struct Member {
-    state: Applier,
+    machine: Arc<StateMachine>,
     /// The number of log entries applied so far.
     index: u64,
 }
@@ -97,11 +94,11 @@ impl Member {
         let (store, saved) = Store::open(Arc::new(Mem::new()), HistoryOptions::default(), &mut |_, _| ())?;
         let lessor = Lessor::new(LessorOptions::default());
         let machine = StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, Arc::new(|| Duration::ZERO), SLOW, Arc::default())?;
-        Ok(Member { state: Applier { machine: Arc::new(machine) }, index: 0 })
+        Ok(Member { machine: Arc::new(machine), index: 0 })
     }
 
     fn store(&self) -> Arc<Store> {
-        self.state.machine.store()
+        self.machine.store()
     }
 
     /// The log's next entry, with these commands.
@@ -116,10 +113,7 @@ impl Member {
     /// # Errors
     /// Fails if the store has a fault.
     pub fn apply(&mut self, entry: Entry) -> Result<()> {
-        let entries = futures_util::stream::iter([Ok((entry.0, None))]);
-        // `apply` awaits only the next entry, which is ready, so the future completes immediately.
-        let applied = self.state.apply(entries).now_or_never().ok_or(Error::Timeout)?;
-        applied.map_err(Error::failed)
+        self.machine.apply_entry(&entry.0, false).map(drop)
     }
 
     /// Runs a Txn on the store, without updating leases and watches.

@@ -33,7 +33,7 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
 use crate::raft::TypeConfig;
-use crate::state::lease::Renewal;
+use crate::state::lease::{Renewal, STEP_LEASES};
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
@@ -117,13 +117,16 @@ impl LeaseKeeper {
     /// Restarts the lease clocks for a term, or stops them if `term` is 0.
     fn restart_clocks(&self, term: u64) {
         let mut lessor = lock(&self.ctx.machine.lessor);
+        let deadlines = lessor.demote();
+        if lessor.len() > STEP_LEASES {
+            environment::spawn_blocking(&self.ctx.runtime, move || drop(deadlines));
+        }
+
         if term != 0 {
             // Restart the clocks even if this member led before, because leaders of intervening terms may have renewed leases without its
             // knowledge.
             lessor.promote(self.ctx.machine.expiry_time(), self.ctx.options.election_timeout);
             self.ctx.machine.leases_changed.notify_one();
-        } else {
-            lessor.demote();
         }
         self.term.store(term, Ordering::Relaxed);
     }
@@ -322,6 +325,10 @@ impl LeaseKeeper {
     pub(super) async fn revoke_expired(self: Arc<Self>) {
         let machine = &self.ctx.machine;
         loop {
+            while lock(&machine.lessor).continue_promotion() {
+                tokio::task::yield_now().await;
+            }
+
             let next = {
                 let lessor = lock(&machine.lessor);
                 lessor.next_expiry().into_iter().chain(lessor.next_checkpoint()).min()

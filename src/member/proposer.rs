@@ -245,11 +245,11 @@ impl Proposer {
         let mut queued = Vec::with_capacity(request.commands.len());
         let mut has_room = true;
         for command in request.commands {
-            let enqueued = match self.check_forwarded(&command) {
-                Err(refused) => Err(refused.into()),
-                Ok(()) if has_room => self.queue.enqueue(command, deadline).await,
+            let enqueued = match self.checked_forwarded(command).await {
+                Err(refused) => Err(refused),
+                Ok(command) if has_room => self.queue.enqueue(command, deadline).await,
                 // No time is left to wait: the other outcomes must be reported before the deadline.
-                Ok(()) => self.queue.try_enqueue(command),
+                Ok(command) => self.queue.try_enqueue(command),
             };
             if matches!(enqueued, Err(Error::Apply(ApplyError::TooManyRequests))) {
                 has_room = false;
@@ -288,17 +288,27 @@ impl Proposer {
 
     /// Validates a command again, although the sender should already have done so. A command cannot be rejected once it is in the log, and
     /// a command unknown to the leader would stop all members.
-    fn check_forwarded(&self, command: &Command) -> Result<(), ApplyError> {
-        self.check_size(command)?;
-        match &command.op {
-            Some(Op::Put(put)) => txn::check_put(put),
-            Some(Op::DeleteRange(delete)) => txn::check_delete(delete),
-            Some(Op::Txn(txn)) => txn::check_txn(txn, self.ctx.options.max_txn_ops),
-            Some(_) => Ok(()),
-            None if matches!(command.users, Some(Users::Login(_) | Users::AuthChange(AuthChange { change: Some(_) }))) => Ok(()),
+    async fn checked_forwarded(&self, mut command: Command) -> Result<Command> {
+        self.check_size(&command)?;
+        match &mut command.op {
+            Some(Op::Put(put)) => txn::check_put(put)?,
+            Some(Op::DeleteRange(delete)) => txn::check_delete(delete)?,
+            Some(Op::Txn(txn)) => *txn = self.checked_txn(std::mem::take(txn)).await?,
+            Some(_) => {}
+            None if matches!(command.users, Some(Users::Login(_) | Users::AuthChange(AuthChange { change: Some(_) }))) => {}
             // This command is from a later release. It may be used only once all members run that release.
-            None => Err(ApplyError::NotCapable),
+            None => return Err(ApplyError::NotCapable.into()),
         }
+        Ok(command)
+    }
+
+    /// Checks a Txn as far as possible without the state. A Txn of many operations is checked, and freed if it is refused, on the blocking
+    /// pool.
+    pub(super) async fn checked_txn(&self, request: TxnRequest) -> Result<TxnRequest> {
+        let max_ops = self.ctx.options.max_txn_ops;
+        let is_long = txn::has_many_ops(&request);
+        let check = move || txn::check_txn(&request, max_ops).map(|()| request);
+        Ok(if is_long { Box::pin(self.ctx.blocking(check)).await?? } else { check()? })
     }
 }
 

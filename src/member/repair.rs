@@ -362,7 +362,11 @@ impl StateRepair {
 
             let wal = self.ctx.wal.clone();
             match self.ctx.blocking(move || read_entries(&wal, next..end, REPLAY_BYTES)).await? {
-                Ok(entries) => entries.iter().try_for_each(|entry| machine.apply_passed(entry))?,
+                Ok(entries) => {
+                    for entry in &entries {
+                        machine.apply_passed(entry).await?;
+                    }
+                }
                 Err(error) => return machine.pause_through(end - 1, error),
             }
         }

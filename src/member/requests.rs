@@ -37,6 +37,7 @@ use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::state::auth::Caller;
 use crate::state::auth::store::AuthStore;
+use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::budget::ANSWER_BYTES_MAX;
 use crate::state::mvcc::hash::KvHash;
 use crate::state::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
@@ -98,7 +99,7 @@ impl Member {
         if txn::is_read_only(&request) {
             return self.read_only_txn(&caller, &request).await;
         }
-        txn::check_txn(&request, self.options.max_txn_ops)?;
+        request = self.proposer.checked_txn(request).await?;
         self.ctx.check_writable()?;
 
         if txn::has_walks(&request) {
@@ -106,7 +107,12 @@ impl Member {
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
             let store = self.store();
             if !txn::has_short_walks(&request, &store) {
-                request = self.blocking(move || txn::check_walks(&request, &store).map(|()| request)).await??;
+                let check = move |allowance: &Allowance| {
+                    allowance.require_turn()?;
+                    txn::check_walks(&request, &store)?;
+                    Ok(std::mem::take(&mut request))
+                };
+                request = self.long_reads.run(check).await?;
             }
         }
 
@@ -165,7 +171,7 @@ impl Member {
             Started::Done(evaluated) => return self.finish_read_only_txn(caller, request, evaluated),
             Started::Long(long) => long,
         };
-        let evaluated = Box::pin(self.blocking(move || long.run())).await?;
+        let evaluated = self.long_reads.run(move |allowance| long.run(allowance)).await?;
         self.finish_read_only_txn(caller, request, evaluated)
     }
 
@@ -293,9 +299,12 @@ impl Member {
 
         Ok(Err(Box::pin(async move {
             let held = self.held_answers.clone().try_acquire_owned().ok();
-            let scan = if held.is_some() { scan } else { scan.holding(HOLD_BYTES_MIN) };
-            let (result, pin) = self.blocking(move || (scan.run(&pin), pin)).await?;
-            Ok(answer(result?, pin, held))
+            let mut scan = if held.is_some() { scan } else { scan.holding(HOLD_BYTES_MIN) };
+            let pin = Arc::new(pin);
+            let read_pin = pin.clone();
+            let result = self.long_reads.run(move |allowance| scan.resume(&read_pin, allowance)).await?;
+            // The read has dropped its reference by now.
+            Ok(answer(result, Arc::into_inner(pin).ok_or(Error::Stopped)?, held))
         })))
     }
 
@@ -350,6 +359,15 @@ impl Member {
     pub fn watch(&self) -> Session {
         let queue = self.catch_ups.clone();
         Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(move |step| queue.push(step)))
+    }
+
+    /// Opens a watch stream for a connection, whose thread may be Raft's.
+    pub fn network_watch(&self) -> Session {
+        let reads = self.long_reads.clone();
+        let ctx = self.ctx.clone();
+        self.watch()
+            .encoding_elsewhere(Box::new(move |batch, store| reads.run(move |allowance| batch.prepare(&store, allowance))))
+            .closing_elsewhere(Box::new(move |task| ctx.spawn(task)))
     }
 }
 

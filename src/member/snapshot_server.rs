@@ -55,7 +55,7 @@ impl SnapshotServer {
     /// Starts a snapshot between two log entries, so that its revision, leases and alarms are consistent.
     pub(super) async fn begin(&self) -> Result<SnapshotStart> {
         let machine = self.ctx.machine.clone();
-        let taken = self.ctx.raft.with_state_machine(move |_| Box::pin(async move { machine.begin_snapshot() }));
+        let taken = self.ctx.raft.with_state_machine(move |_| Box::pin(async move { machine.begin_live_snapshot().await }));
         taken.await.map_err(Error::failed)?
     }
 

@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::page;
 use super::status::ClusterStatus;
-use crate::cli::ClusterSource;
+use crate::cli::{AccessFlags, ClusterSource};
 use crate::client::{Client, RemoteOptions, Secret};
 use crate::config::Url;
 use crate::embed::admin::Admin;
@@ -41,7 +41,7 @@ impl Cluster {
             ClusterSource::Endpoints { urls, tls } => {
                 cluster.endpoints.clone_from(urls);
                 cluster.options.tls = tls.clone();
-                (cluster.options.username, cluster.options.password) = login();
+                (cluster.options.username, cluster.options.password) = login(&AccessFlags::default());
             }
             ClusterSource::Nodes { data_dir, endpoints } => {
                 let config = EmbedConfig::for_command(data_dir.as_deref())?;
@@ -56,6 +56,13 @@ impl Cluster {
             }
         }
         Ok(cluster)
+    }
+
+    /// Applies a command's flags, which take precedence over etcdctl's variables. Embedded nodes have their own credentials.
+    pub fn with_access(mut self, access: &AccessFlags) -> Cluster {
+        (self.options.username, self.options.password) = login(access);
+        self.options.skip_verify = access.skips_verification;
+        self
     }
 
     /// The nodes of a cluster in embedded mode.
@@ -121,13 +128,12 @@ impl Cluster {
     }
 }
 
-/// Reads the user and password from etcdctl's variables; `ETCDCTL_USER` may include the password. They are not taken as arguments, because
-/// arguments are visible to other local users.
-fn login() -> (String, Secret) {
-    let variable = |name| std::env::var(name).unwrap_or_default();
-    let user = variable("ETCDCTL_USER");
-    match user.split_once(':') {
+/// The user and password, from the flags or else from etcdctl's variables. Without a password of its own, the user may include one.
+fn login(flags: &AccessFlags) -> (String, Secret) {
+    let setting = |flag: &str, name| if flag.is_empty() { std::env::var(name).unwrap_or_default() } else { flag.to_owned() };
+    let user = setting(&flags.user, "ETCDCTL_USER");
+    match user.split_once(':').filter(|_| flags.password.is_empty()) {
         Some((name, password)) => (name.to_owned(), Secret::new(password)),
-        None => (user, Secret::new(variable("ETCDCTL_PASSWORD"))),
+        None => (user, Secret::new(setting(&flags.password, "ETCDCTL_PASSWORD"))),
     }
 }

@@ -1,4 +1,6 @@
 //! The report of `quorate top`: the samples of all members, merged and ranked.
+//!
+//! A row ranks by its share of the volume or by its share of the time, whichever is larger. A client that dominates either has a row.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,7 +15,7 @@ use super::{REST, TOTAL, size};
 use crate::api::methods::SAMPLE;
 use crate::error::Result;
 use crate::proto::diagnostics::{ClientLoad, Load, SampleRequest, SampleResponse};
-use crate::util::key_names::shown;
+use crate::util::key_names::{escaped, shortened};
 use crate::util::tasks::join_few;
 
 /// Maximum rows of a table. One more row has the sum of the others.
@@ -26,6 +28,12 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// if at least [`BRIEF_CONNECTIONS_MIN`] of them have the same IP address and name.
 const BRIEF_REQUESTS_MAX: u64 = 3;
 const BRIEF_CONNECTIONS_MIN: usize = 3;
+
+/// If a table cannot list all connections, those with a smaller [share] than this get one row for each IP address and name.
+const OWN_ROW_SHARE_MIN: u128 = SHARE_ALL / 20;
+
+/// The [share] of a load that is the total.
+const SHARE_ALL: u128 = 1 << 40;
 
 /// The load of a cluster during one sample.
 #[derive(Default)]
@@ -59,6 +67,7 @@ impl TopReport {
                 Err(reason) => report.missing.push(member.name, reason),
             }
         }
+        report.merge_small_connections();
         if report.members.is_empty() { Err(report.missing.to_error()) } else { Ok(report) }
     }
 
@@ -74,22 +83,49 @@ impl TopReport {
         }
 
         for row in sample.methods {
-            self.methods.include([row.method, shown(&row.prefix)], row.load);
+            self.methods.include([row.method, escaped(&row.whole_prefix, &row.prefix)], row.load);
         }
         self.total.include(&sample.total.unwrap_or_default());
         self.members.push(member);
     }
 
-    /// The requests, bytes received and sent, time, watches and events of each client, and then its address, name and member.
-    pub fn clients(&self) -> Vec<[String; 9]> {
+    /// Gives a client whose load is spread over many connections a row.
+    fn merge_small_connections(&mut self) {
+        if self.clients.0.len() <= ROWS_MAX {
+            return;
+        }
+
+        let mut sources: BTreeMap<[String; 3], Vec<_>> = BTreeMap::new();
+        for (labels, load) in std::mem::take(&mut self.clients.0) {
+            let mut source = labels.clone();
+            if let Some((ip, _port)) = labels[0].rsplit_once(':').filter(|_| share(&load, &self.total) < OWN_ROW_SHARE_MIN) {
+                source[0] = format!("{ip}:*");
+            }
+            sources.entry(source).or_default().push((labels, load));
+        }
+
+        for (source, connections) in sources {
+            let is_shared = connections.len() > 1;
+            for (labels, load) in connections {
+                self.clients.include(if is_shared { source.clone() } else { labels }, Some(load));
+            }
+        }
+    }
+
+    /// The requests, bytes received and sent, time, deleted keys, watches and events of each client, and then its address, name and member.
+    pub fn clients(&self) -> Vec<[String; 10]> {
         let mut rows = self.clients.cells(self.total);
         rows.push(cells(&[TOTAL.into()], &self.total));
         rows
     }
 
     /// The same figures as in [`clients`](Self::clients), and then a method and a prefix.
-    pub fn methods(&self) -> Vec<[String; 8]> {
-        self.methods.cells(self.total)
+    pub fn methods(&self) -> Vec<[String; 9]> {
+        let mut rows: Vec<[String; 9]> = self.methods.cells(self.total);
+        for [.., prefix] in &mut rows {
+            *prefix = shortened(prefix);
+        }
+        rows
     }
 
     /// The members and the duration of the sample.
@@ -114,6 +150,12 @@ impl TopReport {
     }
 }
 
+/// The larger of a load's shares of the total volume and of the total time, out of [`SHARE_ALL`].
+fn share(load: &Load, total: &Load) -> u128 {
+    let of = |part: u64, all: u64| u128::from(part) * SHARE_ALL / u128::from(all.max(1));
+    of(load.weight(), total.weight()).max(of(load.time_us, total.time_us))
+}
+
 /// The IP address and name of a connection that has made only a few requests.
 fn brief_source(client: &ClientLoad) -> Option<(&str, &str)> {
     let load = client.load?;
@@ -132,7 +174,7 @@ impl<const LABELS: usize> LoadTable<LABELS> {
     /// The heaviest rows in descending order, and the rest of the total.
     fn ranked(&self, total: Load) -> (Vec<(&[String; LABELS], &Load)>, Load) {
         let mut rows: Vec<_> = self.0.iter().collect();
-        rows.sort_by_key(|(_, load)| Reverse(load.weight()));
+        rows.sort_by_key(|(_, load)| Reverse(share(load, &total)));
         rows.truncate(ROWS_MAX);
 
         let mut rest = total;
@@ -142,7 +184,7 @@ impl<const LABELS: usize> LoadTable<LABELS> {
 
     fn cells<const COLUMNS: usize>(&self, total: Load) -> Vec<[String; COLUMNS]> {
         let (rows, rest) = self.ranked(total);
-        let rest = (rest.weight() > 0).then(|| cells(&[REST.into()], &rest));
+        let rest = (rest != Load::default()).then(|| cells(&[REST.into()], &rest));
         rows.into_iter().map(|(labels, load)| cells(labels, load)).chain(rest).collect()
     }
 
@@ -162,8 +204,9 @@ impl<const LABELS: usize> LoadTable<LABELS> {
 /// The figures and then the labels of a row. Any further cells are empty.
 fn cells<const COLUMNS: usize>(labels: &[String], load: &Load) -> [String; COLUMNS] {
     let time = format!("{} ms", load.time_us.div_ceil(1000));
-    let [requests, watches, events] = [load.requests, load.watches, load.events].map(|count| count.to_string());
-    let mut cells = [requests, size(load.received_bytes), size(load.sent_bytes), time, watches, events].into_iter().chain(labels.to_vec());
+    let [requests, deleted, watches, events] = [load.requests, load.deleted_keys, load.watches, load.events].map(|count| count.to_string());
+    let figures = [requests, size(load.received_bytes), size(load.sent_bytes), time, deleted, watches, events];
+    let mut cells = figures.into_iter().chain(labels.to_vec());
     std::array::from_fn(|_| cells.next().unwrap_or_default())
 }
 
@@ -173,7 +216,38 @@ fn figures(load: &Load) -> Value {
         "receivedBytes": load.received_bytes,
         "sentBytes": load.sent_bytes,
         "timeMs": load.time_us as f64 / 1000.0,
+        "deletedKeys": load.deleted_keys,
         "watches": load.watches,
         "events": load.events,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The address of the first row, when `culprit` has these connections beside twenty clients that each send and wait a lot.
+    fn first_beside_bystanders(connections: u16, culprit: Load) -> Value {
+        let bystander = Load::of_request(100_000, 0, Duration::from_millis(100));
+        let bystanders = (0..20).map(|number| (format!("10.0.1.{number}:1"), bystander));
+        let mut sample = SampleResponse::default();
+        for (address, load) in bystanders.chain((0..connections).map(|port| (format!("10.0.0.1:{port}"), culprit))) {
+            sample.total.get_or_insert_default().include(&load);
+            sample.clients.push(ClientLoad { address, name: String::new(), load: Some(load) });
+        }
+
+        let mut report = TopReport::default();
+        report.include("member".into(), sample);
+        report.merge_small_connections();
+        report.to_json()["clients"][0]["address"].clone()
+    }
+
+    #[test]
+    fn costly_client_comes_first() {
+        let small = Load { requests: 10, ..Load::default() };
+        assert_eq!(first_beside_bystanders(1, Load { time_us: 5_000_000, ..small }), "10.0.0.1:0");
+        assert_eq!(first_beside_bystanders(1, Load { deleted_keys: 100_000, ..small }), "10.0.0.1:0");
+        assert_eq!(first_beside_bystanders(100, Load { sent_bytes: 50_000, ..small }), "10.0.0.1:*");
+        assert_eq!(first_beside_bystanders(1, small), "10.0.1.0:1");
+    }
 }

@@ -12,7 +12,7 @@ use super::{REST, TOTAL, size};
 use crate::api::methods::USAGE;
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
-use crate::util::key_names::shown;
+use crate::util::key_names::{escaped, parse_prefix, shown};
 
 /// How long a member may scan before the next is asked. It is far above the time for a full quota, and ends the wait for a stalled disk.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -26,7 +26,8 @@ pub struct UsageReport {
 }
 
 impl UsageReport {
-    /// Asks the members in turn until one answers, beginning with the one that has the newest revision.
+    /// Asks the members in turn until one answers, beginning with the one that has the newest revision. `prefix` is escaped as
+    /// in a report.
     ///
     /// # Errors
     /// `Refused`, with the reason for each member, if none has answered; the errors of [`Cluster::client`].
@@ -34,7 +35,7 @@ impl UsageReport {
         let (mut members, mut missing) = members::connect(cluster).await?;
         members.sort_by_key(|member| Reverse(member.header.revision));
 
-        let request = UsageRequest { prefix: prefix.to_owned().into(), depth };
+        let request = UsageRequest { prefix: parse_prefix(prefix).into(), depth };
         for member in members {
             match timeout(SCAN_TIMEOUT, member.call(USAGE, &request)).await.unwrap_or_else(|_| Err("no answer in time".into())) {
                 Ok(response) => return Ok(UsageReport { member: member.name, response, missing }),
@@ -110,10 +111,10 @@ impl UsageReport {
             "revision": response.revision,
             "total": figures(self.total()),
             "compactableBytes": response.compactable_bytes,
-            "prefixes": named(&response.prefixes).map(prefix).collect::<Value>(),
+            "prefixes": fully_named(&response.prefixes).map(prefix).collect::<Value>(),
             "otherPrefixes": figures(self.rest(&response.prefixes)),
-            "largestKeys": named(&response.largest_keys).map(large).collect::<Value>(),
-            "rewrittenKeys": named(&response.rewritten_keys).map(rewritten).collect::<Value>(),
+            "largestKeys": fully_named(&response.largest_keys).map(large).collect::<Value>(),
+            "rewrittenKeys": fully_named(&response.rewritten_keys).map(rewritten).collect::<Value>(),
             "overlookedBytesMax": response.overlooked_bytes_max,
             "missing": self.missing.to_json(),
         })
@@ -122,6 +123,10 @@ impl UsageReport {
 
 fn named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
     rows.iter().map(|row| (shown(&row.name), row.space.unwrap_or_default()))
+}
+
+fn fully_named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
+    rows.iter().map(|row| (escaped(&row.whole_name, &row.name), row.space.unwrap_or_default()))
 }
 
 fn figures(Space { keys, current_bytes, history_revisions, history_bytes }: Space) -> Value {

@@ -2,7 +2,7 @@
 //!
 //! A single task applies entries and their commands in order. All changes of an entry are stored with its log id in one atomic batch, so a
 //! restart never finds an entry half applied or applies it twice. Key requests go through [`txn`]; revoking a lease deletes its keys
-//! directly with the store's [`Writer`], in one revision.
+//! directly with the store's [`Writer`], in one revision. [Long entries](long_entries) run on another thread.
 //!
 //! ```text
 //! entry 17: put a=1 lease=5 | lease_revoke 5 | put b=2 lease=5
@@ -20,6 +20,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
@@ -42,7 +43,7 @@ use crate::state::auth::store::has_no_password;
 use crate::state::auth::tokens::TokenHash;
 use crate::state::lease::Lease;
 use crate::state::mvcc::txn::{self, Tally};
-use crate::state::mvcc::{Committed, Writer};
+use crate::state::mvcc::{INLINE_OPS, STEP_KEYS, Writer};
 use crate::util::sync::{lock, read, write};
 
 use super::StoredChange;
@@ -52,6 +53,10 @@ use super::{
     DONE, LogId, Membership, Outcome, Proposal, RaftEntry, Reply, SnapshotMeta, StoredMembership, TypeConfig, log_id_to_proto,
     stored_membership_to_proto, to_io,
 };
+
+mod long_entries;
+
+use long_entries::Pause;
 
 /// The command id that marks an alarm as raised by the space quota rather than by a client.
 pub(crate) const BY_QUOTA: u64 = 1;
@@ -90,78 +95,65 @@ impl StateMachine {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => {
                 commands = proposal.commands().len();
-                outcomes.reserve(if wants_outcomes { commands } else { 0 });
-
-                let mut tally = Tally::default();
-                // Count the bytes even if the outcomes are not wanted, so that the outcomes are the same on every member and in every
-                // replay.
-                let mut response_bytes = 0;
-                for command in proposal.commands() {
-                    if last_revision.is_some_and(|last| self.store().revision() >= last) {
-                        break;
-                    }
-
-                    let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
-                    let outcome = if is_full && reads(command) {
-                        Err(ApplyError::TooManyRequests)
-                    } else {
-                        self.apply(command, *entry.log_id.leader_id, &mut tally)?
-                    };
-
-                    response_bytes += outcome.as_ref().map_or(0, pairs_bytes);
-                    // If this member has proposed the command, it may have claimed the response under the command's id.
-                    if command.id != 0
-                        && let Ok(reply) = &outcome
-                    {
-                        self.store().claims.offer(command.id, || claimable(reply));
-                    }
-                    if wants_outcomes {
-                        outcomes.push(outcome);
-                    }
-                }
-                tally.count(&self.counters);
+                let apply = |command: &internal::Command, tally: &mut Tally| self.apply(command, *entry.log_id.leader_id, tally, None);
+                outcomes = self.apply_commands(proposal.commands(), wants_outcomes, last_revision, apply)?;
             }
             EntryPayload::Membership(membership) => self.apply_membership(entry.log_id, membership),
         }
 
+        self.commit(entry.log_id, commands, began);
+        Ok(outcomes)
+    }
+
+    /// Passes each command of an entry to `apply`, unless it exceeds the entry's limits.
+    fn apply_commands(
+        &self,
+        commands: &[internal::Command],
+        wants_outcomes: bool,
+        last_revision: Option<i64>,
+        mut apply: impl FnMut(&internal::Command, &mut Tally) -> Result<Outcome>,
+    ) -> Result<Vec<Outcome>> {
+        let mut outcomes = Vec::with_capacity(if wants_outcomes { commands.len() } else { 0 });
+        let mut tally = Tally::default();
+        // Count the bytes even if the outcomes are not wanted, so that the outcomes are the same on every member and in every replay.
+        let mut response_bytes = 0;
+        for command in commands {
+            if last_revision.is_some_and(|last| self.store().revision() >= last) {
+                break;
+            }
+
+            let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
+            let outcome = if is_full && reads(command) { Err(ApplyError::TooManyRequests) } else { apply(command, &mut tally)? };
+
+            response_bytes += outcome.as_ref().map_or(0, pairs_bytes);
+            // If this member has proposed the command, it may have claimed the response under the command's id.
+            if command.id != 0
+                && let Ok(reply) = &outcome
+            {
+                self.store().claims.offer(command.id, || claimable(reply));
+            }
+            if wants_outcomes {
+                outcomes.push(outcome);
+            }
+        }
+        tally.count(&self.counters);
+        Ok(outcomes)
+    }
+
+    /// Ends an entry with this many commands, which began at `began`.
+    fn commit(&self, log_id: LogId, commands: usize, began: Duration) {
         // The position is committed together with the entry's changes, so that a restart resumes at the next entry.
-        let applied = internal::Applied { log_id: Some(log_id_to_proto(entry.log_id)), revision: self.store().revision() };
+        let applied = internal::Applied { log_id: Some(log_id_to_proto(log_id)), revision: self.store().revision() };
         self.store().history().commit(applied.encode_to_vec().into());
-        lock(&self.applied).log_id = Some(entry.log_id);
+        lock(&self.applied).log_id = Some(log_id);
 
         let took = self.now().saturating_sub(began);
         if took > self.slow {
             self.counters.slow_apply.inc();
             if let Some(unreported) = self.slow_log.admit() {
-                tracing::warn!(index = entry.log_id.index, commands, ?took, unreported, "an entry was slow to apply");
+                tracing::warn!(index = log_id.index, commands, ?took, unreported, "an entry was slow to apply");
             }
         }
-        Ok(outcomes)
-    }
-
-    /// Takes a committed entry from Raft. If the state cannot apply it now, the outcomes of its commands are unknown.
-    fn receive(&self, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
-        if self.follows_raft() {
-            match self.apply_entry(entry, wants_outcomes) {
-                Ok(outcomes) => return Ok(outcomes),
-                Err(error) => self.halt_at(entry.log_id.index, error)?,
-            }
-        }
-
-        self.pass(entry);
-        let commands = if let EntryPayload::Normal(proposal) = &entry.payload { proposal.commands().len() } else { 0 };
-        Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands])
-    }
-
-    /// Applies an entry that has passed while the state was paused, if it is the next one.
-    ///
-    /// # Errors
-    /// A fault that stops the member.
-    pub(crate) fn apply_passed(&self, entry: &RaftEntry) -> Result<()> {
-        if self.is_halted() || entry.log_id.index != self.applied_log_id().map_or(0, |id| id.index + 1) {
-            return Ok(());
-        }
-        self.apply_entry(entry, false).map(drop).or_else(|error| self.halt_at(entry.log_id.index, error))
     }
 
     /// Applies a command from a foreign log, offline. All such commands share `log_id`.
@@ -184,23 +176,23 @@ impl StateMachine {
     }
 
     /// Applies one command from an entry of `term`, and adds its work to the tally.
-    fn apply(&self, command: &internal::Command, term: u64, tally: &mut Tally) -> Result<Outcome> {
+    fn apply(&self, command: &internal::Command, term: u64, tally: &mut Tally, pause: Pause<'_>) -> Result<Outcome> {
         if let Err(refused) = self.check_permission(command) {
             return Ok(Err(refused));
         }
 
         let applied = match &command.op {
-            Some(command::Op::Put(request)) => self.write(tally, |writer, leases| txn::put(writer, request, leases)).map(Reply::Put),
+            Some(command::Op::Put(request)) => self.write(tally, pause, |writer, leases| txn::put(writer, request, leases)).map(Reply::Put),
             Some(command::Op::DeleteRange(request)) if command.id == FROM_ETCD => {
-                self.write(tally, |writer, _| txn::unanswered_delete(writer, request)).map(|()| DONE)
+                self.write(tally, pause, |writer, _| txn::unanswered_delete(writer, request)).map(|()| DONE)
             }
             Some(command::Op::Txn(request)) if command.id == FROM_ETCD => {
-                self.write(tally, |writer, leases| txn::unanswered_txn(writer, request, leases)).map(|()| DONE)
+                self.write(tally, pause, |writer, leases| txn::unanswered_txn(writer, request, leases)).map(|()| DONE)
             }
             Some(command::Op::DeleteRange(request)) => {
-                self.write(tally, |writer, _| txn::delete_range(writer, request)).map(Reply::DeleteRange)
+                self.write(tally, pause, |writer, _| txn::delete_range(writer, request)).map(Reply::DeleteRange)
             }
-            Some(command::Op::Txn(request)) => self.write(tally, |writer, leases| txn::txn(writer, request, leases)).map(Reply::Txn),
+            Some(command::Op::Txn(request)) => self.write(tally, pause, |writer, leases| txn::txn(writer, request, leases)).map(Reply::Txn),
             Some(command::Op::Compaction(request)) => self
                 .store()
                 .compact(request.revision)
@@ -211,8 +203,8 @@ impl StateMachine {
                 let ttl = lock(&self.lessor).raised_ttl(request.ttl);
                 self.grant(request.id, ttl)
             }
-            Some(command::Op::LeaseRevoke(request)) => self.revoke(request.id, tally),
-            Some(command::Op::LeaseExpiry(expiry)) if expiry.term == term => self.revoke(expiry.id, tally),
+            Some(command::Op::LeaseRevoke(request)) => self.revoke(request.id, tally, pause),
+            Some(command::Op::LeaseExpiry(expiry)) if expiry.term == term => self.revoke(expiry.id, tally, pause),
             Some(command::Op::LeaseExpiry(_)) => Err(ApplyError::NotLeader.into()),
             Some(command::Op::LeaseCheckpoint(checkpoint)) => self.checkpoint(&[*checkpoint]),
             Some(command::Op::LeaseCheckpoints(seen)) if seen.term == term => self.checkpoint(&seen.checkpoints),
@@ -322,35 +314,58 @@ impl StateMachine {
     }
 
     /// Runs a write request, and passes its changes to the lessor and the watchers.
-    fn write<T>(&self, tally: &mut Tally, request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>) -> Result<T> {
+    fn write<T>(
+        &self,
+        tally: &mut Tally,
+        pause: Pause<'_>,
+        request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
+    ) -> Result<T> {
         let store = self.store();
-        let mut writer = store.begin();
+        let mut writer = pause.map_or_else(|| store.begin(), |pause| store.begin_in_steps(pause));
         let response = request(&mut writer, &|id| lock(&self.lessor).contains(id));
         writer.tally.end_txn();
         tally.add(&writer.tally);
         // On an error, the writer is dropped before it has written anything.
         let response = response?;
-        if let Some(committed) = writer.finish() {
-            self.publish(&committed);
+
+        if let Some(pause) = pause {
+            self.finish_in_steps(writer, pause);
+        } else if let Some(committed) = writer.finish() {
+            self.move_keys(&committed.leases);
+            self.hub.publish(&committed);
         }
         Ok(response)
     }
 
-    fn publish(&self, committed: &Committed) {
-        if !committed.leases.is_empty() {
-            let mut lessor = lock(&self.lessor);
-            for (key, left, joined) in &committed.leases {
-                if *left != 0 {
-                    lessor.detach(*left, key);
-                }
-                // Copy the key, because it is a slice of the request or of the whole entry, and would keep that buffer alive while
-                // attached.
-                if *joined != 0 && lessor.attach(*joined, Bytes::copy_from_slice(key)).is_err() {
-                    tracing::error!(lease = *joined, "a key was attached to a lease that does not exist");
-                }
+    fn finish_in_steps(&self, writer: Writer<'_>, pause: &dyn Fn()) {
+        self.are_keys_moving.store(true, Ordering::SeqCst);
+        let committed = writer.finish();
+        for step in committed.iter().flat_map(|committed| committed.leases.chunks(STEP_KEYS)) {
+            self.move_keys(step);
+            pause();
+        }
+        self.are_keys_moving.store(false, Ordering::SeqCst);
+
+        if let Some(committed) = committed {
+            self.hub.publish_in_steps(&committed, pause);
+        }
+    }
+
+    /// Moves keys between leases; see [`Committed::leases`](crate::state::mvcc::Committed::leases).
+    fn move_keys(&self, moves: &[(Bytes, i64, i64)]) {
+        if moves.is_empty() {
+            return;
+        }
+        let mut lessor = lock(&self.lessor);
+        for (key, left, joined) in moves {
+            if *left != 0 {
+                lessor.detach(*left, key);
+            }
+            // Copy the key, because it is a slice of the request or of the whole entry, and would keep that buffer alive while attached.
+            if *joined != 0 && lessor.attach(*joined, Bytes::copy_from_slice(key)).is_err() {
+                tracing::error!(lease = *joined, "a key was attached to a lease that does not exist");
             }
         }
-        self.hub.publish(committed);
     }
 
     fn grant(&self, id: i64, ttl: i64) -> Result<Reply> {
@@ -367,16 +382,26 @@ impl StateMachine {
         Ok(Reply::LeaseGrant(LeaseGrantResponse { header: self.header(), id, ttl, error: String::new() }))
     }
 
-    fn revoke(&self, id: i64, tally: &mut Tally) -> Result<Reply> {
-        self.write(tally, |writer, _| {
-            // Revoke under the store's lock, so that no reader sees the keys without their lease.
-            let keys = lock(&self.lessor).revoke(id)?;
-            for key in &keys {
-                writer.delete(key);
+    fn revoke(&self, id: i64, tally: &mut Tally, pause: Pause<'_>) -> Result<Reply> {
+        let keys = self.write(tally, pause, |writer, _| {
+            let mut last = None;
+            loop {
+                let mut step = lock(&self.lessor).keys_after(id, last.as_ref(), STEP_KEYS);
+                step.iter().for_each(|key| writer.delete(key));
+                writer.tally.deletes += step.len() as u64;
+                if step.len() < STEP_KEYS {
+                    break;
+                }
+                last = step.pop();
             }
-            writer.tally.deletes += keys.len() as u64;
-            Ok(())
+
+            // Revoke under the store's lock, so that no reader sees the keys without their lease.
+            writer.exclude_readers();
+            Ok(lock(&self.lessor).revoke(id)?)
         })?;
+        // Freeing many keys takes long, so it happens without any lock.
+        drop(keys);
+
         self.counters.leases_revoked.inc();
         self.store().history().put_meta(&lease_name(id), None);
         Ok(Reply::LeaseRevoke(LeaseRevokeResponse { header: self.header() }))
@@ -495,11 +520,18 @@ impl RaftStateMachine<TypeConfig> for Applier {
     where
         S: Stream<Item = std::io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let mut inline_ops = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let outcomes = self.machine.receive(&entry, responder.is_some()).map_err(to_io)?;
+            let outcomes = self.machine.receive(&entry, responder.is_some(), &mut inline_ops).await.map_err(to_io)?;
             if let Some(responder) = responder {
                 responder.send(outcomes);
+            }
+
+            // A member that catches up may have any number of short entries at hand.
+            if inline_ops >= INLINE_OPS {
+                inline_ops = 0;
+                tokio::task::yield_now().await;
             }
         }
         Ok(())
@@ -533,15 +565,13 @@ impl RaftStateMachine<TypeConfig> for Applier {
             // An error would stop Raft. A snapshot without content only fails the transfer.
             return Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Durable }));
         }
-        let start = self.machine.begin_snapshot().map_err(to_io)?;
+        let start = self.machine.begin_live_snapshot().await.map_err(to_io)?;
         Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Outgoing(Box::new(start)) }))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};

@@ -22,7 +22,7 @@ use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 use crate::proto::internal;
 use crate::state::auth::store::AuthStore;
 use crate::state::auth::tokens::SimpleTokens;
-use crate::state::lease::{Lease, Lessor};
+use crate::state::lease::{Lease, Lessor, STEP_LEASES};
 use crate::state::mvcc::watch::WatchHub;
 use crate::state::mvcc::{Current, PinnedHistory, Saved, Store};
 use crate::telemetry::metrics::Counters;
@@ -38,6 +38,7 @@ mod reload;
 pub(crate) mod snapshots;
 
 use gate::Gate;
+pub(super) use gate::on_blocking_thread;
 use snapshots::{SnapshotStart, SnapshotTransfers};
 
 /// Metadata keys. They are stored on disk and must not change.
@@ -55,6 +56,8 @@ pub(crate) struct StateMachine {
     pub current: Arc<Current>,
     pub hub: Arc<WatchHub>,
     pub lessor: Mutex<Lessor>,
+    /// Set while the lessor's lists of keys reflect only a part of a long write. Read it with the lessor locked.
+    pub are_keys_moving: AtomicBool,
     /// Notified whenever a lease is granted, because the new lease may expire before all other leases.
     pub leases_changed: Notify,
     pub counters: Arc<Counters>,
@@ -158,6 +161,7 @@ impl StateMachine {
             current: Arc::new(Current::new(store)),
             hub,
             lessor: Mutex::new(lessor),
+            are_keys_moving: AtomicBool::new(false),
             leases_changed: Notify::new(),
             counters,
             alarms: Mutex::new(alarms),
@@ -288,6 +292,20 @@ impl StateMachine {
         Ok(SnapshotStart { pin: store.pin(0)?.revocable(), floor, compacted, position, metas, transfers })
     }
 
+    /// As [`begin_snapshot`](Self::begin_snapshot), in a running member. Must be called in the task that applies Raft's entries.
+    pub async fn begin_live_snapshot(self: &Arc<Self>) -> Result<SnapshotStart> {
+        // The repair of a halted state may hold it for minutes.
+        if self.is_halted() {
+            return Err(Error::behind());
+        }
+        let _held = self.hold().await;
+        if lock(&self.lessor).len() <= STEP_LEASES {
+            return self.begin_snapshot();
+        }
+        let machine = self.clone();
+        on_blocking_thread(move || machine.begin_snapshot()).await
+    }
+
     /// The applied position.
     pub fn applied(&self) -> Position {
         lock(&self.applied).clone()
@@ -380,9 +398,14 @@ impl StateMachine {
     /// All metadata entries, by name. Must be called between two entries.
     pub fn metas(&self) -> BTreeMap<Vec<u8>, Bytes> {
         let mut metas = BTreeMap::new();
-        for lease in lock(&self.lessor).stored() {
-            metas.insert(lease_name(lease.id), Bytes::copy_from_slice(&lease.encode()));
+        let mut next = Some(i64::MIN);
+        while let Some(first) = next {
+            // There may be millions of leases, and renewals need the lock too.
+            let step: Vec<Lease> = lock(&self.lessor).stored_from(first).take(STEP_LEASES).collect();
+            metas.extend(step.iter().map(|lease| (lease_name(lease.id), Bytes::copy_from_slice(&lease.encode()))));
+            next = step.last().and_then(|last| last.id.checked_add(1));
         }
+
         metas.extend(lock(&self.alarms).metas());
         metas.extend(read(&self.auth).metas());
         let membership = stored_membership_to_proto(&lock(&self.applied).membership);

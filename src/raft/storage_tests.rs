@@ -116,7 +116,7 @@ async fn damaged_entry_pauses_the_state_and_is_never_skipped() {
     assert!(log.limited_get_log_entries(1, 2).await.unwrap().is_empty());
 
     std::fs::write(&segment, intact).unwrap();
-    machine.apply_passed(&read_entries(&wal, 1..2, usize::MAX).unwrap()[0]).unwrap();
+    machine.apply_passed(&read_entries(&wal, 1..2, usize::MAX).unwrap()[0]).await.unwrap();
     assert!(machine.resume());
     assert_eq!(machine.store().keys(), 1);
 }
@@ -126,12 +126,12 @@ fn first_entry(op: Option<command::Op>) -> RaftEntry {
     RaftEntry { log_id: log_id(1, 0), payload: EntryPayload::Normal(Proposal::new(vec![Command { op, ..Command::default() }])) }
 }
 
-#[test]
-fn fault_that_no_peer_can_repair_stops_the_member() {
+#[tokio::test]
+async fn fault_that_no_peer_can_repair_stops_the_member() {
     let dir = tempdir();
     let machine = open(dir.path());
     let unknown = first_entry(None);
-    assert!(matches!(machine.apply_passed(&unknown), Err(Error::Failed(_))));
+    assert!(matches!(machine.apply_passed(&unknown).await, Err(Error::Failed(_))));
     assert_eq!(machine.applied_log_id(), None);
 
     // This member has no other voter.

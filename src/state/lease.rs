@@ -13,6 +13,9 @@
 //! are never replicated, so a new leader gives every lease its full TTL again (or the remaining time of its checkpoint): a lease may
 //! outlive its TTL, but never expires early.
 //!
+//! A change of leader must not take time for each of millions of leases. So a promotion starts their clocks in steps, or when a lease is
+//! first used, and an outage sets back the one clock by which all of them age.
+//!
 //! # Lease lifecycle on the primary
 //!
 //! ```text
@@ -44,7 +47,7 @@
 //! # Invariants
 //!
 //! - `Lessor::each_lease_queued_once`: on the primary each lease is in exactly one of the queues `waiting` and `revoking`, at the time
-//!   recorded in its entry; on other members the queues are empty.
+//!   recorded in its entry, once its clock has started; on other members the queues are empty.
 //! - `Lessor::keys_point_back`: a lease lists a key if and only if the key carries that lease's id in the store.
 //! - `expired` returns a lease at or after its expiry, never before; a renewal never moves an expiry backwards.
 //!
@@ -60,6 +63,7 @@
 //!   copy of the key.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -76,6 +80,9 @@ pub const MAX_TTL: i64 = 9_000_000_000;
 
 /// Maximum number of checkpoints that [`Lessor::checkpoints_due`] returns at once; the next call returns the rest.
 pub const MAX_CHECKPOINTS: usize = 1000;
+
+/// The number of leases that one step visits, in work that covers all of them. A step takes about a millisecond.
+pub(crate) const STEP_LEASES: usize = 4096;
 
 /// The settings of a [`Lessor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,8 +198,9 @@ struct Clock {
 struct Entry {
     ttl: i64,
     remaining_ttl: i64,
-    /// `Some` if and only if this member is the primary.
+    /// Valid only on the primary, and only if `epoch` is that of the lessor.
     clock: Option<Clock>,
+    epoch: u32,
     /// Whether a checkpoint may be in the log but not yet applied: `checkpoints_due` has returned a checkpoint for this lease since the
     /// promotion, and no checkpoint has been applied since then.
     checkpoint_offered: bool,
@@ -200,13 +208,28 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(ttl: i64, remaining_ttl: i64) -> Self {
-        Entry { ttl, remaining_ttl, clock: None, checkpoint_offered: false, keys: BTreeSet::new() }
+    fn new(ttl: i64, remaining_ttl: i64, epoch: u32) -> Self {
+        Entry { ttl, remaining_ttl, clock: None, epoch, checkpoint_offered: false, keys: BTreeSet::new() }
     }
 
     /// The time that a promotion gives the lease, in seconds.
     fn full(&self) -> i64 {
         if self.remaining_ttl > 0 { self.remaining_ttl } else { self.ttl }
+    }
+}
+
+/// A promotion that has not started the clocks of all leases yet.
+#[derive(Clone, Copy, Debug)]
+struct Promotion {
+    at: Duration,
+    extend: Duration,
+    /// The id at which the next step begins.
+    next: i64,
+}
+
+impl Promotion {
+    fn clock_of(&self, entry: &Entry, options: &LessorOptions) -> Clock {
+        new_clock(options.checkpoint_interval, self.at, self.at.saturating_add(seconds(entry.full())).saturating_add(self.extend))
     }
 }
 
@@ -254,6 +277,11 @@ pub struct Lessor {
     primary: bool,
     leases: BTreeMap<i64, Entry>,
     queues: Queues,
+    /// Counts the promotions.
+    epoch: u32,
+    promotion: Option<Promotion>,
+    /// The sum of the outages since the promotion. All deadlines are on a clock that lags by this much.
+    postponed: Duration,
 }
 
 impl Lessor {
@@ -262,7 +290,15 @@ impl Lessor {
         options.min_ttl = options.min_ttl.clamp(1, MAX_TTL);
         options.checkpoint_interval = options.checkpoint_interval.filter(|interval| !interval.is_zero());
         options.revoke_retry = options.revoke_retry.max(Duration::from_millis(1));
-        Lessor { options, primary: false, leases: BTreeMap::new(), queues: Queues::default() }
+        Lessor {
+            options,
+            primary: false,
+            leases: BTreeMap::new(),
+            queues: Queues::default(),
+            epoch: 0,
+            promotion: None,
+            postponed: Duration::ZERO,
+        }
     }
 
     /// A lessor with the same settings that has no leases and is not primary.
@@ -302,8 +338,9 @@ impl Lessor {
     /// The errors of [`check_grant`](Lessor::check_grant); the state is then unchanged.
     pub fn grant(&mut self, id: i64, ttl: i64, now: Duration) -> Result<i64, ApplyError> {
         let ttl = self.check_grant(id, ttl)?;
-        let mut entry = Entry::new(ttl, 0);
+        let mut entry = Entry::new(ttl, 0, self.epoch);
         if self.primary {
+            let now = now.saturating_sub(self.postponed);
             let clock = new_clock(self.options.checkpoint_interval, now, now.saturating_add(seconds(ttl)));
             self.queues.arm(id, clock);
             entry.clock = Some(clock);
@@ -317,12 +354,12 @@ impl Lessor {
     ///
     /// # Errors
     /// `LeaseNotFound` if the lease does not exist.
-    pub fn revoke(&mut self, id: i64) -> Result<Vec<Bytes>, ApplyError> {
+    pub fn revoke(&mut self, id: i64) -> Result<BTreeSet<Bytes>, ApplyError> {
         let entry = self.leases.remove(&id).ok_or(ApplyError::LeaseNotFound)?;
         if let Some(clock) = entry.clock {
             self.queues.disarm(id, clock);
         }
-        Ok(entry.keys.into_iter().collect())
+        Ok(entry.keys)
     }
 
     /// Attaches `key` to this lease. A key has at most one lease, so the caller must first detach the key from its old lease.
@@ -344,6 +381,7 @@ impl Lessor {
     /// change. Values are clamped to between 0 and the TTL. Returns the lease to store, or `None` if the lease no longer exists, which is
     /// not an error.
     pub fn set_checkpoint(&mut self, id: i64, remaining_ttl: i64) -> Option<Lease> {
+        self.start_clock(id);
         let entry = self.leases.get_mut(&id)?;
         entry.remaining_ttl = remaining_ttl.clamp(0, entry.ttl);
         entry.checkpoint_offered = false;
@@ -353,14 +391,19 @@ impl Lessor {
     /// Replaces all leases with the leases from storage or a snapshot; the member is not primary afterwards. The store then attaches the
     /// keys one by one, while it reads them.
     pub fn restore(&mut self, leases: impl IntoIterator<Item = Lease>) {
-        self.primary = false;
-        self.queues = Queues::default();
-        self.leases = leases.into_iter().map(|lease| (lease.id, Entry::new(lease.ttl, lease.remaining_ttl))).collect();
+        self.demote();
+        self.leases = leases.into_iter().map(|lease| (lease.id, Entry::new(lease.ttl, lease.remaining_ttl, self.epoch))).collect();
     }
 
     /// The keys attached to a lease; `None` if the lease does not exist.
     pub fn keys(&self, id: i64) -> Option<&BTreeSet<Bytes>> {
         self.leases.get(&id).map(|entry| &entry.keys)
+    }
+
+    /// The first `max` keys of a lease that follow `last`, in order.
+    pub fn keys_after(&self, id: i64, last: Option<&Bytes>, max: usize) -> Vec<Bytes> {
+        let after = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        self.keys(id).into_iter().flat_map(|keys| keys.range::<Bytes, _>(after)).take(max).cloned().collect()
     }
 
     /// Whether the lease exists. An overdue lease exists until its revocation is applied.
@@ -373,9 +416,9 @@ impl Lessor {
         self.leases.get(&id).map(|entry| Lease { id, ttl: entry.ttl, remaining_ttl: entry.remaining_ttl })
     }
 
-    /// The persistent parts of all leases, ordered by id.
-    pub fn stored(&self) -> impl Iterator<Item = Lease> + '_ {
-        self.leases.iter().map(|(id, entry)| Lease { id: *id, ttl: entry.ttl, remaining_ttl: entry.remaining_ttl })
+    /// The persistent parts of the leases from the id `first` on, ordered by id.
+    pub fn stored_from(&self, first: i64) -> impl Iterator<Item = Lease> + '_ {
+        self.leases.range(first..).map(|(id, entry)| Lease { id: *id, ttl: entry.ttl, remaining_ttl: entry.remaining_ttl })
     }
 
     /// The number of leases.
@@ -392,40 +435,55 @@ impl Lessor {
 
     /// Makes this member the primary after it has become leader. Every lease gets its full TTL, or the remaining time of its checkpoint,
     /// plus `extend` (in etcd, one election timeout, during which clients could not reach a leader). Call this once all entries of earlier
-    /// terms have been applied, so that no old checkpoint is applied afterwards. Costs O(n log n), once per election.
+    /// terms have been applied, so that no old checkpoint is applied afterwards.
+    ///
+    /// This starts only the first [`STEP_LEASES`] clocks. The other leases do not expire before
+    /// [`continue_promotion`](Self::continue_promotion) has reached them.
     pub fn promote(&mut self, now: Duration, extend: Duration) {
+        self.demote();
         self.primary = true;
-        let interval = self.options.checkpoint_interval;
-        let mut waiting = Vec::with_capacity(self.leases.len());
-        let mut checkpoints = Vec::new();
-        for (id, entry) in &mut self.leases {
-            let clock = new_clock(interval, now, now.saturating_add(seconds(entry.full())).saturating_add(extend));
-            waiting.push((clock.expiry, *id));
-            checkpoints.extend(clock.checkpoint.map(|at| (at, *id)));
+        self.epoch = self.epoch.wrapping_add(1);
+        self.promotion = Some(Promotion { at: now, extend, next: i64::MIN });
+        self.continue_promotion();
+    }
+
+    /// Starts the clocks of the next [`STEP_LEASES`] leases, as of the promotion. Returns whether any are left.
+    pub fn continue_promotion(&mut self) -> bool {
+        let Some(promotion) = self.promotion else { return false };
+        let mut ids = self.leases.range(promotion.next..).map(|(id, _)| *id);
+        let step: Vec<i64> = ids.by_ref().take(STEP_LEASES).collect();
+        let next = ids.next();
+
+        step.into_iter().for_each(|id| self.start_clock(id));
+        self.promotion = next.map(|next| Promotion { next, ..promotion });
+        next.is_some()
+    }
+
+    /// Starts the clock of a lease, if the promotion has not done so yet.
+    fn start_clock(&mut self, id: i64) {
+        if let Some(promotion) = self.promotion
+            && let Some(entry) = self.leases.get_mut(&id).filter(|entry| entry.epoch != self.epoch)
+        {
+            let clock = promotion.clock_of(entry, &self.options);
+            self.queues.arm(id, clock);
             entry.clock = Some(clock);
+            entry.epoch = self.epoch;
             entry.checkpoint_offered = false;
         }
-        // Collecting into a set sorts once and builds it in bulk, which is several times faster than 100,000 insertions.
-        self.queues =
-            Queues { waiting: waiting.into_iter().collect(), revoking: BTreeSet::new(), checkpoints: checkpoints.into_iter().collect() };
     }
 
-    /// Postpones the expiry of all leases that [`expired`](Self::expired) has not returned yet. Costs O(n).
+    /// Postpones all deadlines by the length of an outage. A lease that [`expired`](Self::expired) has returned stays expired.
     pub(crate) fn postpone(&mut self, by: Duration) {
-        for clock in self.leases.values_mut().filter_map(|entry| entry.clock.as_mut()).filter(|clock| clock.retry.is_none()) {
-            clock.expiry = clock.expiry.saturating_add(by);
-        }
-        self.queues.waiting = self.queues.waiting.iter().map(|(expiry, id)| (expiry.saturating_add(by), *id)).collect();
+        self.postponed = self.postponed.saturating_add(by);
     }
 
-    /// Gives up the primary role after a loss of leadership. No lease expires on this member until the next promotion. Costs O(n).
-    pub fn demote(&mut self) {
+    /// Gives up the primary role after a loss of leadership. No lease expires on this member until the next promotion. Returns the old
+    /// deadlines, which take long to free if there are many.
+    pub fn demote(&mut self) -> impl Send + use<> {
         self.primary = false;
-        self.queues = Queues::default();
-        for entry in self.leases.values_mut() {
-            entry.clock = None;
-            entry.checkpoint_offered = false;
-        }
+        self.promotion = None;
+        self.postponed = Duration::ZERO;
+        std::mem::take(&mut self.queues)
     }
 
     /// Renews a lease for its full TTL from `now`. O(log n).
@@ -436,6 +494,8 @@ impl Lessor {
         if !self.primary {
             return Err(ApplyError::NotLeader);
         }
+        self.start_clock(id);
+        let now = now.saturating_sub(self.postponed);
         let entry = self.leases.get_mut(&id).ok_or(ApplyError::LeaseNotFound)?;
         let Some(old) = entry.clock else { return Err(ApplyError::NotLeader) };
         if old.retry.is_some() || now >= old.expiry {
@@ -455,6 +515,10 @@ impl Lessor {
     /// Delays a lease's expiry, for a test that is about to skip as much time.
     #[cfg(feature = "testing")]
     pub(crate) fn postpone_one(&mut self, id: i64, by: Duration) {
+        if !self.primary {
+            return;
+        }
+        self.start_clock(id);
         let Some(clock) = self.leases.get_mut(&id).and_then(|entry| entry.clock.as_mut()).filter(|clock| clock.retry.is_none()) else {
             return;
         };
@@ -467,6 +531,7 @@ impl Lessor {
     /// still exists `revoke_retry` after it was last returned. The result is empty if this member is not primary. Costs O(log n) per lease.
     pub fn expired(&mut self, now: Duration, max: usize) -> Vec<i64> {
         let mut ids = Vec::new();
+        let now = now.saturating_sub(self.postponed);
         let retry = now.saturating_add(self.options.revoke_retry);
         while ids.len() < max
             && let Some((at, id)) = self.queues.next()
@@ -494,13 +559,13 @@ impl Lessor {
     /// Whether this member is primary, and every lease that has expired is revoked.
     #[cfg(feature = "testing")]
     pub(crate) fn is_up_to_date(&self, now: Duration) -> bool {
-        self.primary && self.queues.revoking.is_empty() && self.next_expiry().is_none_or(|at| at > now)
+        self.primary && self.promotion.is_none() && self.queues.revoking.is_empty() && self.next_expiry().is_none_or(|at| at > now)
     }
 
     /// When [`expired`](Lessor::expired) will next return a lease. The time is in the past if a lease is already due, and `None` if no
     /// lease will be due.
     pub fn next_expiry(&self) -> Option<Duration> {
-        self.queues.next().map(|(at, _)| at)
+        self.queues.next().map(|(at, _)| at.saturating_add(self.postponed))
     }
 
     /// Returns up to [`MAX_CHECKPOINTS`] checkpoints to propose: (id, remaining seconds, rounded up). Each lease is returned again one
@@ -508,6 +573,7 @@ impl Lessor {
     /// left and no client renews it.
     pub fn checkpoints_due(&mut self, now: Duration) -> Vec<(i64, i64)> {
         let mut due = Vec::new();
+        let now = now.saturating_sub(self.postponed);
         while due.len() < MAX_CHECKPOINTS
             && let Some((at, id)) = self.queues.checkpoints.first().copied()
             && at <= now
@@ -531,20 +597,28 @@ impl Lessor {
 
     /// When [`checkpoints_due`](Lessor::checkpoints_due) next has a lease to check.
     pub fn next_checkpoint(&self) -> Option<Duration> {
-        self.queues.checkpoints.first().map(|(at, _)| *at)
+        self.queues.checkpoints.first().map(|(at, _)| at.saturating_add(self.postponed))
     }
 
     /// The TTL of a lease, and its keys if `want_keys`; `None` if it does not exist, which etcd's API reports as TTL -1 and no error.
     pub fn time_to_live(&self, id: i64, now: Duration, want_keys: bool) -> Option<TimeToLive> {
         let entry = self.leases.get(&id)?;
-        let remaining = entry.clock.map_or(entry.full(), |clock| whole_seconds(clock.expiry.saturating_sub(now)));
+        let clock = match self.promotion {
+            Some(promotion) if entry.epoch != self.epoch => Some(promotion.clock_of(entry, &self.options)),
+            _ => entry.clock.filter(|_| self.primary),
+        };
+        let remaining = match clock {
+            None => entry.full(),
+            Some(Clock { retry: Some(_), .. }) => 0,
+            Some(clock) => whole_seconds(clock.expiry.saturating_sub(now.saturating_sub(self.postponed))),
+        };
         let keys = if want_keys { entry.keys.iter().cloned().collect() } else { Vec::new() };
         Some(TimeToLive { granted: entry.ttl, remaining, keys })
     }
 
-    /// The ids of all leases. The primary sorts them by expiry, as etcd does; other members sort them by id.
+    /// The ids of all leases. They are sorted by expiry, as in etcd, once the primary has started all clocks, and otherwise by id.
     pub fn leases(&self) -> Vec<i64> {
-        if !self.primary {
+        if !self.primary || self.promotion.is_some() {
             return self.leases.keys().copied().collect();
         }
         // Leases in `revoking` expired before all those in `waiting`.
@@ -567,9 +641,10 @@ impl Lessor {
         let mut expected = Queues::default();
         for (id, entry) in &self.leases {
             match entry.clock {
-                Some(clock) if self.primary => expected.arm(*id, clock),
-                None if !self.primary => {}
-                clock => return Err(format!("lease {id} has clock {clock:?} while primary is {}", self.primary)),
+                _ if !self.primary => {}
+                Some(clock) if entry.epoch == self.epoch => expected.arm(*id, clock),
+                _ if self.promotion.is_some_and(|promotion| promotion.next <= *id) => {}
+                _ => return Err(format!("the clock of lease {id} has not started")),
             }
         }
         for (name, is, wanted) in [

@@ -11,8 +11,9 @@
 //!
 //! # Concurrency
 //! One thread at a time writes, through [`Store::begin`]; the writer holds the state lock for one request and publishes the new revision at
-//! the end, so that no reader ever sees half a transaction. Any thread may read. Reads of more than a few keys work in steps and release
-//! the lock in between; a [`Pin`] prevents compaction from removing the revision that they read.
+//! the end, so that no reader ever sees half a transaction. A [long write](long_write) lets readers in between its steps, and they still
+//! see none of it. Any thread may read. Reads of more than a few keys work in steps and release the lock in between; a [`Pin`] prevents
+//! compaction from removing the revision that they read.
 //!
 //! Every put passes through the writer's thread, so its cost matters most. With a million keys on two cores, an index behind a lock takes
 //! 0.5 us of CPU for a put, and 69 MiB. Two alternating copies (`left-right`) take 1.1 us and 135 MiB, though reads have a lower p99.9
@@ -48,6 +49,7 @@ use crate::storage::{Backend, Record, Revision};
 use crate::util::sync::{lock, read, write};
 use crate::util::throttle::sort_yielding;
 
+pub(crate) mod allowance;
 pub(crate) mod budget;
 #[cfg(any(test, fuzzing))]
 mod check;
@@ -55,6 +57,7 @@ pub(crate) mod claims;
 pub(crate) mod hash;
 pub(crate) mod index;
 pub(crate) mod intervals;
+pub(crate) mod long_write;
 #[cfg(any(test, fuzzing))]
 pub mod model;
 mod own_reads;
@@ -82,6 +85,9 @@ use watch::SharedLookups;
 /// microseconds. A longer walk takes more steps, so other threads wait for one step at most. Tests use a small value to exercise many
 /// steps.
 pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 1024 };
+
+/// The maximum number of operations in short requests, which take a few milliseconds. They also stay within the inline limits of a Range.
+pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 
 /// The number of revisions (16 MiB) that a compaction collects before marking them as dead. The limit may be exceeded by the revisions of
 /// one step or of one key.
@@ -231,6 +237,7 @@ pub(crate) struct Store {
     requested: Mutex<VecDeque<i64>>,
     /// Locally computed responses to requests that this member has forwarded to the leader.
     pub claims: Claims,
+    long_writes: long_write::LongWrites,
 }
 
 /// The store that holds a member's current state. Installing a snapshot replaces the store. A caller that reads in several steps keeps
@@ -315,6 +322,7 @@ impl Store {
             hashes: Mutex::default(),
             requested: Mutex::default(),
             claims: Claims::default(),
+            long_writes: long_write::LongWrites::default(),
         };
         Ok((store, saved))
     }
@@ -445,7 +453,7 @@ impl Store {
 
     fn begin_with<'a>(&'a self, state: LockedState<'a>) -> Writer<'a> {
         let main = state.revision + 1;
-        Writer { store: self, state, main, sub: 0, events: Vec::new(), leases: Vec::new(), tally: Tally::default() }
+        Writer { store: self, state, main, sub: 0, events: Vec::new(), leases: Vec::new(), tally: Tally::default(), steps: None }
     }
 
     /// Stores the compaction mark for a request to compact at `at`; [`compact_step`](Self::compact_step) does the work.
@@ -479,6 +487,11 @@ impl Store {
     /// # Errors
     /// Fails if a record cannot be read.
     pub fn compact_step(&self) -> Result<Option<usize>> {
+        if self.revisions().1 <= self.compaction_done() {
+            return Ok(None);
+        }
+        let Some(_turn) = self.long_writes.exclude() else { return Ok(Some(0)) };
+
         let mut compaction = lock(&self.compaction);
         let mut pass = match compaction.pass.take() {
             Some(pass) => pass,
@@ -625,6 +638,8 @@ impl StoreState {
 enum LockedState<'a> {
     Shared(RwLockReadGuard<'a, StoreState>),
     Exclusive(RwLockWriteGuard<'a, StoreState>),
+    /// Only while a long write exchanges one lock for the other.
+    Released,
 }
 
 impl Deref for LockedState<'_> {
@@ -634,6 +649,7 @@ impl Deref for LockedState<'_> {
         match self {
             LockedState::Shared(state) => state,
             LockedState::Exclusive(state) => state,
+            LockedState::Released => unreachable!("read without the lock"),
         }
     }
 }
@@ -648,6 +664,8 @@ pub(crate) struct Writer<'a> {
     leases: Vec<(Bytes, i64, i64)>,
     /// The operations performed so far, counted even if the request is eventually refused.
     pub tally: Tally,
+    /// Set for a [long write](long_write).
+    steps: Option<long_write::Steps<'a>>,
 }
 
 impl Writer<'_> {
@@ -694,11 +712,14 @@ impl Writer<'_> {
     }
 
     fn record(&mut self, key: &Bytes, revision: Revision, meta: Option<Meta>, record: Record) {
+        self.exclude_readers();
+        let bytes = record.bytes.len();
         let LockedState::Exclusive(state) = &mut self.state else { unreachable!("write in a read-only request") };
         self.store.history.append(revision, record);
         let StoreState { index, deletion_bytes, .. } = &mut **state;
         write_key(index, deletion_bytes, key, revision, meta);
         self.sub += 1;
+        self.count_record(bytes);
     }
 
     /// Publishes the writes; returns `None` if there were none.
@@ -706,6 +727,7 @@ impl Writer<'_> {
         if self.events.is_empty() {
             return None;
         }
+        self.exclude_readers();
         if let LockedState::Exclusive(state) = &mut self.state {
             state.revision = self.main;
         }

@@ -15,6 +15,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+
 use crate::proto::diagnostics::{ClientLoad, Load, MethodLoad, SampleResponse};
 use crate::util::heavy_hitters::HeavyHitters;
 use crate::util::key_names::{bounded, prefix_of, shown};
@@ -29,7 +31,10 @@ pub(crate) const DURATION_MAX: Duration = Duration::from_secs(300);
 /// Maximum rows in each table of a sample. Beyond it, the lighter half is evicted, and counts only in the total.
 const TRACKED_MAX: usize = 4096;
 
-/// The weight of a request, a watch or an event, in addition to its bytes.
+/// Maximum bytes of long prefixes that a sample keeps whole. Beyond it, further ones are shortened.
+const WHOLE_PREFIX_BYTES_MAX: usize = 8 << 20;
+
+/// The weight of a request, a watch, an event or a deleted key, in addition to its bytes.
 const ITEM_BYTES: u64 = 100;
 
 /// Where a client's calls come from.
@@ -88,10 +93,10 @@ impl Load {
         Load { requests: 1, received_bytes: received_bytes as u64, sent_bytes: sent_bytes as u64, time_us, ..Load::default() }
     }
 
-    /// The measure by which rows are ranked. It ignores time, most of which is spent waiting: for the disk, for a lock, or for the very
-    /// client that causes the load.
+    /// The volume of the load, in bytes. Time alone cannot rank rows, because much of it is spent waiting: for the disk, for a lock, or
+    /// for the very client that causes the load.
     pub fn weight(&self) -> u64 {
-        let items = self.requests.saturating_add(self.watches).saturating_add(self.events);
+        let items = self.requests.saturating_add(self.watches).saturating_add(self.events).saturating_add(self.deleted_keys);
         items.saturating_mul(ITEM_BYTES).saturating_add(self.received_bytes).saturating_add(self.sent_bytes)
     }
 
@@ -107,6 +112,7 @@ impl Load {
         self.time_us = operation(self.time_us, other.time_us);
         self.watches = operation(self.watches, other.watches);
         self.events = operation(self.events, other.events);
+        self.deleted_keys = operation(self.deleted_keys, other.deleted_keys);
     }
 }
 
@@ -172,7 +178,9 @@ pub(crate) struct LoadTables {
     clients: HeavyHitters<ClientId, Load>,
     /// The same without ports. It keeps the load of a client that reconnects for each request, whose rows above are evicted.
     sources: HeavyHitters<ClientId, Load>,
-    methods: HeavyHitters<(&'static str, Vec<u8>), Load>,
+    /// Each row also has the whole prefix, if its name is shortened.
+    methods: HeavyHitters<(&'static str, Vec<u8>), (Load, Bytes)>,
+    whole_prefix_bytes: usize,
 }
 
 impl LoadTables {
@@ -184,17 +192,29 @@ impl LoadTables {
             sources: HeavyHitters::new(TRACKED_MAX),
             clients: HeavyHitters::new(TRACKED_MAX),
             methods: HeavyHitters::new(TRACKED_MAX),
+            whole_prefix_bytes: 0,
         }
     }
 
     pub fn record(&mut self, client: &ClientId, method: &'static str, key: &[u8], load: &Load) {
         // A call may have waited for a lock since long before the sample.
         let load = &Load { time_us: load.time_us.min(self.began.elapsed().as_micros() as u64), ..*load };
-        let prefix = bounded(prefix_of(key, 0, self.depth)).into_owned();
+        // A row stays for its volume or for its time, because the report ranks by both.
+        let weight = load.weight().saturating_add(load.time_us);
         self.total.include(load);
-        self.clients.add(client, load.weight(), |sum| sum.include(load));
-        self.sources.add(&client.without_port(), load.weight(), |sum| sum.include(load));
-        self.methods.add(&(method, prefix), load.weight(), |sum| sum.include(load));
+        self.clients.add(client, weight, |sum| sum.include(load));
+        self.sources.add(&client.without_port(), weight, |sum| sum.include(load));
+
+        let prefix = prefix_of(key, 0, self.depth);
+        let name = bounded(prefix).into_owned();
+        let is_shortened = name != prefix;
+        self.methods.add(&(method, name), weight, |(sum, whole)| {
+            sum.include(load);
+            if is_shortened && whole.is_empty() && self.whole_prefix_bytes + prefix.len() <= WHOLE_PREFIX_BYTES_MAX {
+                self.whole_prefix_bytes += prefix.len();
+                *whole = Bytes::copy_from_slice(prefix);
+            }
+        });
     }
 
     pub fn to_response(&self) -> SampleResponse {
@@ -204,11 +224,16 @@ impl LoadTables {
             evicted.entry(client.without_port()).and_modify(|rest| rest.combine(load, u64::saturating_sub));
         }
 
-        for (client, load) in self.clients.rows().chain(evicted.iter().filter(|(_, rest)| rest.weight() > 0)) {
+        for (client, load) in self.clients.rows().chain(evicted.iter().filter(|(_, rest)| **rest != Load::default())) {
             response.clients.push(ClientLoad { address: client.address.to_string(), name: client.name(), load: Some(*load) });
         }
-        for ((method, prefix), load) in self.methods.rows() {
-            response.methods.push(MethodLoad { method: (*method).into(), prefix: prefix.clone().into(), load: Some(*load) });
+        for ((method, prefix), (load, whole)) in self.methods.rows() {
+            response.methods.push(MethodLoad {
+                method: (*method).into(),
+                prefix: prefix.clone().into(),
+                whole_prefix: whole.clone(),
+                load: Some(*load),
+            });
         }
         response
     }
@@ -230,5 +255,15 @@ mod tests {
         let rows = tables.to_response().clients;
         assert_eq!(rows.last().unwrap().address, "10.0.0.1:*");
         assert_eq!(rows.iter().map(|row| row.load.unwrap().requests).sum::<u64>(), u64::from(connections));
+    }
+
+    #[test]
+    fn long_prefixes_are_kept_whole_within_a_limit() {
+        let mut tables = LoadTables::new(1);
+        for letter in b'a'..=b'c' {
+            tables.record(&ClientId::default(), "Put", &vec![letter; WHOLE_PREFIX_BYTES_MAX / 2], &Load::default());
+        }
+        let kept: Vec<usize> = tables.to_response().methods.iter().map(|row| row.whole_prefix.len()).collect();
+        assert_eq!(kept, [WHOLE_PREFIX_BYTES_MAX / 2, WHOLE_PREFIX_BYTES_MAX / 2, 0]);
     }
 }

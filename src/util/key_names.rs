@@ -7,12 +7,56 @@ use crate::util::checksum::crc32c;
 /// Maximum bytes of a key that are shown. A longer key ends in `...`.
 const SHOWN_BYTES_MAX: usize = 128;
 
+const ELLIPSIS: &str = "...";
+
 const SEPARATOR: u8 = b'/';
+
+/// The bytes that end the first word of a key without segments.
+const WORD_SEPARATORS: &[u8] = b":.-_|#@=,; ";
 
 /// The key in printable ASCII.
 pub(crate) fn shown(key: &[u8]) -> String {
     let (head, rest) = key.split_at(key.len().min(SHOWN_BYTES_MAX));
-    format!("{}{}", head.escape_ascii(), if rest.is_empty() { "" } else { "..." })
+    format!("{}{}", head.escape_ascii(), if rest.is_empty() { "" } else { ELLIPSIS })
+}
+
+/// The key in printable ASCII, however long it is. `bounded` stands in for it if `whole` is empty.
+pub(crate) fn escaped(whole: &[u8], bounded: &[u8]) -> String {
+    if whole.is_empty() { shown(bounded) } else { whole.escape_ascii().to_string() }
+}
+
+/// Converts a key from its [`escaped`] form to the one that is [`shown`].
+pub(crate) fn shortened(escaped: &str) -> String {
+    shown(&unescaped(escaped))
+}
+
+/// The prefix that a [`shown`] or [`escaped`] key stands for.
+pub(crate) fn parse_prefix(text: &str) -> Vec<u8> {
+    let mut prefix = unescaped(text);
+    if prefix.get(SHOWN_BYTES_MAX..) == Some(ELLIPSIS.as_bytes()) {
+        prefix.truncate(SHOWN_BYTES_MAX);
+    }
+    prefix
+}
+
+/// A backslash that begins no escape stands for itself.
+fn unescaped(text: &str) -> Vec<u8> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let mut key = Vec::new();
+    let mut rest = text.as_bytes();
+    while let Some(first) = rest.first() {
+        let (byte, len) = match rest {
+            [b'\\', b'x', high, low, ..] if let Some((high, low)) = digit(high).zip(digit(low)) => ((high * 16 + low) as u8, 4),
+            [b'\\', b't', ..] => (b'\t', 2),
+            [b'\\', b'r', ..] => (b'\r', 2),
+            [b'\\', b'n', ..] => (b'\n', 2),
+            [b'\\', quoted @ (b'\\' | b'\'' | b'"'), ..] => (*quoted, 2),
+            _ => (*first, 1),
+        };
+        key.push(byte);
+        rest = &rest[len..];
+    }
+    key
 }
 
 /// A name of bounded length that is [`shown`] like the key. It ends in a checksum of the hidden part, so that long keys stay distinct.
@@ -24,10 +68,21 @@ pub(crate) fn bounded(key: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// The prefix under which a key is counted: its first `start` bytes, and up to `depth` further segments that end in `/`. A leading `/`
-/// belongs to the first segment. A key without such a segment is its own prefix.
+/// belongs to the first segment. A key without such a segment counts under its [first word](first_word).
 pub(crate) fn prefix_of(key: &[u8], start: usize, depth: u32) -> &[u8] {
     let separators = key.iter().enumerate().skip(start + 1).filter(|(_, byte)| **byte == SEPARATOR);
-    separators.take(depth as usize).last().map_or(key, |(at, _)| &key[..=at])
+    separators.take(depth as usize).last().map_or_else(|| first_word(key, start), |(at, _)| &key[..=at])
+}
+
+/// The key through the first separator after `start`, as in `session:ID`, or up to a number of several digits, as in `user123`. A key with
+/// neither is returned whole.
+fn first_word(key: &[u8], start: usize) -> &[u8] {
+    let end = (start + 1..key.len()).find_map(|at| match key[at - 1..] {
+        [_, byte, ..] if WORD_SEPARATORS.contains(&byte) => Some(at + 1),
+        [before, b'0'..=b'9', b'0'..=b'9', ..] if !before.is_ascii_digit() => Some(at),
+        _ => None,
+    });
+    &key[..end.unwrap_or(key.len())]
 }
 
 #[cfg(test)]
@@ -48,5 +103,30 @@ mod tests {
         for (key, start, depth, prefix) in cases {
             assert_eq!(prefix_of(key.as_bytes(), start, depth), prefix.as_bytes(), "{key} from {start}");
         }
+    }
+
+    #[test]
+    fn keys_without_segments_count_under_their_first_word() {
+        for (key, start, prefix) in [
+            ("session:0a1b:data", 0, "session:"),
+            ("/session:0a1b", 0, "/session:"),
+            ("/app/job-7", 5, "/app/job-"),
+            ("/my-app/job-7", 0, "/my-app/"),
+            ("user123:name", 0, "user"),
+            ("k8s.io", 0, "k8s."),
+            ("key/000123", 4, "key/000123"),
+            ("leader", 0, "leader"),
+        ] {
+            assert_eq!(prefix_of(key.as_bytes(), start, 2), prefix.as_bytes(), "{key} from {start}");
+        }
+    }
+
+    #[test]
+    fn printed_keys_are_read_back() {
+        let key: Vec<u8> = (0..=255).collect();
+        assert_eq!(parse_prefix(&escaped(&key, &[])), key);
+        assert_eq!(shortened(&escaped(&key, &[])), shown(&key));
+        assert_eq!(parse_prefix(&shown(&key)), key[..SHOWN_BYTES_MAX]);
+        assert_eq!(parse_prefix(r"a\b\xf..."), br"a\b\xf...");
     }
 }

@@ -59,8 +59,10 @@ async fn send(server: &TestServer, method: &str, path: &str, headers: &str, body
     parse(&String::from_utf8(answer).unwrap())
 }
 
+const INTERIM: &str = "HTTP/1.1 100 Continue\r\n\r\n";
+
 fn parse(answer: &str) -> (u16, Headers, String) {
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let (head, body) = answer.trim_start_matches(INTERIM).split_once("\r\n\r\n").unwrap();
     let mut lines = head.lines();
     let code = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
     let headers = lines.filter_map(|line| line.split_once(": ")).map(|(name, value)| (name.to_lowercase(), value.to_owned()));

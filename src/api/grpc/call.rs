@@ -2,6 +2,7 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,14 +14,16 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::super::fields;
 use super::super::intercept::{Interceptor, Interference};
 use super::super::limits::{ArrivalTimeout, ConnectionUsage, OpenStream, PartialBytes, Payload};
 use super::super::status;
-use super::format::{PREFIX, add_status, refuse, trailers_ok, undecodable};
+use super::format::{PREFIX, add_status, refuse, trailers_ok};
 use super::request_body::RequestBody;
 use super::{Admitted, CallInfo};
 use crate::error::Error;
 use crate::telemetry::metrics::{CloseReason, InFlight};
+use crate::util::environment;
 use crate::util::silence::unless_silent;
 
 /// A response that pins the history is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever,
@@ -51,8 +54,7 @@ impl From<Error> for Failure {
 }
 
 /// Decodes a request, and returns the future of its response. A trait object, so that the code around it is compiled once for all methods.
-pub(super) type RequestHandler<T> =
-    dyn Fn(CallInfo, Bytes) -> Result<BoxFuture<'static, Result<T, Failure>>, prost::DecodeError> + Send + Sync;
+pub(super) type RequestHandler<T> = dyn Fn(CallInfo, Bytes) -> Result<BoxFuture<'static, Result<T, Failure>>, Status> + Send + Sync;
 
 /// A call that is served without tonic.
 pub(super) struct ServerCall {
@@ -65,7 +67,7 @@ pub(super) struct ServerCall {
     pub user: Box<str>,
     pub message: Bytes,
     /// The test server's interceptor, and the method's path.
-    pub intercepted: Option<Box<(std::sync::Arc<dyn Interceptor>, String)>>,
+    pub intercepted: Option<Box<(Arc<dyn Interceptor>, String)>>,
     /// Whether the message arrived later than the headers.
     pub is_late: bool,
     pub deadline: Option<Instant>,
@@ -76,7 +78,7 @@ pub(super) struct ServerCall {
 
 impl ServerCall {
     /// Receives the single message of a request and runs the handler on it.
-    pub async fn handle<T>(&mut self, in_flight: &InFlight, handler: &RequestHandler<T>) -> Result<T, Failure> {
+    pub async fn handle<T: 'static>(&mut self, in_flight: &InFlight, handler: &Arc<RequestHandler<T>>) -> Result<T, Failure> {
         let message = self.receive(in_flight).await?;
         self.open.count_request(message.len())?;
         let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
@@ -91,7 +93,13 @@ impl ServerCall {
             Box::pin(info.identify_again()).await?;
         }
 
-        let handling = pin!(handler(info, message).map_err(undecodable)?);
+        let handling = if fields::is_long(in_flight.method(), &message) {
+            let handler = handler.clone();
+            self.decode_elsewhere(message, move |message| handler(info, message)).await??
+        } else {
+            handler(info, message)?
+        };
+        let handling = pin!(handling);
         match after {
             None => self.until_reset(handling).await?,
             Some(after) => {
@@ -102,11 +110,34 @@ impl ServerCall {
         }
     }
 
+    /// Runs work that decodes a long request on a blocking thread, in turn with other such work.
+    fn decode_elsewhere<T: Send + 'static>(
+        &mut self,
+        message: Bytes,
+        decode: impl FnOnce(Bytes) -> T + Send + 'static,
+    ) -> BoxFuture<'_, Result<T, Failure>> {
+        let usage = self.open.usage.clone();
+        let decoding = async move {
+            let mut waiting = usage.partial();
+            waiting.grow(message.len())?;
+            let turn = usage.limits.decompression.clone().acquire_owned().await;
+            // The thread keeps the turn, even if the call is canceled.
+            let decoded = environment::blocking(move || (decode(message), turn)).await;
+            decoded.map(|(decoded, _)| decoded).map_err(|err| Status::internal(format!("grpc: failed to decode the message: {err}")))
+        };
+        Box::pin(async move { Ok(self.until_reset(pin!(decoding)).await??) })
+    }
+
     /// Looks up the injected fault for this request. A fault that applies before the handler runs now; a fault that applies after the
     /// handler is returned.
-    fn intercept(&mut self, message: &[u8]) -> BoxFuture<'_, Result<Option<Box<Interference>>, Failure>> {
-        let found = self.intercepted.take().and_then(|intercepted| intercepted.0.intercept(&intercepted.1, Some(message)));
+    fn intercept(&mut self, message: &Bytes) -> BoxFuture<'_, Result<Option<Box<Interference>>, Failure>> {
+        let intercepted = self.intercepted.take();
+        let method = intercepted.as_ref().and_then(|intercepted| intercepted.1.rsplit('/').next());
+        let is_long = method.is_some_and(|method| fields::is_long(method, message));
+        let message = message.clone();
+        let find = move |message: Bytes| intercepted.and_then(|intercepted| intercepted.0.intercept(&intercepted.1, Some(&message[..])));
         Box::pin(async move {
+            let found = if is_long { self.decode_elsewhere(message, find).await? } else { find(message) };
             match found {
                 Some(before) if !before.is_after => self.interfere(before).await.map(|()| None),
                 after => Ok(after.map(Box::new)),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tonic::Code;
 
 use super::call::{Failure, ServerCall};
-use crate::api::request_keys::RequestKeys;
+use crate::api::request_keys::{RequestKeys, deleted_keys};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::{DeleteRangeResponse, RangeResponse};
 use crate::telemetry::metrics::InFlight;
@@ -24,13 +24,14 @@ pub(crate) struct ResponseStats {
     pub size: usize,
     /// As in etcd, the keys in the range of a Range, or those that a DeleteRange has deleted; otherwise 0.
     pub count: i64,
+    pub deleted_keys: u64,
 }
 
 impl ResponseStats {
     pub fn new(response: &dyn Any, size: usize) -> ResponseStats {
         let listed = response.downcast_ref::<RangeResponse>().map(|range| range.count);
         let deleted = response.downcast_ref::<DeleteRangeResponse>().map(|delete| delete.deleted);
-        ResponseStats { size, count: listed.or(deleted).unwrap_or(0) }
+        ResponseStats { size, count: listed.or(deleted).unwrap_or(0), deleted_keys: deleted_keys(response) }
     }
 }
 
@@ -65,7 +66,8 @@ impl CallStats {
             Err(Failure::Reset) => (Code::Cancelled, ResponseStats::default()),
         };
         let keys = RequestKeys::decode(in_flight.method(), call.message.clone());
-        self.sample(call, in_flight, &keys.key, || Load::of_request(call.message.len(), response.size, took));
+        let load = Load { deleted_keys: response.deleted_keys, ..Load::of_request(call.message.len(), response.size, took) };
+        self.sample(call, in_flight, &keys.key, || load);
 
         if took > self.slow
             && let Some(unreported) = self.log.admit()

@@ -51,7 +51,7 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
     handler: Arc<RequestHandler<Responses<Resp>>>,
 ) -> CallFuture {
     Box::pin(async move {
-        let outcome = call.handle(&in_flight, &*handler).await;
+        let outcome = call.handle(&in_flight, &handler).await;
         // A stream may stay open for days, so it keeps only the key of its request.
         let received = call.message.len();
         let key = RequestKeys::decode(in_flight.method(), std::mem::take(&mut call.message)).key.to_vec();

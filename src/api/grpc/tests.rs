@@ -201,6 +201,25 @@ async fn message_may_span_frames() {
 }
 
 #[tokio::test]
+async fn only_requests_with_many_fields_wait_for_a_blocking_thread() {
+    let server = TestServer::start().await;
+    let send = server.connect().await;
+    let turn = server.limits.decompression.clone().acquire_owned().await.unwrap();
+
+    let many = TxnRequest { success: vec![Default::default(); 20_000], ..TxnRequest::default() };
+    let mut long = std::pin::pin!(post(&send, request("/etcdserverpb.KV/Txn"), vec![message(&many)]));
+    let large = post(&send, request("/etcdserverpb.KV/Put"), vec![message(&put("key", vec![0; MIB]))]);
+    tokio::select! {
+        biased;
+        _ = &mut long => panic!("the Txn was decoded without a turn"),
+        answer = large => assert_eq!(answer.unwrap().status().0, 0),
+    }
+
+    drop(turn);
+    assert_eq!(long.await.unwrap().status().0, 0);
+}
+
+#[tokio::test]
 async fn a_reset_drops_the_handler() {
     let server = TestServer::start().await;
     let client = server.connect().await;

@@ -17,10 +17,14 @@ use super::call::{Failure, RequestHandler, STREAM_STALL, ServerCall, finish, sen
 use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
 use crate::telemetry::metrics::InFlight;
+use crate::util::environment;
 use crate::util::memory::Part;
 
 /// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
 const DIRECT_MAX: usize = 64 << 10;
+
+/// Responses up to this size are encoded on the connection's thread, which takes a few milliseconds.
+const ENCODE_INLINE_MAX: usize = 2 << 20;
 
 /// A response that is too large to hold in memory, and is produced as the peer reads it.
 pub(crate) struct Streamed {
@@ -89,7 +93,7 @@ impl<M: prost::Message + 'static> IntoEncoded for MaybeStreamed<M> {
     fn stats(&self) -> ResponseStats {
         match self {
             MaybeStreamed::Message(message) => message.stats(),
-            MaybeStreamed::Streamed(streamed) => ResponseStats { size: streamed.len, count: streamed.count },
+            MaybeStreamed::Streamed(streamed) => ResponseStats { size: streamed.len, count: streamed.count, deleted_keys: 0 },
         }
     }
 }
@@ -105,7 +109,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
     // Keep this future small, because the allocator's fast bins serve only sizes up to 1 kB. Rare paths are therefore boxed separately, and
     // no value is moved into the future twice.
     Box::pin(async move {
-        let outcome = call.handle(&in_flight, &*handler).await;
+        let outcome = call.handle(&in_flight, &handler).await;
         if stats.wants(&in_flight) {
             stats.report_unary(&call, &in_flight, outcome.as_ref().map(|response| response.stats()));
         }
@@ -114,17 +118,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
         call.open.release_request();
 
         let encoded = match outcome {
-            // Wait before encoding a large response if other responses have used up the memory budget since the request was accepted.
-            Ok(response) if !call.open.usage.has_room(Payload::Response) && response.held_len() > DIRECT_MAX => {
-                let usage = call.open.usage.clone();
-                let bytes = response.held_len();
-                let room = Box::pin(async {
-                    let _waiting = usage.limits.memory.charge(Part::Reads, bytes);
-                    call.until_reset(pin!(usage.room(Payload::Response))).await
-                });
-                let room = room.await;
-                room.and_then(|()| Ok(response.into_encoded()?))
-            }
+            Ok(response) if response.held_len() > DIRECT_MAX => Box::pin(encode_large(&mut call, response)).await,
             outcome => outcome.and_then(|response| Ok(response.into_encoded()?)),
         };
 
@@ -139,6 +133,24 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
             Err(Failure::Reset) => {}
         }
     })
+}
+
+/// Encodes a large response. Waits first if other responses have used up the memory budget since the request was accepted.
+async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>) -> Result<Encoded, Failure> {
+    let usage = call.open.usage.clone();
+    let len = response.held_len();
+    if !usage.has_room(Payload::Response) {
+        let _waiting = usage.limits.memory.charge(Part::Reads, len);
+        call.until_reset(pin!(usage.room(Payload::Response))).await?;
+    }
+    if len <= ENCODE_INLINE_MAX {
+        return Ok(response.into_encoded()?);
+    }
+
+    // Count the bytes at once, or all waiting responses would find room meanwhile.
+    let _held = usage.hold(Payload::Response, len);
+    let encoded = environment::blocking(move || response.into_encoded()).await;
+    Ok(encoded.map_err(|err| Status::internal(format!("grpc: failed to encode the response: {err}")))??)
 }
 
 /// Sends the response immediately if the peer's window allows, which is the common case. Otherwise returns a future that sends it.

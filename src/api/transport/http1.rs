@@ -3,9 +3,12 @@
 //! A client may close its sending side after a request, as netcat does. That looks exactly like a disconnect, so the request is still
 //! answered. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does not read while it answers, so the
 //! connection's task looks out for the end itself.
+//!
+//! Only a write tells the two apart, because a closed socket answers it with a reset. So while such a client waits for long, it is sent
+//! interim responses, which HTTP/1.1 clients skip. If one of them fails, the client has gone, and its request is dropped.
 
 use std::convert::Infallible;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use http::Request;
+use http::{Request, Version};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -39,6 +42,10 @@ const HEAD_BYTES_MAX: usize = 64 << 10;
 /// The number of checks into which [`STREAM_STALL`] is divided. A pause of this process counts as only one.
 const STALL_CHECKS: u32 = 6;
 
+/// The interim response that probes a client after the end of its input, and the delay before each of the first two. Later delays double.
+const PROBE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
+const PROBE_DELAY: Duration = Duration::from_millis(500);
+
 /// The state that the requests share with their connection's task.
 #[derive(Default)]
 struct Shared {
@@ -47,6 +54,8 @@ struct Shared {
     /// Whether the latest response [pins the history](ResponseBody::is_pinned).
     is_pinned: AtomicBool,
     end_of_input: EndOfInput,
+    /// Whether a client that understands interim responses is waiting for the head of a response.
+    may_probe: AtomicBool,
 }
 
 /// Serves an HTTP/1 connection until it closes.
@@ -66,7 +75,9 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
         request.extensions_mut().insert(shared.end_of_input.clone());
         async move {
+            shared.may_probe.store(request.version() == Version::HTTP_11, Ordering::Relaxed);
             let mut response = http.serve(request, is_tls, &usage).await;
+            shared.may_probe.store(false, Ordering::Relaxed);
             if let ResponseBody::Whole { bytes, held: None } = response.body_mut() {
                 *bytes = usage.counted_unless_small(Payload::Response, std::mem::take(bytes));
             }
@@ -89,7 +100,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             .with_upgrades()
     );
 
-    let mut broken = pin!(until_broken(&io, &shared.end_of_input));
+    let mut broken = pin!(until_broken(&io, &shared, &usage));
     let mut stalled = pin!(until_stalled(&usage, &shared.is_pinned));
     let mut stopping = false;
     let ended = loop {
@@ -117,15 +128,39 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
     }
 }
 
-/// Completes when reading fails. If the client closes its sending side instead, reports that to `end` and never completes.
-async fn until_broken(io: &SharedIo, end: &EndOfInput) -> io::Error {
+/// Completes when reading fails, or a probe does. Reports the end of the client's input.
+async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -> io::Error {
     match poll_fn(|cx| lock(&io.0).poll_end_of_input(cx)).await {
         // A TLS client may close its side without announcing it.
-        Err(err) if err.kind() != io::ErrorKind::UnexpectedEof => err,
-        _ => {
-            end.0.cancel();
-            pending().await
+        Err(err) if err.kind() != io::ErrorKind::UnexpectedEof => return err,
+        _ => shared.end_of_input.0.cancel(),
+    }
+
+    let mut waited = Duration::ZERO;
+    loop {
+        let delay = waited.max(PROBE_DELAY);
+        tokio::time::sleep(delay).await;
+        waited = waited.saturating_add(delay);
+        // Unless the socket is full, hyper has written all of any earlier response.
+        if shared.may_probe.load(Ordering::Relaxed)
+            && !usage.is_blocked()
+            && let Err(err) = poll_fn(|cx| Poll::Ready(probe(io, cx))).await
+        {
+            return err;
         }
+    }
+}
+
+/// Writes an interim response, unless that would have to wait.
+fn probe(io: &SharedIo, cx: &mut Context<'_>) -> io::Result<()> {
+    let mut io = lock(&io.0);
+    match Pin::new(&mut *io).poll_write(cx, PROBE)? {
+        // The real response cannot follow a part of it.
+        Poll::Ready(written) if written < PROBE.len() => Err(io::ErrorKind::WriteZero.into()),
+        _ => match Pin::new(&mut *io).poll_flush(cx) {
+            Poll::Ready(flushed) => flushed,
+            Poll::Pending => Ok(()),
+        },
     }
 }
 

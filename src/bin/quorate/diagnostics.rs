@@ -11,14 +11,16 @@ use super::output::{complain, table};
 
 pub fn usage(command: &UsageCommand) -> ExitCode {
     print(async {
-        let report = UsageReport::fetch(&Cluster::find(&command.cluster)?, &command.prefix, command.depth).await?;
+        let report =
+            UsageReport::fetch(&Cluster::find(&command.cluster)?.with_access(&command.access), &command.prefix, command.depth).await?;
         Ok(if command.json { report.to_json().to_string() } else { usage_text(&report) })
     })
 }
 
 pub fn top(command: &TopCommand) -> ExitCode {
     print(async {
-        let report = TopReport::fetch(&Cluster::find(&command.cluster)?, command.duration, command.depth).await?;
+        let report =
+            TopReport::fetch(&Cluster::find(&command.cluster)?.with_access(&command.access), command.duration, command.depth).await?;
         Ok(if command.json { report.to_json().to_string() } else { top_text(&report) })
     })
 }
@@ -46,8 +48,8 @@ fn usage_text(report: &UsageReport) -> String {
 
 fn top_text(report: &TopReport) -> String {
     [
-        section(["REQUESTS", "RECEIVED", "SENT", "TIME", "WATCHES", "EVENTS", "CLIENT", "USER", "MEMBER"], report.clients()),
-        section(["REQUESTS", "RECEIVED", "SENT", "TIME", "WATCHES", "EVENTS", "METHOD", "PREFIX"], report.methods()),
+        section(["REQUESTS", "RECEIVED", "SENT", "TIME", "DELETED", "WATCHES", "EVENTS", "CLIENT", "USER", "MEMBER"], report.clients()),
+        section(["REQUESTS", "RECEIVED", "SENT", "TIME", "DELETED", "WATCHES", "EVENTS", "METHOD", "PREFIX"], report.methods()),
         footer(report.summary(), &report.missing),
     ]
     .concat()

@@ -8,6 +8,7 @@ use prost::Message;
 
 use super::{Identity, InProcess};
 use crate::api::methods::Method;
+use crate::api::request_keys::deleted_keys;
 use crate::error::Result;
 use crate::proto::diagnostics::Load;
 use crate::telemetry::sampler::{ClientAddress, ClientId};
@@ -32,6 +33,7 @@ struct SampledCall<'a> {
     key: Bytes,
     request_bytes: usize,
     response_bytes: usize,
+    deleted_keys: u64,
     began: Duration,
 }
 
@@ -43,7 +45,15 @@ impl<'a> HostCall<'a> {
         }
 
         let began = local.member().machine.now();
-        let call = SampledCall { local, method: method.name, key: key(), request_bytes: request.encoded_len(), response_bytes: 0, began };
+        let call = SampledCall {
+            local,
+            method: method.name,
+            key: key(),
+            request_bytes: request.encoded_len(),
+            response_bytes: 0,
+            deleted_keys: 0,
+            began,
+        };
         HostCall(Some(Box::new(call)))
     }
 
@@ -52,9 +62,10 @@ impl<'a> HostCall<'a> {
     }
 
     /// Counts the call, and passes its outcome on.
-    pub fn end<R: Message>(mut self, outcome: Result<R>) -> Result<R> {
+    pub fn end<R: Message + 'static>(mut self, outcome: Result<R>) -> Result<R> {
         if let (Some(call), Ok(response)) = (&mut self.0, &outcome) {
             call.response_bytes = response.encoded_len();
+            call.deleted_keys = deleted_keys(response);
         }
         outcome
     }
@@ -64,6 +75,6 @@ impl Drop for SampledCall<'_> {
     fn drop(&mut self) {
         let member = self.local.member();
         let load = Load::of_request(self.request_bytes, self.response_bytes, member.machine.now().saturating_sub(self.began));
-        member.sampler.record(&self.local.client_id(), self.method, &self.key, &load);
+        member.sampler.record(&self.local.client_id(), self.method, &self.key, &Load { deleted_keys: self.deleted_keys, ..load });
     }
 }

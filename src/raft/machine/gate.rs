@@ -14,7 +14,7 @@
 //! - The position that openraft may purge up to is beyond neither the durable state nor Raft's own.
 //! - A halted state is neither read, written nor sent. Only its replacement opens the gate again.
 //! - The gate stays closed while the state lacks an entry that could not be applied or read.
-//! - The gate changes only on the thread that applies entries.
+//! - The gate changes only on Raft's thread, where each entry begins and ends. A pause during a long entry takes effect after it.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,11 +38,16 @@ pub(super) struct Gate {
     failed_index: AtomicU64,
     /// Raft's position, if it differs from the state's.
     passed: Mutex<Option<Position>>,
-    /// Held while the state is replaced or discarded.
+    /// Held while the state is replaced or discarded, and by [`StateMachine::hold`].
     pub(super) switching: tokio::sync::Mutex<()>,
 }
 
 impl StateMachine {
+    /// Keeps the state from being replaced, discarded or changed by a replay, for work that spans several turns of Raft's thread.
+    pub(in crate::raft) async fn hold(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.gate.switching.lock().await
+    }
+
     /// Whether committed entries are not being applied.
     pub fn is_paused(&self) -> bool {
         self.gate.is_closed.load(Ordering::SeqCst)
@@ -194,6 +199,6 @@ impl StateMachine {
     }
 }
 
-pub(super) async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+pub(in crate::raft) async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     environment::spawn_blocking(&tokio::runtime::Handle::current(), work).await.map_err(Error::failed)?
 }

@@ -136,7 +136,6 @@ pub(in crate::raft) mod tests {
     use std::fs;
     use std::time::Duration;
 
-    use futures_util::FutureExt;
     use openraft::EntryPayload;
     use openraft::storage::RaftStateMachine;
 
@@ -173,10 +172,9 @@ pub(in crate::raft) mod tests {
 
     pub fn apply(machine: &Arc<StateMachine>, payloads: impl IntoIterator<Item = Payload>) {
         let next = machine.applied_log_id().map_or(1, |id| id.index + 1);
-        let entries = (next..).zip(payloads).map(|(index, payload)| Ok((RaftEntry { log_id: log_id(2, index), payload }, None)));
-        let entries: Vec<_> = entries.collect();
-        let mut state = Applier { machine: machine.clone() };
-        state.apply(futures_util::stream::iter(entries)).now_or_never().unwrap().unwrap();
+        for (index, payload) in (next..).zip(payloads) {
+            machine.apply_entry(&RaftEntry { log_id: log_id(2, index), payload }, false).unwrap();
+        }
     }
 
     pub fn commands(ops: impl IntoIterator<Item = Op>) -> Payload {
@@ -330,7 +328,9 @@ pub(in crate::raft) mod tests {
             assert_eq!(receiver.install(prepared, false).await.unwrap(), fetched >= 2);
             assert!(receiver.purgeable().log_id <= Some(log_id(2, fetched.min(4))));
             assert_eq!(receiver.resume(), fetched >= 4);
-            (3..=4).for_each(|index| receiver.apply_passed(&entry(index)).unwrap());
+            for index in 3..=4 {
+                receiver.apply_passed(&entry(index)).await.unwrap();
+            }
             assert!(receiver.resume());
 
             commit(&receiver, 5..=7).await;

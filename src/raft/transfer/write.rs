@@ -15,7 +15,7 @@
 //!   that is requested during the scan waits for it, unless space runs out and the snapshot is aborted.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one item.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, btree_map};
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ const CHECKSUM_BYTES: usize = 32;
 /// Encodes a snapshot in bounded steps.
 pub(crate) struct SnapshotWriter {
     encoder: Encoder,
-    metas: VecDeque<(Bytes, Bytes)>,
+    metas: btree_map::IntoIter<Vec<u8>, Bytes>,
     pin: Pin,
     compacted: i64,
     /// Keeps the history pinned until the writer is dropped.
@@ -70,7 +70,7 @@ impl SnapshotWriter {
             version: env!("CARGO_PKG_VERSION").into(),
         };
         let encoder = Encoder::with_trailer(&header, trailer)?;
-        let metas = metas.into_iter().map(|(key, value)| (key.into(), value)).collect();
+        let metas = metas.into_iter();
         Ok(SnapshotWriter { encoder, metas, pin, compacted, floor, next: Revision::default(), last: Bytes::new(), finished: false })
     }
 
@@ -103,8 +103,8 @@ impl SnapshotWriter {
     fn encode_step(&mut self) -> Result<VecDeque<Bytes>> {
         let mut chunks = VecDeque::new();
         let mut bytes = 0;
-        while let Some((key, value)) = self.metas.pop_front() {
-            self.encoder.push(&Item::Meta { key, value })?;
+        for (key, value) in self.metas.by_ref() {
+            self.encoder.push(&Item::Meta { key: key.into(), value })?;
             bytes += take_chunks(&mut self.encoder, &mut self.last, &mut chunks);
             if bytes >= STEP_BYTES {
                 return Ok(chunks);

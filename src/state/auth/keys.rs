@@ -1,4 +1,5 @@
-//! [`KeySet`]: the keys that a user may read or write, which is the union of the grants of the user's roles.
+//! [`KeySet`]: the keys that a role may read or write, which is the union of its grants. A user's keys are the [`Union`] of the sets of the
+//! user's roles. That is evaluated for each check and never stored, so a change of a role costs the same however many users have it.
 //!
 //! ```text
 //! [a, c)  [b, d)  {f}  [x, end)   ->   [a, d)  [f, f\0)  [x, end)
@@ -70,19 +71,32 @@ impl KeySet {
         let after = self.ranges.partition_point(|range| range.start.as_ref() <= key);
         self.ranges.get(after.checked_sub(1)?).filter(|range| range.reaches(key))
     }
+}
 
-    /// Whether the set contains every key that a request's `key` and `range_end` select.
+/// The keys that are in any of several sets.
+pub(super) struct Union<I>(pub I);
+
+impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
+    /// A range that contains `key`.
+    fn containing(&self, key: &[u8]) -> Option<&'a KeySpan> {
+        self.0.clone().find_map(|set| set.containing(key))
+    }
+
+    /// Whether the sets contain every key that a request's `key` and `range_end` select.
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
-        match range_end {
-            [] => self.containing(key).is_some(),
-            [0] => self.containing(key).is_some_and(|range| range.end.is_none()),
-            end if key < end => self.containing(key).is_some_and(|range| range.end.as_ref().is_none_or(|last| end <= last.as_ref())),
-            // The range is empty. etcd accepts most such ranges if their start key is permitted.
-            _ => self.containing(key).is_some(),
+        // A single key needs only the first range. So does an empty range: etcd accepts most of them if their start key is permitted.
+        let reaches_end = |end: &[u8]| range_end != [0] && range_end <= end;
+        let mut from = key;
+        loop {
+            match self.containing(from) {
+                None => return false,
+                Some(KeySpan { end: Some(end), .. }) if !reaches_end(end) => from = end,
+                Some(_) => return true,
+            }
         }
     }
 
-    /// Whether the set contains all of `keys`. The cost depends on the number of ranges, not the number of keys.
+    /// Whether the sets contain all of `keys`. The cost depends on the number of ranges, not the number of keys.
     pub fn covers_all(&self, keys: &BTreeSet<Bytes>) -> bool {
         let mut next = keys.first();
         while let Some(key) = next {
@@ -110,6 +124,7 @@ mod tests {
     fn adjacent_ranges_are_merged() {
         let keys = set(&[("b", "d"), ("a", "c"), ("f", ""), ("d", "e"), ("x", "\0"), ("y", "z")]);
         assert_eq!(keys, set(&[("a", "e"), ("f", ""), ("x", "\0")]));
+        let keys = Union(std::iter::once(&keys));
         assert!(keys.covers(b"a", b"e") && !keys.covers(b"a", b"f") && keys.covers(b"f", b"") && !keys.covers(b"f\0", b""));
         assert!(keys.covers(b"x", b"\0") && !keys.covers(b"f", b"\0") && keys.covers(b"z", b"zz") && !keys.covers(b"", b"b"));
         // These ranges select no keys.
@@ -125,11 +140,17 @@ mod tests {
             let spans: Vec<(u8, u8)> = spans.into_iter().filter(|(start, end)| *end == 0 || start < end).collect();
             let byte = |byte: u8| Bytes::copy_from_slice(&[byte]);
             // An end of 0 selects only the key.
-            let set: KeySet =
-                spans.iter().map(|&(start, end)| KeySpan::new(&byte(start), &if end == 0 { Bytes::new() } else { byte(end) })).collect();
+            let span = |&(start, end): &(u8, u8)| KeySpan::new(&byte(start), &if end == 0 { Bytes::new() } else { byte(end) });
+            let sets: Vec<KeySet> = spans.chunks(2).map(|spans| spans.iter().map(span).collect()).collect();
+            let set = Union(sets.iter());
             let has = |key: u8| spans.iter().any(|&(start, end)| if end == 0 { key == start } else { start <= key && key < end });
             for key in 1..20 {
                 prop_assert_eq!(set.covers(&[key], &[]), has(key));
+                // A range also has the longer keys that begin with each of its bytes, and a single key does not.
+                let has_longer = |key: u8| spans.iter().any(|&(start, end)| start <= key && key < end);
+                for end in key + 1..20 {
+                    prop_assert_eq!(set.covers(&[key], &[end]), (key..end).all(has_longer));
+                }
             }
             let keys_of = |keys: &BTreeSet<u8>| keys.iter().map(|key| byte(*key)).collect();
             prop_assert_eq!(set.covers_all(&keys_of(&keys)), keys.iter().all(|key| has(*key)));

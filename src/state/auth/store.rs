@@ -15,7 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::Caller;
-use super::keys::{KeySet, KeySpan};
+use super::keys::{KeySet, KeySpan, Union};
 use crate::error::ApplyError;
 use crate::proto::authpb::permission::Type as PermissionType;
 use crate::proto::authpb::{Permission, Role, User};
@@ -56,11 +56,29 @@ const FIRST_REVISION: u64 = 1;
 /// A metadata entry to store, or to delete if the value is `None`.
 pub(crate) type StoredChange = (Vec<u8>, Option<Bytes>);
 
-/// The keys that a user may read and write, across all roles.
-#[derive(Debug, Default)]
-struct UserKeys {
+/// The keys that a role may read and write.
+#[derive(Debug)]
+struct RoleKeys {
     reads: KeySet,
     writes: KeySet,
+}
+
+impl RoleKeys {
+    fn new(role: &Role) -> RoleKeys {
+        let of = |access: PermissionType| -> KeySet {
+            let types = [access as i32, PermissionType::Readwrite as i32];
+            let granted = role.key_permission.iter().filter(|permission| types.contains(&permission.perm_type));
+            granted.map(|permission| KeySpan::new(&permission.key, &permission.range_end)).collect()
+        };
+        RoleKeys { reads: of(PermissionType::Read), writes: of(PermissionType::Write) }
+    }
+
+    fn get(&self, access: Access) -> &KeySet {
+        match access {
+            Access::Read => &self.reads,
+            Access::Write => &self.writes,
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -76,8 +94,8 @@ pub(crate) struct AuthStore {
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// Each user's keys, derived from `users` and `roles`.
-    keys: BTreeMap<String, UserKeys>,
+    /// Each role's keys, derived from `roles`.
+    keys: BTreeMap<String, RoleKeys>,
     /// During loading: the continuation parts of users and roles whose first part has not been read yet.
     parts: BTreeMap<Vec<u8>, Vec<u8>>,
 }
@@ -155,7 +173,7 @@ impl AuthStore {
 
     /// Completes loading, after the last stored entry.
     pub fn loaded(&mut self) {
-        self.derive_keys();
+        self.keys = self.roles.iter().map(|(name, role)| (name.clone(), RoleKeys::new(role))).collect();
     }
 
     /// The whole store, in its stored form.
@@ -260,33 +278,6 @@ impl AuthStore {
     fn has_role(&self, user: &str, role: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.roles.iter().any(|granted| granted == role))
     }
-
-    fn derive_keys(&mut self) {
-        self.keys = self.users.iter().map(|(name, user)| (name.clone(), self.keys_of(user))).collect();
-    }
-
-    /// Recomputes the keys of one user. With thousands of users, recomputing every user's keys would block the serving thread for too long.
-    fn derive_keys_of(&mut self, name: &str) {
-        match self.users.get(name).map(|user| self.keys_of(user)) {
-            Some(keys) => drop(self.keys.insert(name.to_owned(), keys)),
-            None => drop(self.keys.remove(name)),
-        }
-    }
-
-    fn keys_of(&self, user: &User) -> UserKeys {
-        let roles = &self.roles;
-        let of = |access: Access| -> KeySet {
-            let granted = user.roles.iter().filter_map(|role| roles.get(role)).flat_map(|role| &role.key_permission);
-            let granted = granted.filter(|permission| match PermissionType::try_from(permission.perm_type) {
-                Ok(PermissionType::Readwrite) => true,
-                Ok(PermissionType::Read) => matches!(access, Access::Read),
-                Ok(PermissionType::Write) => matches!(access, Access::Write),
-                Err(_) => false,
-            });
-            granted.map(|permission| KeySpan::new(&permission.key, &permission.range_end)).collect()
-        };
-        UserKeys { reads: of(Access::Read), writes: of(Access::Write) }
-    }
 }
 
 // ---- Changes
@@ -340,17 +331,6 @@ impl AuthStore {
             if before == FIRST_REVISION {
                 stored.push((META_FENCE.to_vec(), Some(Bytes::new())));
             }
-
-            // Update the permitted keys of the users that the change affects.
-            match change {
-                Change::UserAdd(request) => self.derive_keys_of(&request.name),
-                Change::UserDelete(request) => self.derive_keys_of(&request.name),
-                Change::UserGrantRole(request) => self.derive_keys_of(&request.user),
-                Change::UserRevokeRole(request) => self.derive_keys_of(&request.name),
-                // A new role has no permissions yet.
-                Change::Enable(_) | Change::Disable(_) | Change::UserChangePassword(_) | Change::RoleAdd(_) => {}
-                Change::RoleDelete(_) | Change::RoleGrantPermission(_) | Change::RoleRevokePermission(_) => self.derive_keys(),
-            }
         }
         Ok(stored)
     }
@@ -379,6 +359,7 @@ impl AuthStore {
     fn put_role(&mut self, name: &str, role: Role) -> Vec<StoredChange> {
         self.revision += 1;
         let stored = in_parts(&stored_name(META_ROLE, name), &role, self.roles.get(name).map_or(0, Role::encoded_len));
+        self.keys.insert(name.to_owned(), RoleKeys::new(&role));
         self.roles.insert(name.to_owned(), role);
         stored
     }
@@ -435,6 +416,7 @@ impl AuthStore {
             return Err(ApplyError::InvalidAuthMgmt);
         }
         let role = self.roles.remove(name).ok_or(ApplyError::RoleNotFound)?;
+        self.keys.remove(name);
         let mut stored = removed(&stored_name(META_ROLE, name), role.encoded_len());
         for (user_name, user) in &mut self.users {
             if let Some(at) = user.roles.iter().position(|role| role == name) {
@@ -487,6 +469,10 @@ pub(crate) fn has_no_password(user: &User) -> bool {
 }
 
 // ---- Checks
+
+fn permitted(is_permitted: bool) -> Result<(), ApplyError> {
+    if is_permitted { Ok(()) } else { Err(ApplyError::PermissionDenied) }
+}
 
 impl AuthStore {
     /// Whether checks are skipped: authentication is disabled, or the caller is the host.
@@ -554,16 +540,21 @@ impl AuthStore {
     /// # Errors
     /// `UserEmpty`, `AuthOldRevision`, `PermissionDenied`.
     pub fn check_range(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {
-        self.check_keys(caller, Access::Read, |keys| keys.covers(key, range_end))
+        permitted(self.keys_of(caller, Access::Read)?.is_none_or(|keys| keys.covers(key, range_end)))
     }
 
     fn check_write(&self, caller: &Caller, key: &[u8], range_end: &[u8]) -> Result<(), ApplyError> {
-        self.check_keys(caller, Access::Write, |keys| keys.covers(key, range_end))
+        permitted(self.keys_of(caller, Access::Write)?.is_none_or(|keys| keys.covers(key, range_end)))
     }
 
-    fn check_keys(&self, caller: &Caller, access: Access, covers: impl FnOnce(&KeySet) -> bool) -> Result<(), ApplyError> {
+    /// The keys that the caller may access; `None` for all keys.
+    fn keys_of<'a>(
+        &'a self,
+        caller: &Caller,
+        access: Access,
+    ) -> Result<Option<Union<impl Iterator<Item = &'a KeySet> + Clone + use<'a>>>, ApplyError> {
         if self.is_open_to(caller) {
-            return Ok(());
+            return Ok(None);
         }
         caller.check_token()?;
         // This also covers a token that another program signed with revision 0, since auth revisions start at 1.
@@ -573,15 +564,12 @@ impl AuthStore {
         if caller.revision < self.revision {
             return Err(ApplyError::AuthOldRevision);
         }
-        if self.has_role(&caller.user, ROOT) {
-            return Ok(());
+
+        let roles = &self.users.get(&caller.user).ok_or(ApplyError::PermissionDenied)?.roles;
+        if roles.iter().any(|role| role == ROOT) {
+            return Ok(None);
         }
-        let keys = self.keys.get(&caller.user).ok_or(ApplyError::PermissionDenied)?;
-        let is_covered = match access {
-            Access::Read => covers(&keys.reads),
-            Access::Write => covers(&keys.writes),
-        };
-        if is_covered { Ok(()) } else { Err(ApplyError::PermissionDenied) }
+        Ok(Some(Union(roles.iter().filter_map(move |role| Some(self.keys.get(role)?.get(access))))))
     }
 
     /// Checks that the caller may write all keys of a lease. Revoking the lease requires this permission.
@@ -605,7 +593,7 @@ impl AuthStore {
             return Ok(());
         }
         match leases.keys(lease) {
-            Some(keys) if !keys.is_empty() => self.check_keys(caller, access, |granted| granted.covers_all(keys)),
+            Some(keys) if !keys.is_empty() => permitted(self.keys_of(caller, access)?.is_none_or(|granted| granted.covers_all(keys))),
             _ => Ok(()),
         }
     }

@@ -43,7 +43,7 @@ impl Script {
                 *self = Script { options: self.options, lessor: Lessor::new(self.options), store: BTreeMap::new() };
             }
             "restart" => {
-                let stored: Vec<_> = self.lessor.stored().map(|lease| lease.encode()).collect();
+                let stored: Vec<_> = self.lessor.stored_from(i64::MIN).map(|lease| lease.encode()).collect();
                 self.lessor = Lessor::new(self.options);
                 self.lessor.restore(stored.iter().map(|bytes| Lease::decode(bytes).unwrap()));
                 for (key, id) in &self.store {
@@ -52,7 +52,7 @@ impl Script {
             }
             "promote" => lessor.promote(time("now")?, time("extend").unwrap_or_default()),
             "postpone" => lessor.postpone(time("by")?),
-            "demote" => lessor.demote(),
+            "demote" => drop(lessor.demote()),
             "grant" => match lessor.grant(id()?, lessor.raised_ttl(number("ttl")?), time("now")?) {
                 Ok(ttl) => writeln!(out, "ttl={ttl}").unwrap(),
                 Err(e) => writeln!(out, "error: {e}").unwrap(),
@@ -272,7 +272,7 @@ proptest! {
                 Op::Revoke(id) => {
                     let mut expected = model.get(id).map(|lease| lease.keys.clone()).ok_or(ApplyError::LeaseNotFound);
                     let _ = expected.as_mut().map(|keys| keys.sort());
-                    prop_assert_eq!(lessor.revoke(id), expected);
+                    prop_assert_eq!(lessor.revoke(id).map(Vec::from_iter), expected);
                     model.leases.retain(|lease| lease.id != id);
                 }
                 Op::Attach(id, key) => {
@@ -336,7 +336,7 @@ proptest! {
                     model.leases.iter_mut().for_each(|lease| lease.offered = false);
                 }
                 Op::Restart => {
-                    let stored: Vec<Lease> = lessor.stored().collect();
+                    let stored: Vec<Lease> = lessor.stored_from(i64::MIN).collect();
                     for lease in &stored {
                         prop_assert_eq!(&Lease::decode(&lease.encode()), &Ok(*lease));
                     }
@@ -412,4 +412,35 @@ fn checkpoint_batches_are_bounded() {
     assert_eq!(lessor.checkpoints_due(now).len(), MAX_CHECKPOINTS);
     assert_eq!(lessor.checkpoints_due(now), (1001..=1005).map(|id| (id, 700)).collect::<Vec<_>>());
     assert_eq!(lessor.checkpoints_due(now), []);
+}
+
+#[test]
+fn promotion_takes_bounded_steps_and_dates_all_clocks_alike() {
+    let last = 3 * STEP_LEASES as i64;
+    let mut lessor = Lessor::new(LessorOptions::default());
+    // The clocks of an earlier term must not count.
+    lessor.promote(Duration::ZERO, Duration::ZERO);
+    for id in 1..=last {
+        lessor.grant(id, 10, Duration::ZERO).unwrap();
+    }
+    lessor.demote();
+
+    let at = Duration::from_secs;
+    lessor.promote(at(100), at(1));
+    assert_eq!(lessor.queues.waiting.len(), STEP_LEASES);
+    assert_eq!(lessor.leases().len(), lessor.len());
+    assert_eq!(lessor.time_to_live(last, at(103), false).unwrap().remaining, 8);
+    assert_eq!(lessor.renew(last, at(105)), Ok(Renewal::Renewed { ttl: 10, clear_checkpoint: false }));
+    lessor.set_checkpoint(last - 1, 2);
+    lessor.revoke(last - 2).unwrap();
+    lessor.postpone(at(2));
+    assert_eq!(lessor.each_lease_queued_once(), Ok(()));
+
+    assert!(lessor.continue_promotion());
+    assert_eq!(lessor.queues.waiting.len(), 2 * STEP_LEASES + 2);
+    assert!(!lessor.continue_promotion());
+    assert_eq!(lessor.each_lease_queued_once(), Ok(()));
+    assert_eq!(lessor.next_expiry(), Some(at(113)));
+    assert_eq!(lessor.expired(at(113), usize::MAX).len(), lessor.len() - 1);
+    assert_eq!(lessor.time_to_live(last, at(113), false).unwrap().remaining, 4);
 }

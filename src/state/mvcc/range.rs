@@ -26,8 +26,9 @@ use crate::proto::{EncodedKv, KeyValue};
 use crate::storage::history::Reader;
 use crate::storage::{Record, Revision};
 
+use super::allowance::{Allowance, DISK_WORK, WALK_WORK, record_work};
 use super::budget::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
-use super::index::{KeyIndex, KeyState, Meta};
+use super::index::{KeyState, Meta};
 use super::page_counts::PageCount;
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
@@ -195,6 +196,7 @@ pub(crate) struct RangeScan {
     /// How many of the hits have been fetched, and the size of their pairs in bytes.
     fetched: usize,
     held: usize,
+    allowance: Allowance,
 }
 
 /// The result of a Range.
@@ -221,7 +223,7 @@ impl RangeResult {
         }
         let (found, revision) = {
             let state = store.state();
-            (state.index.get(&request.key).and_then(KeyIndex::current), state.revision)
+            (state.index.get(&request.key).and_then(|entry| entry.at(state.revision)), state.revision)
         };
         let Some(found) = found else { return Some((RangeResult { held: true, ..RangeResult::default() }, revision)) };
         // A compaction may have removed the record since the first lookup. In that case the caller takes the full path.
@@ -268,12 +270,18 @@ impl RangeScan {
             more: false,
             fetched: 0,
             held: 0,
+            allowance: Allowance::default(),
         }
     }
 
     /// Sets the number of value bytes that the scan may hold.
     pub fn holding(self, hold_bytes: usize) -> Self {
         RangeScan { hold_bytes, ..self }
+    }
+
+    /// Makes the scan charge its work to `allowance`.
+    pub(super) fn within(self, allowance: &Allowance) -> Self {
+        RangeScan { allowance: allowance.clone(), ..self }
     }
 
     /// Whether the Range must visit the whole range before it can choose the first key.
@@ -358,6 +366,7 @@ impl RangeScan {
         if self.sort.is_some() || self.selects() {
             for hit in self.hits.iter_mut().filter(|hit| hit.meta.is_none()) {
                 hit.meta = Some(read_meta(store, hit.revision)?);
+                self.allowance.charge(READ_COST)?;
             }
             let filter = &self.filter;
             self.hits.retain(|hit| filter.passes(hit.revision.main, hit.meta.map_or(0, |meta| meta.created)));
@@ -395,14 +404,17 @@ impl RangeScan {
     fn sort_by_value(&mut self, descending: bool, store: &Store) -> Result<()> {
         let mut held = 0;
         let mut values = Vec::with_capacity(self.hits.len());
-        for hit in self.hits.drain(..) {
+        for hit in &self.hits {
             let value = decode(store, hit.revision)?.value;
+            self.allowance.charge(READ_COST + record_work(value.len()))?;
             let whole = held + value.len() <= SORT_HOLD_BYTES;
             // Copy the first bytes, because a slice would keep the whole value in memory.
             let known = if whole { value } else { Bytes::copy_from_slice(value.get(..SORT_PREFIX_BYTES).unwrap_or(&value)) };
             held += known.len();
-            values.push((known, whole, hit));
+            values.push((known, whole));
         }
+        // The hits move only now, so that an interrupted sort can start over.
+        let mut values: Vec<_> = values.into_iter().zip(self.hits.drain(..)).map(|((known, whole), hit)| (known, whole, hit)).collect();
 
         let mut failed = None;
         let mut whole = |(value, is_whole, hit): &(Bytes, bool, Hit)| {
@@ -445,6 +457,7 @@ impl RangeScan {
                 self.held += len;
                 hit.fills_cache = self.held <= *cache_bytes.get_or_insert_with(|| store.history().large_cache_bytes());
                 self.fetched += 1;
+                self.allowance.charge(1)?;
                 continue;
             }
 
@@ -464,12 +477,14 @@ impl RangeScan {
             };
 
             hit.len = kv.encoded_len();
+            let work = record_work(hit.len) + if inline { 0 } else { DISK_WORK * std::mem::take(&mut reads) };
             bytes += hit.len;
             self.held += hit.len;
             if self.held <= self.hold_bytes {
                 hit.kv = Some(kv);
             }
             self.fetched += 1;
+            self.allowance.charge(work)?;
             if inline && bytes > INLINE_BYTES {
                 return Ok(self.fetched == self.hits.len());
             }
@@ -477,11 +492,12 @@ impl RangeScan {
         Ok(true)
     }
 
-    fn result(self) -> RangeResult {
-        RangeResult { at: self.at, held: self.held <= self.hold_bytes, hits: self.hits, more: self.more, count: self.count }
+    fn result(&mut self) -> RangeResult {
+        let hits = std::mem::take(&mut self.hits);
+        RangeResult { at: self.at, held: self.held <= self.hold_bytes, hits, more: self.more, count: self.count }
     }
 
-    fn finish(mut self, store: &Store) -> Result<RangeResult> {
+    fn finish(&mut self, store: &Store) -> Result<RangeResult> {
         if !self.chosen {
             self.more = self.choose(store)?;
             self.chosen = true;
@@ -539,7 +555,8 @@ impl RangeScan {
         while self.walking {
             let state = store.state();
             let before = self.hits.len();
-            self.walking = self.walk(&state, state.revision, STEP_KEYS);
+            self.walking = self.walk(&state, store.counted_revision(&state), STEP_KEYS);
+            self.allowance.charge(WALK_WORK * usize::from(self.walking))?;
             let found = self.hits.len() - before;
             budget.work(VISIT_COST * found.saturating_sub(free))?;
             free = free.saturating_sub(found);
@@ -549,7 +566,7 @@ impl RangeScan {
     }
 
     /// Takes the first step on the calling thread. `Ok` is the whole result; `Err` returns the scan if more steps are needed, so that the
-    /// caller can [continue](Self::run) it on a thread that may block.
+    /// caller can [continue](Self::resume) it on a thread that may block.
     #[allow(clippy::result_large_err, reason = "the direct caller resumes the scan; it is never propagated")]
     pub fn start(mut self, store: &Store) -> Result<Result<RangeResult>, Self> {
         self.walking = {
@@ -558,7 +575,7 @@ impl RangeScan {
                 // Writes may have happened since the pin, and the index can count only at the newest revision.
                 self.at = state.revision;
             }
-            self.walk(&state, state.revision, INLINE_KEYS)
+            self.walk(&state, store.counted_revision(&state), INLINE_KEYS)
         };
         if self.walking || self.is_long_choice() {
             return Err(self);
@@ -574,14 +591,29 @@ impl RangeScan {
         }
     }
 
-    /// Takes the remaining steps, and releases the lock between them.
-    pub fn run(mut self, pin: &Pin) -> Result<RangeResult> {
+    /// Continues the scan, and releases the lock between the steps of its walk.
+    ///
+    /// # Errors
+    /// A record cannot be read, or `allowance` has ended. In the second case the call may be repeated.
+    pub fn resume(&mut self, pin: &Pin, allowance: &Allowance) -> Result<RangeResult> {
+        self.allowance = allowance.clone();
         let store = pin.store();
         while self.walking {
             let state = store.state();
-            self.walking = self.walk(&state, state.revision, STEP_KEYS);
+            self.walking = self.walk(&state, store.counted_revision(&state), STEP_KEYS);
+            allowance.charge(WALK_WORK)?;
+        }
+
+        if !self.chosen && (self.sort.is_some() || self.selects()) {
+            allowance.lift_in_turn();
         }
         self.finish(store)
+    }
+
+    /// Takes all remaining steps.
+    #[cfg(any(test, fuzzing, feature = "internals"))]
+    pub fn run(mut self, pin: &Pin) -> Result<RangeResult> {
+        self.resume(pin, &Allowance::default())
     }
 }
 

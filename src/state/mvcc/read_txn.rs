@@ -17,6 +17,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse};
 
+use super::allowance::{Allowance, WALK_WORK, record_work};
 use super::budget::{ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED};
 use super::index::KeyState;
 use super::range::{InlineBudget, RangeScan};
@@ -35,7 +36,9 @@ pub(crate) enum Started {
 /// Evaluates a [read-only](txn::is_read_only) Txn if it is short, and otherwise pins the revisions that it may read.
 pub(crate) fn start(store: &Arc<Store>, request: &TxnRequest) -> Started {
     let mut reader = store.begin_reading();
-    if is_short(store, &reader.state, request) {
+    // Apply's code reads the current state of each key, which may be part of a long write.
+    let is_settled = store.counted_revision(&reader.state) == reader.state.revision;
+    if is_settled && is_short(store, &reader.state, request) {
         let response = txn::txn(&mut reader, request, &|_| false);
         reader.tally.end_txn();
         return Started::Done((response, reader.tally));
@@ -64,7 +67,7 @@ fn all_ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     ranges(&request.success).chain(ranges(&request.failure))
 }
 
-fn scan(range: &RangeRequest, newest: i64) -> RangeScan {
+pub(super) fn scan(range: &RangeRequest, newest: i64) -> RangeScan {
     RangeScan::new(range, if range.revision <= 0 { newest } else { range.revision }, 0)
 }
 
@@ -86,21 +89,31 @@ impl LongTxn {
     }
 
     /// Evaluates the Txn. This may take seconds.
-    pub fn run(self) -> Evaluated {
+    ///
+    /// # Errors
+    /// `allowance` has ended. Another call starts over.
+    pub fn run(&self, allowance: &Allowance) -> Result<Evaluated> {
+        allowance.lift_in_turn();
         let mut tally = Tally::default();
-        let response = self.evaluate(&mut tally);
+        let response = self.evaluate(&mut tally, allowance);
+        // An interruption is not the Txn's outcome.
+        allowance.charge(0)?;
         tally.end_txn();
-        (response, tally)
+        Ok((response, tally))
     }
 
-    fn evaluate(&self, tally: &mut Tally) -> Result<TxnResponse> {
+    fn evaluate(&self, tally: &mut Tally, allowance: &Allowance) -> Result<TxnResponse> {
         let store = self.pin.store();
-        txn::check_walks(&self.request, store)?;
+        if !txn::has_short_walks(&self.request, store) {
+            allowance.require_turn()?;
+            txn::check_walks(&self.request, store)?;
+        }
+
         let mut budget = Budget::new();
         let mut succeeded = true;
         for compare in &self.request.compare {
             tally.ranges += 1;
-            if !self.holds(compare, &mut budget)? {
+            if !self.holds(compare, &mut budget, allowance)? {
                 succeeded = false;
                 break;
             }
@@ -114,10 +127,11 @@ impl LongTxn {
         let mut responses = Vec::with_capacity(ops.len());
         for range in ranges(ops) {
             tally.ranges += 1;
-            let result = scan(range, self.revision).select(store, &mut budget)?;
+            let result = scan(range, self.revision).within(allowance).select(store, &mut budget)?;
             let mut kvs = Vec::new();
             for hit in result.hits {
                 let kv = hit.fetch(Some(&self.pin), range.keys_only)?;
+                allowance.charge(record_work(prost::Message::encoded_len(&kv)))?;
                 pairs += 1;
                 bytes += prost::Message::encoded_len(&kv) + PAIR_OVERHEAD_BYTES;
                 if pairs > PAIRS_UNMEASURED && bytes > ANSWER_BYTES_MAX {
@@ -132,15 +146,17 @@ impl LongTxn {
     }
 
     /// Whether a compare holds for every key of its range.
-    fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool> {
+    fn holds(&self, compare: &Compare, budget: &mut Budget, allowance: &Allowance) -> Result<bool> {
         let range = KeyRange::new(&compare.key, &compare.range_end);
         let mut from = Some(range.start().to_vec());
         let mut is_empty = true;
         while let Some(key) = from {
             let keys;
             (keys, from) = self.step(&range, &key);
+            allowance.charge(WALK_WORK * usize::from(from.is_some()))?;
             for found in keys {
                 is_empty = false;
+                allowance.charge(usize::from(compare.target == CompareTarget::Value as i32))?;
                 budget.work(usize::from(range.span().is_some()))?;
                 if !txn::holds_for_key(self.pin.store(), compare, found, budget)? {
                     return Ok(false);

@@ -21,6 +21,7 @@ mod commands;
 mod costs;
 mod interleavings;
 mod read_txns;
+mod steps;
 
 /// Nested Txns multiply the number of index walks. Without a bound, a one-megabyte request could stall all members for minutes.
 #[test]

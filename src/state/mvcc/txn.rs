@@ -38,7 +38,7 @@ use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
-use super::{KeyRange, Store, Writer, own_reads};
+use super::{INLINE_OPS, KeyRange, Store, Writer, own_reads};
 
 /// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
@@ -120,6 +120,19 @@ pub(crate) fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), ApplyErr
     writes(&txn.success)?;
     writes(&txn.failure)?;
     own_reads::check(txn)
+}
+
+/// Whether a Txn has so many operations that [`check_txn`] belongs on a thread that may block.
+pub(crate) fn has_many_ops(txn: &TxnRequest) -> bool {
+    fn subtract_ops(left: usize, txn: &TxnRequest) -> Option<usize> {
+        let left = left.checked_sub(txn.compare.len() + txn.success.len() + txn.failure.len())?;
+        txn.success.iter().chain(&txn.failure).try_fold(left, |left, op| match &op.request {
+            // A nested Txn counts extra, because each level visits its keys again. That also bounds this recursion.
+            Some(Request::RequestTxn(nested)) => subtract_ops(left.checked_sub(INLINE_OPS.div_ceil(NESTING_MAX))?, nested),
+            _ => Some(left),
+        })
+    }
+    subtract_ops(INLINE_OPS, txn).is_none()
 }
 
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
@@ -346,6 +359,7 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
     for (key, _) in &found {
         writer.delete(key);
     }
+    writer.admit_readers();
     let deleted = i64::try_from(found.len()).unwrap_or(i64::MAX);
     Ok(DeleteRangeResponse { header: header(writer.at()), deleted, prev_kvs })
 }
@@ -388,6 +402,7 @@ fn txn_within(
 /// and response size, which etcd does not have.
 pub(crate) fn unanswered_txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<()> {
     for op in checked_branches(writer, request, lease_exists, &mut Budget::unlimited())?.ops {
+        writer.admit_readers();
         match op {
             Request::RequestPut(put) => drop(do_put(writer, put)?),
             Request::RequestDeleteRange(delete) => unanswered_delete(writer, delete)?,
@@ -627,6 +642,7 @@ fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Ite
     let ops = branch(txn, succeeded);
     let mut responses = Vec::with_capacity(ops.len());
     for op in ops {
+        writer.admit_readers();
         let response = match &op.request {
             Some(Request::RequestRange(request)) => Some(Response::ResponseRange(range_in(writer, request)?)),
             Some(Request::RequestPut(request)) => Some(Response::ResponsePut(do_put(writer, request)?)),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::hash::key_of;
-use super::{Pin, PinnedHistory, Store};
+use super::{Pin, PinnedHistory, Store, range};
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
 use crate::storage::Revision;
@@ -34,7 +34,15 @@ const KEY_ROWS_MAX: usize = 5;
 /// A step ends once its records have this size.
 const STEP_BYTES: u64 = 1 << 20;
 
-type SpaceTable = HeavyHitters<Vec<u8>, Space>;
+type SpaceTable = HeavyHitters<Vec<u8>, Row>;
+
+/// The sums for a key or a prefix. Tables hold shortened names, so the whole name is read again from one of its records.
+#[derive(Clone, Copy, Default)]
+struct Row {
+    space: Space,
+    revision: Revision,
+    name_len: usize,
+}
 
 impl Space {
     pub fn bytes(&self) -> u64 {
@@ -70,7 +78,7 @@ struct Pass {
     total: Space,
     compactable_bytes: u64,
     /// The largest current records, in descending order.
-    largest: Vec<(Vec<u8>, Space)>,
+    largest: Vec<Row>,
 }
 
 impl UsageScan {
@@ -114,15 +122,31 @@ impl UsageScan {
             return Ok(None);
         }
 
-        Ok(Some(UsageResponse {
+        let response = self.response(overlooked_bytes_max);
+        self.pin.validate(response).map(Some)
+    }
+
+    fn response(&self, overlooked_bytes_max: u64) -> Result<UsageResponse> {
+        Ok(UsageResponse {
             revision: self.newest,
             total: Some(self.pass.total),
             compactable_bytes: self.pass.compactable_bytes,
-            prefixes: largest_rows(self.prefixes.rows(), PREFIX_ROWS_MAX),
-            largest_keys: self.pass.largest.iter().map(|(key, space)| row(key, space)).collect(),
-            rewritten_keys: largest_rows(self.rewritten.rows(), KEY_ROWS_MAX),
+            prefixes: self.largest_rows(self.prefixes.rows().map(|(_, row)| row), PREFIX_ROWS_MAX)?,
+            largest_keys: self.largest_rows(self.pass.largest.iter(), KEY_ROWS_MAX)?,
+            rewritten_keys: self.largest_rows(self.rewritten.rows().map(|(_, row)| row), KEY_ROWS_MAX)?,
             overlooked_bytes_max,
-        }))
+        })
+    }
+
+    fn largest_rows<'a>(&self, rows: impl Iterator<Item = &'a Row>, count: usize) -> Result<Vec<SpaceRow>> {
+        let mut rows: Vec<_> = rows.collect();
+        rows.sort_by_key(|row| Reverse(row.space.bytes()));
+        let named = rows.into_iter().take(count).map(|row| {
+            let key = range::decode(self.pin.store(), row.revision)?.key;
+            let name = key.get(..row.name_len).unwrap_or(&key);
+            Ok(SpaceRow { name: bounded(name).into_owned().into(), whole_name: Bytes::copy_from_slice(name), space: Some(row.space) })
+        });
+        named.collect()
     }
 
     /// Counts the records of one step. Returns the revision to continue from, if there is one.
@@ -152,39 +176,36 @@ impl UsageScan {
                 if !is_kept {
                     self.pass.compactable_bytes += bytes;
                 }
-                self.count(&key, bytes, is_kept && !record.tombstone);
+                self.count(&key, revision, bytes, is_kept && !record.tombstone);
             }
             Ok(true)
         })?;
         Ok(next)
     }
 
-    fn count(&mut self, key: &[u8], bytes: u64, is_current: bool) {
+    fn count(&mut self, key: &[u8], revision: Revision, bytes: u64, is_current: bool) {
         let space = match is_current {
             true => Space { keys: 1, current_bytes: bytes, ..Space::default() },
             false => Space { history_revisions: 1, history_bytes: bytes, ..Space::default() },
         };
-        let add = |sum: &mut Space| sum.combine(&space, u64::saturating_add);
-        add(&mut self.pass.total);
-        self.prefixes.add(&*bounded(prefix_of(key, self.request.prefix.len(), self.request.depth)), bytes, add);
+        let add = |name_len| {
+            move |row: &mut Row| {
+                row.space.combine(&space, u64::saturating_add);
+                row.revision = revision;
+                row.name_len = name_len;
+            }
+        };
+        self.pass.total.combine(&space, u64::saturating_add);
+        let prefix = prefix_of(key, self.request.prefix.len(), self.request.depth);
+        self.prefixes.add(&*bounded(prefix), bytes, add(prefix.len()));
 
         if !is_current {
-            return self.rewritten.add(&*bounded(key), bytes, add);
+            return self.rewritten.add(&*bounded(key), bytes, add(key.len()));
         }
-        let rank = self.pass.largest.partition_point(|(_, larger)| larger.current_bytes >= bytes);
+        let rank = self.pass.largest.partition_point(|larger| larger.space.current_bytes >= bytes);
         if rank < KEY_ROWS_MAX {
-            self.pass.largest.insert(rank, (bounded(key).into_owned(), space));
+            self.pass.largest.insert(rank, Row { space, revision, name_len: key.len() });
             self.pass.largest.truncate(KEY_ROWS_MAX);
         }
     }
-}
-
-fn largest_rows<'a>(rows: impl Iterator<Item = (&'a Vec<u8>, &'a Space)>, count: usize) -> Vec<SpaceRow> {
-    let mut rows: Vec<_> = rows.collect();
-    rows.sort_by_key(|(_, space)| Reverse(space.bytes()));
-    rows.into_iter().take(count).map(|(name, space)| row(name, space)).collect()
-}
-
-fn row(name: &[u8], space: &Space) -> SpaceRow {
-    SpaceRow { name: Bytes::copy_from_slice(name), space: Some(*space) }
 }

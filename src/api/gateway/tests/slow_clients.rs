@@ -119,3 +119,32 @@ async fn half_closed_call_is_answered() {
         assert!(response.contains(body.trim_matches(['{', '}'])), "{response}");
     }
 }
+
+/// A call that never ends.
+const HANG: &str = r#"{"key":"aGFuZw=="}"#;
+
+#[tokio::test]
+async fn call_of_a_vanished_client_is_dropped() {
+    let server = start(Access::default()).await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    let request = format!("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{HANG}", HANG.len());
+    stream.write_all(request.as_bytes()).await.unwrap();
+    server.until(|server| server.limits.streams() == 1).await;
+
+    drop(stream);
+    server.until(|server| server.state.dropped.load(Relaxed) == 1).await;
+}
+
+#[tokio::test]
+async fn half_closed_client_may_wait_for_long() {
+    let (server, port) = start_on_unix().await;
+    let mut stream = send_post(&port, "/v3/kv/put", HANG).await;
+    stream.shutdown().await.unwrap();
+    server.until(|server| server.limits.streams() == 1).await;
+
+    pause_clock();
+    let mut interim = vec![0; 5 * INTERIM.len()];
+    stream.read_exact(&mut interim).await.unwrap();
+    assert_eq!(interim, INTERIM.repeat(5).as_bytes());
+    assert_eq!(server.state.dropped.load(Relaxed), 0);
+}

@@ -264,3 +264,23 @@ fn large_roles_are_stored_in_parts() {
     assert_eq!(store.change(&add_role(&longer)), Err(ApplyError::RequestTooLarge));
     assert_eq!(store.change(&add_user(&longer)), Err(ApplyError::RequestTooLarge));
 }
+
+/// Derived keys are all that a change of a role computes, so their number bounds its work.
+#[test]
+fn keys_are_derived_for_each_role_and_not_for_each_user() {
+    let mut store = enabled();
+    changed(&mut store, &[add_role("more")]);
+    for name in (0..100).map(|number| format!("user{number}")) {
+        changed(&mut store, &[add_user(&name), grant(&name, "ops"), grant(&name, "more")]);
+    }
+    let may_read = |store: &AuthStore, end: &[u8]| store.check_range(&Caller::user("user7", store.revision()), b"a", end).is_ok();
+    assert!(!may_read(&store, b"f"));
+
+    changed(&mut store, &[permit("more", PermissionType::Read, "d", "f")]);
+    assert_eq!(store.keys.len(), 2);
+    assert!(may_read(&store, b"f"), "a range may span the grants of several roles");
+    assert!(!may_read(&store, b"g"));
+
+    changed(&mut store, &[delete_role("more"), add_role("more"), grant("user7", "more")]);
+    assert!(!may_read(&store, b"f"));
+}

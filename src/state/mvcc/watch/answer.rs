@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use prost::Message;
 
 use super::WatchLimits;
@@ -31,19 +31,19 @@ pub(crate) struct WatchAnswer {
     /// Whether the watch requested fragments.
     pub(super) allows_fragments: bool,
     /// Part of the encoded events, if this is one of several fragments.
-    pub(super) part: Option<Bytes>,
+    pub(super) part: Option<Vec<Bytes>>,
 }
 
 impl WatchAnswer {
-    /// Whether [`bodies`](Self::bodies) is expensive enough to belong on a thread that may block.
-    pub fn is_long(&self) -> bool {
-        self.prev_kv && self.part.is_none() && self.batches.iter().any(|batch| batch.is_long())
+    /// The batch whose encoding belongs on a thread that may block. Such a batch [gets a response of its own](Self::split_off_excess).
+    pub(super) fn long_batch(&self, store: &Store) -> Option<&Arc<Batch>> {
+        self.batches.first().filter(|batch| self.prev_kv && batch.is_long(store))
     }
 
     /// The encoded events, each with the tag of `WatchResponse.events`.
     pub fn bodies(&self, store: &Store) -> Result<Vec<Bytes>> {
         match &self.part {
-            Some(part) => Ok(vec![part.clone()]),
+            Some(part) => Ok(part.clone()),
             None => self.batches.iter().map(|batch| Ok(batch.body(self.prev_kv, store)?.bytes.clone())).collect(),
         }
     }
@@ -60,7 +60,7 @@ impl WatchAnswer {
         for batch in &self.batches {
             let size = match self.prev_kv {
                 // Another thread has to encode it, so it counts as a revision that needs a response of its own.
-                true if batch.is_long() => limits.response_bytes + 1,
+                true if batch.is_long(store) => limits.response_bytes + 1,
                 true => batch.body(true, store)?.bytes.len(),
                 false => batch.cost() - BATCH_OVERHEAD,
             };
@@ -87,21 +87,28 @@ impl WatchAnswer {
         }
 
         let mut fragments = Vec::new();
-        let mut part = BytesMut::new();
+        let mut part = Vec::new();
+        let mut part_bytes = 0;
         for batch in &self.batches {
             let body = batch.body(self.prev_kv, store)?;
+            // The events before `taken` are in a part, and the next event begins at `from`.
+            let mut taken = 0;
             let mut from = 0;
             for &end in &body.ends {
-                if !part.is_empty() && part.len() + (end - from) > limits.fragment_bytes {
-                    fragments.push(WatchAnswer { part: Some(part.split().freeze()), fragment: true, ..self.head() });
+                if part_bytes > 0 && part_bytes + (end - from) > limits.fragment_bytes {
+                    part.push(body.bytes.slice(taken..from));
+                    fragments.push(WatchAnswer { part: Some(std::mem::take(&mut part)), fragment: true, ..self.head() });
+                    taken = from;
+                    part_bytes = 0;
                 }
-                part.put_slice(&body.bytes[from..end]);
+                part_bytes += end - from;
                 from = end;
             }
+            part.push(body.bytes.slice(taken..));
         }
 
         if !fragments.is_empty() {
-            fragments.push(WatchAnswer { part: Some(part.freeze()), ..self.head() });
+            fragments.push(WatchAnswer { part: Some(part), ..self.head() });
         }
         Ok(fragments)
     }

@@ -9,14 +9,16 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 use crate::error::Result;
 use crate::proto::EncodedKv;
-use crate::state::mvcc::{Event, Store};
+use crate::state::mvcc::allowance::{Allowance, record_work};
+use crate::state::mvcc::range::InlineBudget;
+use crate::state::mvcc::{Event, KeyRange, Store};
 use crate::util::memory::Charge;
 
 /// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
 
 /// Maximum number of events in a batch that the sending thread encodes with their previous pairs. Larger batches are encoded on another
-/// thread.
+/// thread, and so are those whose previous pairs exceed the inline limits of a Range.
 const PREV_INLINE: usize = 256;
 
 /// Once the events of one revision reach this many bytes, previous pairs are omitted. Otherwise, deleting all keys would load the whole
@@ -69,8 +71,27 @@ impl Batch {
     }
 
     /// Whether the first call of [`body`](Self::body) with previous pairs is expensive.
-    pub(super) fn is_long(&self) -> bool {
-        self.events.len() > PREV_INLINE && self.with_prev.get().is_none()
+    pub(super) fn is_long(&self, store: &Store) -> bool {
+        if self.with_prev.get().is_some() {
+            return false;
+        }
+        let state = store.state();
+        let mut budget = InlineBudget::new(store, &state);
+        let fits = |event: &Event| budget.visit(&KeyRange::Key(event.key.clone()), self.revision - 1, 1, |_| true);
+        self.events.len() > PREV_INLINE || !self.events.iter().all(fits)
+    }
+
+    /// Encodes and caches the events with their previous pairs, on a thread that may block.
+    ///
+    /// # Errors
+    /// A record cannot be read, or `allowance` has ended. Another call starts over.
+    pub fn prepare(&self, store: &Store, allowance: &Allowance) -> Result<()> {
+        if self.with_prev.get().is_none() {
+            allowance.lift_in_turn();
+            let body = self.encode(PREV_BYTES_MAX, store, allowance)?;
+            self.with_prev.get_or_init(|| body);
+        }
+        Ok(())
     }
 
     /// The encoded events, cached after the first call.
@@ -79,16 +100,17 @@ impl Batch {
         if let Some(body) = cell.get() {
             return Ok(body);
         }
-        let body = self.encode(if prev_kv { PREV_BYTES_MAX } else { 0 }, store)?;
+        let body = self.encode(if prev_kv { PREV_BYTES_MAX } else { 0 }, store, &Allowance::default())?;
         Ok(cell.get_or_init(|| body))
     }
 
     /// Encodes the events, including previous pairs while the output is smaller than `prev_bytes`.
-    pub(super) fn encode(&self, prev_bytes: usize, store: &Store) -> Result<EncodedEvents> {
+    pub(super) fn encode(&self, prev_bytes: usize, store: &Store, allowance: &Allowance) -> Result<EncodedEvents> {
         let mut bytes = BytesMut::with_capacity(self.cost());
         let mut ends = Vec::with_capacity(self.events.len());
         for event in &self.events {
             let prev = if bytes.len() < prev_bytes { Batch::prev(event, store)? } else { None };
+            allowance.charge(record_work(prev.as_ref().map_or(0, EncodedKv::encoded_len)))?;
             encode_event(event, prev.as_ref(), &mut bytes);
             ends.push(bytes.len());
         }

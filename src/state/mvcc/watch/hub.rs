@@ -18,10 +18,12 @@ use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
 use crate::error::{Error, Result};
 use crate::state::mvcc::intervals::Intervals;
-use crate::state::mvcc::{Committed, KeyRange, Store};
+use crate::state::mvcc::{Committed, Event, KeyRange, Store};
 use crate::telemetry::metrics::Counters;
 use crate::util::memory::{ClientMemory, Part};
 use crate::util::sync::lock;
+
+mod large_commit;
 
 /// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this
 /// limit, groups that match further events fall behind.
@@ -37,6 +39,8 @@ struct WatchGroup {
     members: BTreeMap<(u64, i64), Arc<EventQueue>>,
     /// The group's index in the list of [`MatchedEvents`] while a commit is being published.
     share: Cell<Option<usize>>,
+    /// The last [large commit](large_commit) that has matched the group, and the group's index in that commit's list.
+    large_share: Cell<Option<(i64, usize)>>,
 }
 
 /// The events of a commit that match a group.
@@ -95,12 +99,12 @@ impl Registry {
     ///
     /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed the queue size, or
     /// if the group matches another event after the total for all groups has exceeded [`COMMIT_QUEUES`] times the queue size.
-    pub(super) fn match_events(&self, committed: &Committed, limits: WatchLimits) -> Vec<MatchedEvents<'_>> {
+    pub(super) fn match_events(&self, events: &[Event], limits: WatchLimits) -> Vec<MatchedEvents<'_>> {
         let mut shares: Vec<MatchedEvents<'_>> = Vec::new();
         let mut total = 0usize;
         let mut matching: Vec<&GroupsByFilter> = Vec::new();
 
-        for (number, event) in (0u32..).zip(&committed.events) {
+        for (number, event) in (0u32..).zip(events) {
             let cost = event.kv.encoded_len();
             matching.clear();
             matching.extend(self.keys.get(&event.key));
@@ -251,7 +255,7 @@ impl WatchHub {
         }
 
         // The commit has several events. Collect each group's events first, so that each watch gets them in one batch.
-        for share in registry.match_events(committed, self.limits) {
+        for share in registry.match_events(&committed.events, self.limits) {
             if share.overflows {
                 share.group.mark_behind(committed.revision, &mut woken);
             } else {
@@ -376,7 +380,7 @@ impl WatchHub {
     pub(super) fn synced_revision(&self, queue: &EventQueue) -> Option<i64> {
         let registry = lock(&self.registry);
         let state = lock(&queue.state);
-        (state.ready.is_empty() && state.behind.is_empty()).then_some(registry.published)
+        (state.ready.is_empty() && state.behind.is_empty() && !state.awaits_commit).then_some(registry.published)
     }
 }
 

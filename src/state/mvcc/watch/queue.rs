@@ -25,6 +25,8 @@ pub(super) struct EventQueue {
 pub(super) struct SessionQueueState {
     pub watches: BTreeMap<i64, WatchQueue>,
     pub ready: ReadyWatches,
+    /// Whether the last published revision is a large commit whose events may not all be queued yet.
+    pub awaits_commit: bool,
     /// Watches that are behind, each with the revision that it reads next.
     pub behind: BTreeMap<i64, i64>,
     pub queued: QueuedSize,

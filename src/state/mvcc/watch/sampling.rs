@@ -1,8 +1,9 @@
-//! Reports watches to the [samples](crate::telemetry::sampler) of `quorate top`: creations and events as they happen, and the open watches
-//! at the end of a sample. Events count under the first key of their watch.
+//! Reports watches to the [samples](crate::telemetry::sampler) of `quorate top`: creations, events and reads of the history as they
+//! happen, and the open watches at the end of a sample. Events count under the first key of their watch.
 
 use std::ops::Bound;
 use std::sync::Arc;
+use std::time::Instant;
 
 use prost::Message;
 
@@ -22,6 +23,11 @@ pub(super) fn record(sampler: Option<&Sampler>, queue: &EventQueue, key: &[u8], 
         let client = lock(&queue.state).client.clone();
         sampler.record(&client, METHOD, key, &load());
     }
+}
+
+/// The current time, if a sample is running.
+pub(super) fn start_timer(sampler: Option<&Sampler>) -> Option<Instant> {
+    sampler.is_some_and(Sampler::is_on).then(Instant::now)
 }
 
 /// The load of sending events. It excludes their previous pairs, which have not been read yet.

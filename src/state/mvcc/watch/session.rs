@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use prost::Message;
 
@@ -21,7 +23,7 @@ use crate::error::{ApplyError, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::state::mvcc::{KeyRange, Store};
+use crate::state::mvcc::{KeyRange, STEP_KEYS, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
 use crate::util::memory::Charge;
 use crate::util::sync::lock;
@@ -85,19 +87,49 @@ pub(crate) struct Session {
     /// Alternates between queued events and catching up; flips with each poll.
     turn: bool,
     sampler: Option<Arc<Sampler>>,
+    /// When the last catch-up step and the last long encoding began, if a sample was running then.
+    step_began: Option<Instant>,
+    encoding_began: Option<Instant>,
+    /// Encodes long batches on another thread. If `None`, the caller of [`WatchAnswer::bodies`] does that work.
+    encoder: Option<LongEncoder>,
+    /// The encoding that the first of the `answers` waits for. The lock only keeps the session `Sync`.
+    encoding: Option<Mutex<BoxFuture<'static, Result<()>>>>,
+    /// Runs the task that removes many watches once the session is dropped. If `None`, the drop removes them.
+    closer: Option<Spawner>,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        for (id, watcher) in &self.watchers {
-            self.hub.remove(&watcher.range, watcher.filters, &self.queue, *id);
-        }
-        lock(&self.hub.registry).sessions.remove(&self.queue.session);
+        let Some(spawn) = self.closer.as_ref().filter(|_| self.watchers.len() > STEP_KEYS) else {
+            for (id, watcher) in &self.watchers {
+                self.hub.remove(&watcher.range, watcher.filters, &self.queue, *id);
+            }
+            lock(&self.hub.registry).sessions.remove(&self.queue.session);
+            return;
+        };
+        spawn(Box::pin(close_in_steps(self.hub.clone(), self.queue.clone(), std::mem::take(&mut self.watchers))));
     }
 }
 
+async fn close_in_steps(hub: Arc<WatchHub>, queue: Arc<EventQueue>, watchers: BTreeMap<i64, OpenWatch>) {
+    for (number, (id, watcher)) in (1_usize..).zip(watchers) {
+        hub.remove(&watcher.range, watcher.filters, &queue, id);
+        lock(&queue.state).remove(id);
+        if number.is_multiple_of(STEP_KEYS) {
+            tokio::task::yield_now().await;
+        }
+    }
+    lock(&hub.registry).sessions.remove(&queue.session);
+}
+
+/// Runs a task in the background.
+pub(crate) type Spawner = Box<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>;
+
 /// Runs a step on a thread that may block.
 pub(crate) type StepExecutor = Arc<dyn Fn(PendingStep) + Send + Sync>;
+
+/// [Prepares](Batch::prepare) a batch on a thread that may block.
+pub(crate) type LongEncoder = Box<dyn Fn(Arc<Batch>, Arc<Store>) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
 impl Session {
     pub fn new(hub: Arc<WatchHub>, store: Arc<Store>) -> Self {
@@ -130,12 +162,29 @@ impl Session {
             progress: None,
             turn: false,
             sampler: None,
+            step_began: None,
+            encoding_began: None,
+            encoder: None,
+            encoding: None,
+            closer: None,
         }
     }
 
     /// Reads the history on threads that may block, instead of in [`poll_next`](Self::poll_next).
     pub fn reading_elsewhere(mut self, executor: StepExecutor) -> Self {
         self.executor = Some(executor);
+        self
+    }
+
+    /// Returns a response only once encoding it is cheap. For a session whose responses are sent as bytes.
+    pub fn encoding_elsewhere(mut self, encoder: LongEncoder) -> Self {
+        self.encoder = Some(encoder);
+        self
+    }
+
+    /// Leaves the removal of many watches to a task, when the session is dropped.
+    pub fn closing_elsewhere(mut self, closer: Spawner) -> Self {
+        self.closer = Some(closer);
         self
     }
 
@@ -347,7 +396,7 @@ impl Session {
         self.queue.waker.register(cx.waker());
         self.hub.check_error()?;
         self.refresh();
-        if let Some(answer) = self.next_answer()? {
+        if let Some(answer) = ready!(self.poll_answer(cx))? {
             return Poll::Ready(Ok(answer));
         }
 
@@ -381,14 +430,30 @@ impl Session {
             // Another thread has applied that revision, and is about to publish it.
             cx.waker().wake_by_ref();
         }
-        self.next_answer().transpose().map_or(Poll::Pending, Poll::Ready)
+        ready!(self.poll_answer(cx)).transpose().map_or(Poll::Pending, Poll::Ready)
     }
 
     /// Takes the first queued response. If it is too large, its remainder stays first in the queue.
-    fn next_answer(&mut self) -> Result<Option<WatchAnswer>> {
-        let Some(mut answer) = self.answers.pop_front() else { return Ok(None) };
+    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<WatchAnswer>>> {
+        if let Some(encoding) = &self.encoding {
+            let encoded = ready!(lock(encoding).as_mut().poll(cx));
+            self.encoding = None;
+            encoded?;
+            self.sample_encoding();
+        }
+
+        let Some(mut answer) = self.answers.pop_front() else { return Poll::Ready(Ok(None)) };
         if let Some(excess) = answer.split_off_excess(&self.hub.limits, &self.store)? {
             self.answers.push_front(excess);
+        }
+
+        if let Some(encoder) = &self.encoder
+            && let Some(batch) = answer.long_batch(&self.store)
+        {
+            self.encoding = Some(Mutex::new(encoder(batch.clone(), self.store.clone())));
+            self.encoding_began = sampling::start_timer(self.sampler.as_deref());
+            self.answers.push_front(answer);
+            return self.poll_answer(cx);
         }
 
         let mut fragments = answer.fragments(&self.hub.limits, &self.store)?.into_iter();
@@ -396,7 +461,21 @@ impl Session {
         for fragment in fragments.rev() {
             self.answers.push_front(fragment);
         }
-        Ok(Some(first))
+        Poll::Ready(Ok(Some(first)))
+    }
+
+    /// Reports the time that the first response has taken to encode, and the size of its previous pairs.
+    fn sample_encoding(&mut self) {
+        let Some((began, answer)) = self.encoding_began.take().zip(self.answers.front()) else { return };
+        let bytes: usize = answer.bodies(&self.store).iter().flatten().map(Bytes::len).sum();
+        let prev_bytes = (bytes as u64).saturating_sub(sampling::load_of(&answer.batches).sent_bytes);
+        self.sample_time(answer.watch_id, began, prev_bytes);
+    }
+
+    fn sample_time(&self, id: i64, began: Instant, sent_bytes: u64) {
+        let key = self.watchers.get(&id).map_or(&[][..], |watcher| watcher.range.start());
+        let load = || Load { time_us: began.elapsed().as_micros() as u64, sent_bytes, ..Load::default() };
+        sampling::record(self.sampler.as_deref(), &self.queue, key, load);
     }
 
     /// Queues a response with these events. `revision` 0 means the revision of the last batch.
@@ -456,6 +535,7 @@ impl Session {
         // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final { None } else { self.executor.as_ref() };
+        self.step_began = sampling::start_timer(self.sampler.as_deref());
         let Some(executor) = executor else {
             self.deliver(step.read()?);
             return Ok(());
@@ -518,6 +598,10 @@ impl Session {
             } else if let Some(history) = histories.get(group) {
                 done.push((id, next, history));
             }
+        }
+
+        if let Some((began, (id, _))) = self.step_began.take().zip(watches_behind.watches.first()) {
+            self.sample_time(*id, began, 0);
         }
 
         let mut positions = Vec::new();

@@ -56,7 +56,7 @@ fn previous_pairs_are_bounded() {
     let deleted = writer.finish().unwrap();
     let batch = Batch::new(deleted.revision, deleted.events);
     let has_prev = |prev_bytes| {
-        let ends = batch.encode(prev_bytes, &store).unwrap().ends;
+        let ends = batch.encode(prev_bytes, &store, &Default::default()).unwrap().ends;
         let begins = std::iter::once(&0).chain(&ends);
         begins.zip(&ends).map(|(begin, end)| end - begin > 100).collect::<Vec<_>>()
     };
@@ -385,12 +385,12 @@ fn matched_events_of_a_commit_are_bounded() {
     let committed = writer.finish().unwrap();
     {
         let registry = lock(&hub.registry);
-        let shares = registry.match_events(&committed, limits);
+        let shares = registry.match_events(&committed.events, limits);
         assert_eq!(shares.len(), RANGES + 1);
         let kept: usize = shares.iter().map(|share| share.events.len()).sum();
         assert!(kept * committed.events[0].kv.encoded_len() <= limits.queue_bytes * COMMIT_QUEUES, "{kept} events are kept");
         assert_eq!(shares.iter().filter(|share| !share.overflows).count(), 1);
-        assert!(registry.match_events(&committed, limits).iter().all(|share| share.events.len() <= 4), "a second call matches too");
+        assert!(registry.match_events(&committed.events, limits).iter().all(|share| share.events.len() <= 4), "a second call matches too");
     }
     hub.publish(&committed);
     let behind = session.behind();

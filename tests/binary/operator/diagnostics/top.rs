@@ -2,7 +2,7 @@
 
 use harness::{Cluster, http1, until};
 use quorate::Server;
-use quorate::proto::etcdserverpb::RangeRequest;
+use quorate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, TxnRequest, WatchCreateRequest};
 use serde_json::json;
 
 use super::*;
@@ -76,6 +76,58 @@ async fn puts_a_client_that_lists_in_a_loop_first() {
     assert_ne!(row(methods, "method", "LeaseKeepAlive")["requests"], 0);
     assert!(!top.to_string().contains("confidential"));
     server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn shows_deletions_replays_and_whole_prefixes() {
+    let member = single_member(&[]).await;
+    let client = client_of(&member.url(), "");
+    let long = "k".repeat(200);
+    let round = async || {
+        client.put(long.clone(), "").await.unwrap();
+        let revision = client.put("session:1", "").await.unwrap().header.unwrap().revision;
+        client.put("session:2", "").await.unwrap();
+        client.txn(TxnRequest::new().then(DeleteRangeRequest::prefix("session:"))).await.unwrap();
+        let mut replay = client.watch(WatchCreateRequest { start_revision: revision, ..WatchCreateRequest::prefix("session:") }).unwrap();
+        replay.next().await.unwrap();
+    };
+    let top = sample_during(&member.url(), "", round, |top| top["total"]["deletedKeys"].as_u64() >= Some(6)).await;
+
+    let methods = &top["methods"];
+    let deletes = row(methods, "method", "Txn");
+    assert_eq!(deletes["prefix"], "session:");
+    assert_eq!(deletes["deletedKeys"], 2 * deletes["requests"].as_u64().unwrap());
+    assert!(row(methods, "method", "Watch")["timeMs"].as_f64() > Some(0.0), "{top}");
+    assert_eq!(row(methods, "prefix", &long)["method"], "Put");
+}
+
+#[tokio::test]
+async fn takes_the_flags_of_etcdctl() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = harness::certificates::Ca::new("ca");
+    let signed = ca.sign("root", &["127.0.0.1"]);
+    let files = [("cert", &signed.cert), ("key", &signed.key), ("ca", &ca.pem)].map(|(name, pem)| {
+        std::fs::write(dir.path().join(name), pem).unwrap();
+        dir.path().join(name)
+    });
+    let kind = Kind::of(env!("CARGO_BIN_EXE_quorate"));
+    let member = Member::start_with_tls(kind, &["--bcrypt-cost=4"], files.each_ref().map(|file| file.as_path())).await;
+    add_users(&client_of(&member.url(), ""), &[]).await;
+
+    let plain = format!("--endpoints={}", member.url());
+    let secure = format!("--endpoints=127.0.0.1:{} --cert=cert --key=key", member.tls_port);
+    for command in ["usage", "top --duration=1ms"] {
+        for flags in [
+            format!("{plain} --user=root:{PASSWORD}"),
+            format!("{plain} --user root --password {PASSWORD}"),
+            format!("{secure} --cacert=ca"),
+            format!("{secure} --insecure-transport=false --insecure-skip-tls-verify"),
+        ] {
+            succeeds(dir.path(), &[], &format!("{command} {flags}"));
+        }
+        assert_fails(run(dir.path(), &[], &format!("{command} {plain} --user=root:wrong")), 1, "authentication failed");
+        assert_fails(run(dir.path(), &[], &format!("{command} {secure}")), 2, "set --cacert");
+    }
 }
 
 #[tokio::test]

@@ -26,8 +26,8 @@ fn sum(rows: impl Iterator<Item = Figures>) -> Figures {
     rows.fold([0; 4], |sum, row| std::array::from_fn(|at| sum[at] + row[at]))
 }
 
-fn shown(key: &[u8]) -> String {
-    if key.len() > 128 { format!("{}...", key[..128].escape_ascii()) } else { key.escape_ascii().to_string() }
+fn escaped(key: &[u8]) -> Value {
+    json!(key.escape_ascii().to_string())
 }
 
 /// The records of each key with their revisions, oldest first. A tombstone has version 0.
@@ -108,7 +108,7 @@ impl Model {
 /// Checks that a table has the `count` largest of all rows. Rows of equal size may be in any order.
 fn assert_largest<'a>(table: &Value, label: &str, count: usize, all: impl Iterator<Item = (&'a [u8], Figures)>) {
     let bytes = |figures: Figures| figures[1] + figures[3];
-    let mut all: Vec<_> = all.filter(|(_, figures)| bytes(*figures) > 0).map(|(name, figures)| (json!(shown(name)), figures)).collect();
+    let mut all: Vec<_> = all.filter(|(_, figures)| bytes(*figures) > 0).map(|(name, figures)| (escaped(name), figures)).collect();
     all.sort_by_key(|(_, figures)| Reverse(bytes(*figures)));
 
     assert_eq!(rows(table).len(), all.len().min(count), "{table}");
@@ -143,6 +143,23 @@ async fn agrees_with_a_model_on_random_histories_of_binary_keys() {
         model.compact(&client, model.revision).await;
         assert_eq!(report["compactableBytes"], before - model.bytes());
         assert_eq!(model.check(&member, "", 2)["compactableBytes"], 0);
+    }
+}
+
+#[tokio::test]
+async fn groups_keys_without_slashes_and_accepts_its_own_prefixes() {
+    let member = single_member(&[]).await;
+    let client = client_of(&member.url(), "");
+    for (prefix, count) in [(&b"session:"[..], 100), (b"\xff\\\n/", 50)] {
+        let puts = (0..count).map(|number| PutRequest::new([prefix, format!("{number:x}").as_bytes()].concat(), "value").into());
+        client.txn(harness::build::txn(puts)).await.unwrap();
+    }
+
+    let all = report(&member.url(), "", "usage");
+    let prefixes: Vec<&str> = rows(&all["prefixes"]).iter().map(|row| row["prefix"].as_str().unwrap()).collect();
+    assert_eq!(prefixes, ["session:", r"\xff\\\n/"]);
+    for (prefix, row) in prefixes.iter().zip(rows(&all["prefixes"])) {
+        assert_eq!(figures_of(&report(&member.url(), "", &format!("usage {prefix}"))["total"]), figures_of(row));
     }
 }
 

@@ -1,0 +1,178 @@
+//! Counts the fields of an encoded request, before it is decoded.
+//!
+//! Decoding takes time and memory for each field, and hardly any for the bytes of a key or a value, which are not copied. Two megabytes are
+//! nothing as one value, but 130 MB as a million empty operations of a Txn.
+
+use bytes::Bytes;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::{DecodeError, Message};
+
+use crate::proto::etcdserverpb::TxnRequest;
+
+/// The maximum number of fields that are decoded on a connection's thread, which takes about a millisecond.
+const INLINE_FIELDS: usize = 8192;
+
+/// A field takes at least two bytes, so a message up to this size need not be examined.
+const SMALL_BYTES: usize = 2 * INLINE_FIELDS;
+
+/// Field numbers of `TxnRequest` and of `RequestOp`.
+const COMPARE: u32 = 1;
+const SUCCESS: u32 = 2;
+const FAILURE: u32 = 3;
+const NESTED_TXN: u32 = 4;
+
+/// The fields of a message that are messages themselves.
+#[derive(Clone, Copy)]
+enum Layout {
+    Flat,
+    /// The field with this number is a flat message.
+    Nesting(u32),
+    Txn,
+    Operation,
+}
+
+impl Layout {
+    fn of_request(method: &str) -> Layout {
+        match method {
+            "Txn" => Layout::Txn,
+            "Proclaim" | "Resign" => Layout::Nesting(1),
+            "RoleGrantPermission" => Layout::Nesting(2),
+            "UserAdd" => Layout::Nesting(3),
+            _ => Layout::Flat,
+        }
+    }
+
+    fn of_field(self, number: u32) -> Option<Layout> {
+        match (self, number) {
+            (Layout::Nesting(nested), _) if nested == number => Some(Layout::Flat),
+            (Layout::Txn, SUCCESS | FAILURE) => Some(Layout::Operation),
+            (Layout::Operation, NESTED_TXN) => Some(Layout::Txn),
+            (Layout::Txn, COMPARE) | (Layout::Operation, 1..NESTED_TXN) => Some(Layout::Flat),
+            _ => None,
+        }
+    }
+}
+
+/// Takes the next field, and returns its number and its bytes, if it has a length. Takes nothing at the end of the message, at a malformed
+/// field, and at a group, which no request has.
+fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+    let mut rest = *message;
+    let (number, wire_type) = decode_key(&mut rest).ok()?;
+    let (content, rest) = match wire_type {
+        WireType::Varint => decode_varint(&mut rest).ok().map(|_| (&[][..], rest))?,
+        WireType::ThirtyTwoBit => (&[][..], rest.get(4..)?),
+        WireType::SixtyFourBit => (&[][..], rest.get(8..)?),
+        WireType::LengthDelimited => {
+            let len = decode_varint(&mut rest).ok()?;
+            rest.split_at_checked(usize::try_from(len).ok()?)?
+        }
+        WireType::StartGroup | WireType::EndGroup => return None,
+    };
+    *message = rest;
+    Some((number, content))
+}
+
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || next_field(&mut message))
+}
+
+/// Whether decoding a request to the method with this name belongs on a thread that may block.
+pub(super) fn is_long(method: &str, message: &[u8]) -> bool {
+    if message.len() <= SMALL_BYTES {
+        return false;
+    }
+
+    let mut count = 0;
+    let mut messages = vec![(Layout::of_request(method), message)];
+    while let Some((layout, mut message)) = messages.pop() {
+        while !message.is_empty() {
+            count += 1;
+            let Some((number, content)) = next_field(&mut message).filter(|_| count <= INLINE_FIELDS) else { return true };
+            messages.extend(layout.of_field(number).map(|layout| (layout, content)));
+        }
+    }
+    false
+}
+
+/// Decodes a Txn. Returns `None` for a large one with more than `max_ops` items in one of its lists, which is the first thing that a member
+/// checks. Those items are never in memory together.
+///
+/// # Errors
+/// The message is malformed, however many items it has.
+pub(super) fn decode_txn(message: Bytes, max_ops: usize) -> Result<Option<TxnRequest>, DecodeError> {
+    let exceeds = |list| fields(&message).filter(|(number, _)| *number == list).nth(max_ops).is_some();
+    if message.len() <= SMALL_BYTES || ![COMPARE, SUCCESS, FAILURE].into_iter().any(exceeds) {
+        return TxnRequest::decode(message).map(Some);
+    }
+
+    // Each field is a valid message by itself, unless the whole is malformed.
+    let mut rest = &message[..];
+    while !rest.is_empty() {
+        let before = rest;
+        if next_field(&mut rest).is_none() {
+            rest = &[];
+        }
+        TxnRequest::decode(message.slice_ref(&before[..before.len() - rest.len()]))?;
+    }
+    Ok(None)
+}
+
+/// The first operation of an encoded Txn that is not a Txn itself, still encoded. Gives up after [`INLINE_FIELDS`] fields.
+pub(super) fn first_operation(mut txn: &[u8]) -> Option<&[u8]> {
+    for _ in 0..INLINE_FIELDS {
+        if let (SUCCESS | FAILURE, operation) = next_field(&mut txn)? {
+            match fields(operation).next()? {
+                (NESTED_TXN, nested) => txn = nested,
+                _ => return Some(operation).filter(|operation| operation.len() <= SMALL_BYTES),
+            }
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::request_keys::RequestKeys;
+    use crate::proto::etcdserverpb::{PutRequest, RequestOp};
+
+    fn txn_of(count: usize, operation: impl Into<RequestOp>) -> TxnRequest {
+        TxnRequest { success: vec![operation.into(); count], ..TxnRequest::default() }
+    }
+
+    #[test]
+    fn fields_make_a_request_long_and_bytes_do_not() {
+        // These bytes would be valid fields.
+        let put = PutRequest::new("key", b"\x12\x00".repeat(10_000));
+        assert!(!is_long("Put", &put.encode_to_vec()));
+        assert!(!is_long("Txn", &txn_of(1, txn_of(128, put)).encode_to_vec()));
+
+        let many = txn_of(INLINE_FIELDS + 1, RequestOp::default());
+        for method in ["Txn", "Put", "MemberAdd"] {
+            assert!(is_long(method, &many.encode_to_vec()), "{method}");
+        }
+        assert!(is_long("Txn", &txn_of(100, txn_of(100, RequestOp::default())).encode_to_vec()));
+        assert!(is_long("Txn", &[&b"\x2b\x2c"[..], &many.encode_to_vec()].concat()), "an empty group must not hide the fields");
+    }
+
+    #[test]
+    fn too_many_operations_are_refused_unless_the_message_is_malformed() {
+        let message = txn_of(129, PutRequest::new("key", [0; 200])).encode_to_vec();
+        assert_eq!(decode_txn(message.clone().into(), 129).unwrap().unwrap().success.len(), 129);
+        assert_eq!(decode_txn(message.clone().into(), 128).unwrap(), None);
+
+        for damage in [&b"\x12\x05"[..], b"\x12\x02\x10\x00", b"\x10\x00", b"\x00"] {
+            let malformed = Bytes::from([&message, damage].concat());
+            let expected = TxnRequest::decode(malformed.clone()).unwrap_err();
+            assert_eq!(decode_txn(malformed, 128).unwrap_err().to_string(), expected.to_string());
+        }
+    }
+
+    #[test]
+    fn key_of_a_long_txn_is_found_without_decoding_it() {
+        let mut message = txn_of(1, txn_of(INLINE_FIELDS, PutRequest::new("key", ""))).encode_to_vec();
+        // Decoding would fail here.
+        message.push(0);
+        assert_eq!(RequestKeys::decode("Txn", message.into()).key, "key");
+    }
+}

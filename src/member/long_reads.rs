@@ -1,0 +1,169 @@
+//! Runs long reads on the blocking pool, in steps of a few milliseconds each.
+//!
+//! A read's first step starts at once, so a get from the disk or a page of a list does not wait for long lists. Each further step waits in
+//! line for one of a few turns. A sort, a read-only Txn and the encoding of previous pairs keep their turn until they are done.
+//!
+//! ```text
+//! lists a, b, c, d and e; page p      a b c d e p | a b c | d e a | b c d | ...
+//! the client of b gives up            b stops within its step, or at the beginning of the next
+//! ```
+//!
+//! # Invariants
+//! - There are fewer turns than threads in the pool. Long entries, catch-ups and snapshots therefore wait only for first steps.
+//! - A turn is held only while a step runs, even if the read's caller is not polled.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::JoinError;
+
+use crate::error::{Error, Result};
+use crate::state::mvcc::allowance::Allowance;
+use crate::util::environment;
+use crate::util::tasks::TaskHandle;
+
+/// The number of reads that may run a step after their first at the same time. Further ones wait, in the order of their arrival.
+const TURNS: usize = 3;
+
+/// A read, which is called once for each step.
+type Read<T> = Box<dyn FnMut(&Allowance) -> Result<T> + Send>;
+
+#[derive(Clone)]
+pub(crate) struct LongReads {
+    runtime: Handle,
+    turns: Arc<Semaphore>,
+}
+
+struct CancelOnDrop(Allowance);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl LongReads {
+    pub fn new(runtime: Handle) -> LongReads {
+        LongReads { runtime, turns: Arc::new(Semaphore::new(TURNS)) }
+    }
+
+    /// Calls `read` until it succeeds, or fails for another reason than its allowance. Dropping the future cancels the read.
+    pub fn run<T: Send + 'static>(&self, read: impl FnMut(&Allowance) -> Result<T> + Send + 'static) -> BoxFuture<'static, Result<T>> {
+        Box::pin(self.clone().run_steps(Box::new(read)))
+    }
+
+    async fn run_steps<T: Send + 'static>(self, read: Read<T>) -> Result<T> {
+        let allowance = Allowance::first_step();
+        let _cancel = CancelOnDrop(allowance.clone());
+        let mut read = match self.step(read, allowance.clone(), None).await? {
+            ControlFlow::Break(done) => return Ok(done),
+            ControlFlow::Continue(read) => read,
+        };
+
+        // Wait for turns in a task, because a caller that is not polled would keep its turn from all others.
+        let runtime = self.runtime.clone();
+        let turns = async move {
+            loop {
+                let turn = self.turns.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
+                allowance.begin_turn();
+                read = match self.step(read, allowance.clone(), Some(turn)).await? {
+                    ControlFlow::Break(done) => return Ok(done),
+                    ControlFlow::Continue(read) => read,
+                };
+            }
+        };
+        TaskHandle::of_future(turns, |turns| runtime.spawn(environment::owned(turns))).await.map_err(ended_early)?
+    }
+
+    async fn step<T: Send + 'static>(
+        &self,
+        mut read: Read<T>,
+        allowance: Allowance,
+        turn: Option<OwnedSemaphorePermit>,
+    ) -> Result<ControlFlow<T, Read<T>>> {
+        let step = move || {
+            let _turn = turn;
+            // The caller may have gone while the step was queued.
+            match allowance.charge(0).and_then(|()| read(&allowance)) {
+                Err(_) if allowance.needs_turn() => Ok(ControlFlow::Continue(read)),
+                outcome => outcome.map(ControlFlow::Break),
+            }
+        };
+        environment::spawn_blocking(&self.runtime, step).await.map_err(ended_early)?
+    }
+}
+
+fn ended_early(err: JoinError) -> Error {
+    if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a long read ended early: {err}")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering::SeqCst;
+
+    use harness::until;
+
+    use super::*;
+
+    /// Starts a read that never ends by itself, and counts its work.
+    fn endless(reads: &LongReads, work: &Arc<AtomicUsize>, is_indivisible: bool) -> tokio::task::JoinHandle<Result<()>> {
+        let work = work.clone();
+        tokio::spawn(reads.run(move |allowance| {
+            if is_indivisible {
+                allowance.lift_in_turn();
+            }
+            loop {
+                work.fetch_add(1, SeqCst);
+                std::thread::yield_now();
+                allowance.charge(1)?;
+            }
+        }))
+    }
+
+    async fn abandon(callers: Vec<tokio::task::JoinHandle<Result<()>>>, work: &Arc<AtomicUsize>) {
+        let count = callers.len();
+        for caller in callers {
+            caller.abort();
+            assert!(caller.await.unwrap_err().is_cancelled());
+        }
+        let before = work.load(SeqCst);
+        until("the reads are dropped", async || Arc::strong_count(work) == 1).await;
+        assert!(work.load(SeqCst) <= before + count);
+    }
+
+    #[tokio::test]
+    async fn read_of_many_steps_ends_beside_endless_ones() {
+        let reads = LongReads::new(Handle::current());
+        let work = Arc::default();
+        let callers = (0..4 * TURNS).map(|_| endless(&reads, &work, false)).collect();
+
+        let mut steps = 0;
+        let counted = reads.run(move |allowance| {
+            steps += 1;
+            allowance.charge(if steps < 10 { usize::MAX } else { 0 }).map(|()| steps)
+        });
+        assert_eq!(counted.await.unwrap(), 10);
+        abandon(callers, &work).await;
+    }
+
+    #[tokio::test]
+    async fn short_read_needs_no_turn_and_abandoned_reads_stop() {
+        let reads = LongReads::new(Handle::current());
+        let work = Arc::default();
+        let callers = (0..4 * TURNS).map(|_| endless(&reads, &work, true)).collect();
+        until("all turns are taken", async || reads.turns.available_permits() == 0).await;
+
+        reads.run(|allowance| allowance.charge(1)).await.unwrap();
+        abandon(callers, &work).await;
+    }
+
+    #[tokio::test]
+    async fn error_of_a_read_ends_it() {
+        let outcome: Result<()> = LongReads::new(Handle::current()).run(|_| Err(Error::Timeout)).await;
+        assert!(matches!(outcome, Err(Error::Timeout)));
+    }
+}

@@ -1,0 +1,134 @@
+//! Keeps long entries off Raft's thread, which has to send and answer heartbeats meanwhile.
+//!
+//! Most entries are short, and are applied at once. The commands of a long one run on a blocking thread, and those that are long by
+//! themselves run as [long writes](crate::state::mvcc::long_write). Both ways have the same effect, so the choice may differ between
+//! members. Later entries wait, and so do the reads that need this one.
+//!
+//! ```text
+//! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | commit the entry, respond
+//! blocking thread             | step | pause | step | pause | ... | publish the events |
+//! ```
+//!
+//! # Invariants
+//! - An entry begins and ends on Raft's thread, and the state is [held](StateMachine::hold) in between. To the gate and to snapshots, a long
+//!   entry is therefore as atomic as a short one.
+//! - A pause lasts until Raft's thread has run, so that thread never waits for a lock for longer than one step.
+
+use std::sync::{Arc, mpsc};
+
+use openraft::EntryPayload;
+use tokio::runtime::Handle;
+
+use crate::error::{ApplyError, Result};
+use crate::proto::internal::Command;
+use crate::proto::internal::command::Op;
+use crate::raft::machine::{StateMachine, on_blocking_thread};
+use crate::raft::{Outcome, RaftEntry};
+use crate::state::mvcc::STEP_KEYS;
+use crate::util::environment;
+use crate::util::sync::lock;
+
+/// Lets Raft's thread run between two steps of a long command. `None` for a command that runs in one step.
+pub(super) type Pause<'a> = Option<&'a dyn Fn()>;
+
+fn commands_of(entry: &RaftEntry) -> &[Command] {
+    if let EntryPayload::Normal(proposal) = &entry.payload { proposal.commands() } else { &[] }
+}
+
+impl StateMachine {
+    /// Takes a committed entry from Raft. If the state cannot apply it now, the outcomes of its commands are unknown. Adds the operations
+    /// that have run on this thread to `inline_ops`.
+    pub(super) async fn receive(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool, inline_ops: &mut usize) -> Result<Vec<Outcome>> {
+        if self.follows_raft() {
+            let applied = match self.short_ops(commands_of(entry)) {
+                Some(ops) => {
+                    *inline_ops += ops;
+                    Some(self.apply_entry(entry, wants_outcomes))
+                }
+                None => {
+                    let _held = self.hold().await;
+                    // The gate may have closed meanwhile.
+                    if self.follows_raft() { Some(self.apply_long(entry, wants_outcomes).await) } else { None }
+                }
+            };
+            match applied {
+                Some(Ok(outcomes)) => return Ok(outcomes),
+                Some(Err(error)) => self.halt_at(entry.log_id.index, error)?,
+                None => {}
+            }
+        }
+
+        self.pass(entry);
+        Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
+    }
+
+    /// Applies an entry that has passed while the state was paused, if it is the next one.
+    ///
+    /// # Errors
+    /// A fault that stops the member.
+    pub(crate) async fn apply_passed(self: &Arc<Self>, entry: &RaftEntry) -> Result<()> {
+        let _held = self.hold().await;
+        if self.is_halted() || entry.log_id.index != self.applied_log_id().map_or(0, |id| id.index + 1) {
+            return Ok(());
+        }
+        let is_short = self.short_ops(commands_of(entry)).is_some();
+        let applied = if is_short { self.apply_entry(entry, false) } else { self.apply_long(entry, false).await };
+        applied.map(drop).or_else(|error| self.halt_at(entry.log_id.index, error))
+    }
+
+    /// The number of operations in these commands; `None` if they are long.
+    fn short_ops(&self, commands: &[Command]) -> Option<usize> {
+        let lease_keys = |id| lock(&self.lessor).keys(id).map_or(0, |keys| keys.len());
+        self.store().estimate(|estimate| {
+            commands.iter().all(|command| match &command.op {
+                Some(Op::Put(put)) => estimate.add_put(put),
+                Some(Op::DeleteRange(delete)) => estimate.add_delete(delete),
+                Some(Op::Txn(txn)) => estimate.add_txn(txn),
+                Some(Op::LeaseRevoke(revoke)) => estimate.add(1 + lease_keys(revoke.id)),
+                Some(Op::LeaseExpiry(expiry)) => estimate.add(1 + lease_keys(expiry.id)),
+                Some(Op::LeaseCheckpoints(seen)) => estimate.add(seen.checkpoints.len()),
+                _ => estimate.add(1),
+            })
+        })
+    }
+
+    /// Applies an entry of commands. The caller holds the state.
+    async fn apply_long(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
+        let EntryPayload::Normal(proposal) = &entry.payload else { return self.apply_entry(entry, wants_outcomes) };
+        self.expose(entry.log_id);
+        let began = self.now();
+
+        let machine = self.clone();
+        let proposal = proposal.clone();
+        let term = *entry.log_id.leader_id;
+        // A simulation runs blocking work on this same thread.
+        let runtime = (!environment::is_simulated()).then(Handle::current);
+        let apply = move || {
+            let pause = || runtime.iter().for_each(wait_for_turn_of);
+            let mut ops = 0;
+            machine.apply_commands(proposal.commands(), wants_outcomes, None, |command, tally| {
+                let short_ops = machine.short_ops(std::slice::from_ref(command));
+                ops += short_ops.unwrap_or(0);
+                if ops > STEP_KEYS {
+                    ops = 0;
+                    pause();
+                }
+                machine.apply(command, term, tally, if short_ops.is_none() { Some(&pause) } else { None })
+            })
+        };
+        let outcomes = on_blocking_thread(apply).await?;
+
+        self.commit(entry.log_id, commands_of(entry).len(), began);
+        Ok(outcomes)
+    }
+}
+
+/// Blocks until a runtime has run a task, or has shut down.
+fn wait_for_turn_of(runtime: &Handle) {
+    let (running, wait) = mpsc::channel::<()>();
+    runtime.spawn(async move { drop(running) });
+    let _ = wait.recv();
+}
+
+#[cfg(test)]
+mod tests;

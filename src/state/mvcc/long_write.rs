@@ -1,0 +1,186 @@
+//! Long writes: requests that visit or change too many keys to hold the store's lock from beginning to end.
+//!
+//! A [`WriteEstimate`] tells whether requests are short. A long one gets a [`Writer`] that works [in steps](Store::begin_in_steps). It
+//! reads under the shared lock, and takes the exclusive lock for at most [`STEP_KEYS`] writes at a time. Its code and its results are those
+//! of any other writer, so members may differ in which requests they take for long.
+//!
+//! ```text
+//! delete a..z as revision 8    find | tombstones a..h | pause | tombstones i..z | the store's revision becomes 8
+//! range a..z meanwhile         reads at revision 7, and finds every key
+//! ```
+//!
+//! # Invariants
+//! - The index may hold writes beyond the store's revision. A reader therefore asks for a key's state at a revision, never for its current
+//!   state, and uses the index's counts only at the [counted revision](Store::counted_revision).
+//! - No compaction step runs during a long write. It would wait for the exclusive lock, and all readers would wait behind it.
+//! - A writer holds no lock while it pauses.
+
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::allowance::record_work;
+use super::range::InlineBudget;
+use super::{INLINE_OPS, KeyRange, LockedState, STEP_KEYS, Store, StoreState, Writer, read_txn};
+use crate::proto::etcdserverpb::compare::CompareTarget;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use crate::util::sync::{lock, read, write};
+
+/// How often, and how many times, a compaction step checks whether a long write has ended. It then lets the background writer do other
+/// work.
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_micros(500);
+const COMPACTION_POLLS_MAX: usize = 10;
+
+/// The state that long writes share with readers and with the compaction.
+#[derive(Default)]
+pub(super) struct LongWrites {
+    /// Held during a compaction step, and to set `is_running`. Long writes and compaction steps therefore alternate.
+    turn: Mutex<()>,
+    is_running: AtomicBool,
+    /// The revision of the last long write. It changes only under the store's exclusive lock.
+    revision: AtomicI64,
+}
+
+impl LongWrites {
+    /// Keeps long writes from beginning. Returns `None` if one is running, and does not end soon.
+    pub fn exclude(&self) -> Option<MutexGuard<'_, ()>> {
+        let turn = lock(&self.turn);
+        for _ in 0..COMPACTION_POLLS_MAX {
+            if !self.is_running.load(Ordering::SeqCst) {
+                return Some(turn);
+            }
+            std::thread::sleep(COMPACTION_POLL_INTERVAL);
+        }
+        None
+    }
+}
+
+/// The progress of one long write.
+pub(super) struct Steps<'a> {
+    shared: &'a LongWrites,
+    pause: &'a dyn Fn(),
+    /// The work of the writes since the last pause.
+    work: usize,
+}
+
+impl Drop for Steps<'_> {
+    fn drop(&mut self) {
+        self.shared.is_running.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Store {
+    /// As [`begin`](Self::begin), for a long request on a thread that may block. The writer calls `pause` between its steps. That must give
+    /// waiting readers the time to take the lock, because the lock itself is not fair.
+    pub fn begin_in_steps<'a>(&'a self, pause: &'a dyn Fn()) -> Writer<'a> {
+        let shared = &self.long_writes;
+        let turn = lock(&shared.turn);
+        shared.is_running.store(true, Ordering::SeqCst);
+        drop(turn);
+
+        let mut writer = self.begin_reading();
+        writer.steps = Some(Steps { shared, pause, work: 0 });
+        writer
+    }
+
+    /// The revision at which the index's counts of live keys hold. During a long write, no reader can read at it.
+    pub(super) fn counted_revision(&self, state: &StoreState) -> i64 {
+        state.revision.max(self.long_writes.revision.load(Ordering::Relaxed))
+    }
+
+    /// The number of operations of the requests that `add` adds to an estimate; `None` if it returns false, because they are long.
+    pub fn estimate(&self, add: impl FnOnce(&mut WriteEstimate<'_>) -> bool) -> Option<usize> {
+        let state = self.state();
+        let mut estimate = WriteEstimate { reads: InlineBudget::new(self, &state), revision: state.revision, ops: 0, puts: 0 };
+        add(&mut estimate).then_some(estimate.ops)
+    }
+}
+
+impl Writer<'_> {
+    /// Makes readers wait, if this is a long write. Any other writer does so from its beginning.
+    pub fn exclude_readers(&mut self) {
+        if self.steps.is_some() && matches!(self.state, LockedState::Shared(_)) {
+            // Nothing changes in between, because there is no other writer.
+            self.state = LockedState::Released;
+            self.state = LockedState::Exclusive(write(&self.store.state));
+        }
+    }
+
+    /// Lets readers in, if this is a long write. Call it before any work that may be long.
+    pub(super) fn admit_readers(&mut self) {
+        let Some(steps) = &mut self.steps else { return };
+        if matches!(self.state, LockedState::Exclusive(_)) {
+            self.state = LockedState::Released;
+            if steps.work >= STEP_KEYS {
+                steps.work = 0;
+                (steps.pause)();
+            }
+            self.state = LockedState::Shared(read(&self.store.state));
+        }
+    }
+
+    /// Counts a record that was just written, and ends the step if it is full.
+    pub(super) fn count_record(&mut self, bytes: usize) {
+        let Some(steps) = &mut self.steps else { return };
+        steps.shared.revision.store(self.main, Ordering::Relaxed);
+        steps.work += record_work(bytes);
+        if steps.work >= STEP_KEYS {
+            self.admit_readers();
+        }
+    }
+}
+
+/// An upper bound of the work of consecutive requests. Each method returns whether they are still short, and is itself short.
+pub(crate) struct WriteEstimate<'a> {
+    reads: InlineBudget<'a>,
+    revision: i64,
+    ops: usize,
+    puts: usize,
+}
+
+impl WriteEstimate<'_> {
+    /// Adds operations on single keys that read no record.
+    pub fn add(&mut self, ops: usize) -> bool {
+        self.ops += ops;
+        self.ops <= INLINE_OPS
+    }
+
+    pub fn add_put(&mut self, put: &PutRequest) -> bool {
+        self.puts += 1;
+        self.add_visit(&put.key, &Bytes::new(), put.prev_kv || put.ignore_value)
+    }
+
+    pub fn add_delete(&mut self, delete: &DeleteRangeRequest) -> bool {
+        self.add_visit(&delete.key, &delete.range_end, delete.prev_kv)
+    }
+
+    /// Adds both branches of a Txn.
+    pub fn add_txn(&mut self, txn: &TxnRequest) -> bool {
+        let value = CompareTarget::Value as i32;
+        self.add(1)
+            && txn.compare.iter().all(|compare| self.add_visit(&compare.key, &compare.range_end, compare.target == value))
+            && txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
+                Some(Request::RequestRange(range)) => {
+                    self.add_op(&range.range_end) && read_txn::scan(range, self.revision).fits(&mut self.reads)
+                }
+                Some(Request::RequestPut(put)) => self.add_put(put),
+                Some(Request::RequestDeleteRange(delete)) => self.add_delete(delete),
+                Some(Request::RequestTxn(nested)) => self.add_txn(nested),
+                None => self.add(1),
+            })
+    }
+
+    fn add_op(&mut self, range_end: &[u8]) -> bool {
+        // A range may also cover the keys of all earlier puts, which are not in the index yet.
+        self.add(if range_end.is_empty() { 1 } else { 1 + self.puts })
+    }
+
+    fn add_visit(&mut self, key: &Bytes, range_end: &Bytes, reads_records: bool) -> bool {
+        let is_trivial = range_end.is_empty() && !reads_records;
+        self.add_op(range_end)
+            && (is_trivial || self.reads.visit(&KeyRange::new(key, range_end), self.revision, usize::MAX, |_| reads_records))
+    }
+}
