@@ -18,12 +18,13 @@
 //! - The store calls neither watchers nor the lessor. Both are updated here, after the commit and before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use prost::Message;
@@ -523,7 +524,9 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let mut inline_ops = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let outcomes = self.machine.receive(&entry, responder.is_some(), &mut inline_ops).await.map_err(to_io)?;
+            // openraft notices an error at once, but a panic only with its next command.
+            let received = AssertUnwindSafe(self.machine.receive(&entry, responder.is_some(), &mut inline_ops)).catch_unwind().await;
+            let outcomes = received.unwrap_or_else(|_| Err(Error::Failed("applying an entry has panicked".into()))).map_err(to_io)?;
             if let Some(responder) = responder {
                 responder.send(outcomes);
             }
@@ -580,6 +583,24 @@ mod tests {
     use crate::state::mvcc::Store;
     use crate::storage::history::HistoryOptions;
     use crate::storage::mem::Mem;
+
+    #[tokio::test]
+    async fn panic_in_apply_is_an_error() {
+        let (store, saved) = Store::open(Arc::new(Mem::new()), HistoryOptions::default(), &mut |_, _| {}).unwrap();
+        let lessor = Lessor::new(LessorOptions::default());
+        let is_broken = Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let panics = is_broken.clone();
+        let clock = Arc::new(move || {
+            assert!(!panics.load(Ordering::Relaxed), "a fault in apply");
+            Duration::ZERO
+        });
+        let machine = StateMachine::new(Arc::new(store), saved, Vec::new(), lessor, clock, Duration::MAX, Arc::default()).unwrap();
+
+        is_broken.store(true, Ordering::Relaxed);
+        let entry = RaftEntry { log_id: log_id(1, 0), payload: EntryPayload::Blank };
+        let mut applier = Applier { machine: Arc::new(machine) };
+        applier.apply(futures_util::stream::iter([Ok((entry, None))])).await.unwrap_err();
+    }
 
     /// Applies one command at a new member with this minimum TTL.
     fn apply(min_ttl: i64, id: u64, op: command::Op) -> Outcome {
