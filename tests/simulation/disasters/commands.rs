@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate::backup::{self, RestoreOptions, Restored};
+use quorate::backup::{self, BUMP_REVISION, RestoreOptions, Restored};
 use quorate::embed::admin::{self, Admin};
 use quorate::embed::{self, Role};
 use quorate::sim::Cluster;
@@ -21,19 +21,19 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Whether there are several sides, of which the operator has to choose one.
+    /// Whether there are several sides, of which the operator has to choose one. That includes writes on a disk that the serving cluster
+    /// lacks.
     pub fn is_divergence(&self) -> bool {
-        self.id == "diverged" || self.text.contains("--keep")
+        self.id == "diverged" || self.id == "writes-set-aside" || (self.text.contains("--keep") && !self.is_about_store())
     }
 
-    /// Whether it tells of writes on a disk that the serving cluster lacks.
-    pub fn reports_writes_on_disk(&self) -> bool {
-        self.is_divergence() || self.id == "writes-set-aside"
+    fn is_about_store(&self) -> bool {
+        self.id == "backup-store" || self.id == "stranded-backups"
     }
 
     /// Whether it tells of writes in the backup store that the serving cluster lacks.
     pub fn reports_writes_in_store(&self) -> bool {
-        self.reports_writes_on_disk() || ["backups of an earlier one", "different timelines"].iter().any(|words| self.text.contains(words))
+        self.is_divergence() || self.is_about_store()
     }
 }
 
@@ -96,12 +96,26 @@ impl Plan {
         site.cluster.command(host, planning).await
     }
 
-    /// The name and the cluster of each side that can be kept; none if the plan needs no choice.
-    pub fn sides(&self) -> Vec<(String, ClusterId)> {
-        let outline = match self {
+    fn outline(&self) -> &standalone::Outline {
+        match self {
             Plan::Nodes(planned) => planned.1.outline(),
             Plan::Auto(planned) => &planned.1.outline,
-        };
+        }
+    }
+
+    /// The clusters of all sides.
+    pub fn clusters(&self) -> Vec<ClusterId> {
+        self.outline().sides.iter().map(|side| side.cluster_id).collect()
+    }
+
+    /// The cluster that the plan keeps in place, because it has a quorum.
+    pub fn kept_in_place(&self) -> Option<ClusterId> {
+        self.outline().chosen().filter(|side| side.has_quorum).map(|side| side.cluster_id)
+    }
+
+    /// The name and the cluster of each side that can be kept; none if the plan needs no choice.
+    pub fn sides(&self) -> Vec<(String, ClusterId)> {
+        let outline = self.outline();
         if outline.chosen().is_some() {
             return Vec::new();
         }
@@ -120,7 +134,7 @@ impl Plan {
 }
 
 fn cluster_admin(site: &Site, host: usize, listed: usize) -> ClusterAdmin {
-    let previous = site.cluster.member_config(host, &Vec::from_iter(site.hosts())).initial_cluster;
+    let previous = site.cluster.member_config(host, &Vec::from_iter(0..site.size.get())).initial_cluster;
     ClusterAdmin::new(site.cluster.member_config(host, &Vec::from_iter(0..listed)), &previous).unwrap()
 }
 
@@ -129,14 +143,33 @@ pub async fn shrink(site: &Site, host: usize) -> Result<String, String> {
     site.cluster.command(host, cluster_admin(site, host, CORE).shrink(false)).await
 }
 
-/// `quorate restore` into the directory of a stopped host, with `--latest` unless there is a revision. A node gets `--node --rejoin`.
-pub async fn restore(site: &Site, host: usize, source: &Path, to_revision: Option<i64>) -> Result<Restored, String> {
+/// The intent that a restore states.
+#[derive(Clone, Copy, Debug)]
+pub enum Intent {
+    /// `--rejoin`: a successor with one server.
+    Rejoin,
+    /// The manual's rollback of standalone members: each is restored with the cluster's own list.
+    OwnList,
+    /// Neither: a copy, which lists only itself.
+    Copy,
+}
+
+/// `quorate restore` into the directory of a stopped host, with `--latest` unless there is a revision. A node gets `--node`.
+pub async fn restore(site: &Site, host: usize, source: &Path, to_revision: Option<i64>, intent: Intent) -> Result<Restored, String> {
     let mut options = RestoreOptions::new(site.cluster.member_config(host, &[host]).effective_data_dir());
     options.latest = to_revision.is_none();
     options.to_revision = to_revision;
     options.name = Cluster::name(host);
     options.initial_advertise_peer_urls = vec![Cluster::peer_url(host).parse().unwrap()];
-    options.rejoin = site.mode == Mode::Nodes;
+    match intent {
+        Intent::Rejoin => options.rejoin = true,
+        Intent::Copy => options.initial_cluster = site.cluster.member_config(host, &[host]).initial_cluster,
+        Intent::OwnList => {
+            options.initial_cluster = site.cluster.member_config(host, &Vec::from_iter(0..site.size.get())).initial_cluster;
+            // Several members cannot raise their revision above that of an earlier restore by themselves.
+            options.bump_revision = BUMP_REVISION * (1 + 2 * site.ledger.borrow().claims.len() as u64);
+        }
+    }
 
     let restoring = async {
         match site.mode {

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use quorate::sim::StoreFault;
 use tokio::task::{JoinHandle, spawn_local};
 
+use super::commands::Intent;
 use super::operator;
 use super::site::{CORE, Mode, Site};
 
@@ -120,11 +121,14 @@ fn partition(site: &Site, hosts: &[usize]) {
     }
 }
 
-async fn rehearse(site: &Site) {
+/// Restores a successor on the spare machine, while the cluster runs.
+pub async fn rehearse(site: &Site) {
+    site.dismiss_bystander();
+
     // The spare machine reaches the cluster from its start.
     site.begin_meeting();
     site.write(0).await;
-    if operator::restore(site, site.spare, &site.cluster.store_dir(), None).await.is_some() {
+    if operator::restore(site, site.spare, &site.cluster.store_dir(), None, Intent::Rejoin).await.is_some() {
         site.pause(0..4000).await;
         site.start(site.spare);
         site.pause(4000..12_000).await;
@@ -216,10 +220,15 @@ pub async fn end(site: &Site) {
 pub async fn restart_routinely(site: &Site) {
     let mut hosts = site.shuffled_hosts();
     hosts.truncate(site.pick(&[1, 1, usize::MAX]));
+    restart(site, &hosts).await;
+}
+
+/// Stops these machines, and starts them in this order.
+pub async fn restart(site: &Site, hosts: &[usize]) {
     site.note(&format!("routine restart of {hosts:?}"));
 
     hosts.iter().for_each(|host| site.stop(*host));
-    for host in hosts {
+    for &host in hosts {
         site.pause(0..6000).await;
         site.start(host);
     }

@@ -1,4 +1,4 @@
-//! The five invariants of recovery. Each error begins with the name of its invariant.
+//! The invariants of recovery, except for the two about [stops](super::stops). Each error begins with the name of its invariant.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::commands::{self, Problem};
 use super::ledger::{ClusterId, Ledger, Write};
 use super::operator;
-use super::site::Site;
+use super::site::{BYSTANDER_KEYS, Site};
 
 /// How long the operator waits for the cluster to serve by itself, before each remedy.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(20);
@@ -47,7 +47,7 @@ pub fn no_silent_loss(site: &Site, outcome: &Outcome) -> Result<(), String> {
     let disks = site.disks_seen_from(0);
     let stored = site.stored();
     for write in outcome.missing(&ledger) {
-        let holder = if ledger.is_on(&disks, write) && !outcome.problems.iter().any(Problem::reports_writes_on_disk) {
+        let holder = if ledger.is_on(&disks, write) && !outcome.problems.iter().any(Problem::is_divergence) {
             "a running machine"
         } else if stored.has(write.cluster, write.revision) && !outcome.problems.iter().any(Problem::reports_writes_in_store) {
             "the backup store"
@@ -67,7 +67,7 @@ pub fn no_silent_loss(site: &Site, outcome: &Outcome) -> Result<(), String> {
 pub fn no_unasked_rollback(site: &Site, outcome: &Outcome) -> Result<(), String> {
     let ledger = site.ledger.borrow();
     let disks = site.disks_seen_from(0);
-    let is_reported = outcome.problems.iter().any(Problem::reports_writes_on_disk);
+    let is_reported = outcome.problems.iter().any(Problem::is_divergence);
     for write in outcome.missing(&ledger).filter(|write| ledger.is_on(&disks, write)) {
         let mut kept = ledger.writes.iter().filter(|later| later.sent > write.sent && outcome.keys.contains(&later.key));
         let Some(winner) = kept.find(|later| ledger.births[&later.cluster] <= write.sent).map(|later| later.cluster) else { continue };
@@ -119,7 +119,7 @@ pub async fn a_way_out(site: &Site, commands_max: usize) -> Result<Outcome, Stri
     let mut commands = 0;
     let mut problems = Vec::new();
     for _ in 0..ATTEMPTS_MAX {
-        if let Some(outcome) = until_serving(site).await {
+        if let Some(outcome) = until_serving(site, |problem| problem.is_divergence() || problem.id == "foreign-cluster").await {
             return Ok(outcome);
         }
 
@@ -132,8 +132,8 @@ pub async fn a_way_out(site: &Site, commands_max: usize) -> Result<Outcome, Stri
     Err(format!("a way out: the cluster does not serve after {commands} of at most {commands_max} remedies: {problems:?}"))
 }
 
-/// Waits until a cluster takes writes. Returns `None` if that takes too long, or the operator has to choose a side.
-async fn until_serving(site: &Site) -> Option<Outcome> {
+/// Waits until a cluster takes writes. Returns `None` if that takes too long, or there is a problem that `needs_operator`.
+async fn until_serving(site: &Site, needs_operator: fn(&Problem) -> bool) -> Option<Outcome> {
     let deadline = site.cluster.now() + SERVING_TIMEOUT;
     while site.cluster.now() < deadline {
         sleep(REPORT_TIME).await;
@@ -143,7 +143,7 @@ async fn until_serving(site: &Site) -> Option<Outcome> {
             }
             sleep(REPORT_TIME).await;
             let problems = commands::status(site).await;
-            if problems.iter().any(|problem| problem.is_divergence() || problem.id == "foreign-cluster") {
+            if problems.iter().any(needs_operator) {
                 return None;
             }
 
@@ -160,12 +160,49 @@ async fn until_serving(site: &Site) -> Option<Outcome> {
     None
 }
 
+/// A stranger or a copy, running or in the backup store, causes at most a warning: the `cluster` serves on, with its own data.
+///
+/// The next three functions check the parts of this invariant that hold during a disaster too.
+pub async fn no_bystander_effect(site: &Site, cluster: ClusterId) -> Result<(), String> {
+    let Some(outcome) = until_serving(site, Problem::is_divergence).await else {
+        let problems = commands::status(site).await;
+        return Err(format!("no bystander effect: cluster {cluster:x} does not serve, or needs an operator: {problems:?}"));
+    };
+    if outcome.cluster != cluster {
+        return Err(format!("no bystander effect: cluster {:x} serves in the place of cluster {cluster:x}", outcome.cluster));
+    }
+    if let Some(write) = outcome.missing(&site.ledger.borrow()).find(|write| write.cluster == cluster) {
+        return Err(format!("no bystander effect: {write} is lost"));
+    }
+    no_bystander_data(&outcome)
+}
+
+/// No machine of the deployment is in one cluster with a bystander.
+pub fn no_bystander_joined(site: &Site) -> Result<(), String> {
+    let Some(bystander) = site.bystander.get().map(|bystander| bystander.host) else { return Ok(()) };
+    let Some(cluster) = site.cluster_of(bystander) else { return Ok(()) };
+    let Some(host) = site.hosts().find(|host| site.cluster_of(*host) == Some(cluster)) else { return Ok(()) };
+    Err(format!("no bystander effect: host {host} is in cluster {cluster:x}, together with the bystander on host {bystander}"))
+}
+
+/// The deployment serves no key that was written to a bystander.
+pub fn no_bystander_data(outcome: &Outcome) -> Result<(), String> {
+    let Some(key) = outcome.keys.iter().find(|key| key.starts_with(BYSTANDER_KEYS)) else { return Ok(()) };
+    Err(format!("no bystander effect: cluster {:x} serves {key}", outcome.cluster))
+}
+
+/// A recovery neither offers a bystander as a side, nor takes it as its source.
+pub fn no_bystander_side(site: &Site, sides: &[ClusterId]) -> Result<(), String> {
+    let Some(side) = sides.iter().find(|side| site.ledger.borrow().bystanders.contains(side)) else { return Ok(()) };
+    Err(format!("no bystander effect: `recover` has the bystander {side:x} among its sides {sides:x?}"))
+}
+
 /// A revision that health reports as saved can be restored from the store.
 ///
 /// The store must list the last such revision of each cluster. If the check `restores`, one of them is really restored, which is slow.
 pub fn saved_means_restorable(site: &Site, restores: bool) -> Result<(), String> {
     let ledger = site.ledger.borrow();
-    let reports = ledger.saved.iter().filter(|(cluster, _)| !ledger.misled.contains(cluster));
+    let reports = ledger.saved.iter().filter(|(cluster, _)| !ledger.misled.contains(cluster) && ledger.reverted != Some(**cluster));
     let saved: Vec<(ClusterId, i64)> = reports.filter_map(|(cluster, saved)| Some((*cluster, *saved.last_key_value()?.0))).collect();
     let violation = |(cluster, revision), why: &str| format!("saved means restorable: revision {revision} of cluster {cluster:x}: {why}");
 

@@ -1,6 +1,6 @@
 //! The record of a run: the acknowledged writes, the disks that have them, and the losses to which the operator has agreed.
 //!
-//! No disk is copied or rolled back, so a cluster id and a revision identify a write.
+//! A cluster id and a revision identify a write, except in a [reverted](Ledger::reverted) cluster. The writes of bystanders are left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -73,6 +73,14 @@ pub struct Ledger {
     pub rollbacks: Vec<Rollback>,
     /// The clusters that the operator has seen as sides, and has chosen against.
     pub rejected: BTreeSet<ClusterId>,
+    /// The last time at which each cluster has claimed the place of those before it: as a successor, or as the side that `recover` keeps.
+    pub claims: BTreeMap<ClusterId, Duration>,
+    /// The clusters to which a write was sent, whatever its outcome.
+    pub written: BTreeSet<ClusterId>,
+    /// The copies and the strangers.
+    pub bystanders: BTreeSet<ClusterId>,
+    /// A cluster whose machines were all reverted to snapshots.
+    pub reverted: Option<ClusterId>,
 }
 
 impl Ledger {
@@ -99,6 +107,13 @@ impl Ledger {
 
     pub fn is_rolled_back(&self, write: &Write) -> bool {
         self.rollbacks.iter().any(|rollback| rollback.from == write.cluster && rollback.revision < write.revision)
+    }
+
+    /// A cluster that has claimed the place of this one, and has writes. A side that the operator has chosen may have inherited them.
+    pub fn successor_with_writes(&self, cluster: ClusterId) -> Option<ClusterId> {
+        let born = self.births.get(&cluster)?;
+        let mut later = self.claims.iter().filter(|(other, at)| **other != cluster && *at > born).map(|(other, _)| *other);
+        later.find(|other| self.written.contains(other) || self.rejected.contains(&cluster))
     }
 
     /// The first write of each cluster that a restore or a recovery has made.

@@ -10,10 +10,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::backup::{self, Restored};
+use quorate::backup::{self, BackupInfo, Restored};
 use tokio::time::timeout;
 
-use super::commands::{self, Plan, Problem};
+use super::commands::{self, Intent, Plan, Problem};
+use super::invariants;
 use super::ledger::{Holdings, Rollback, Write};
 use super::site::{CORE, Site};
 
@@ -44,6 +45,7 @@ fn keys_within_reach(site: &Site, host: usize) -> BTreeSet<String> {
 /// Runs `recover` on a host. If it shows several sides, picks any, provided that the operator `may_choose`. Returns whether it succeeded.
 pub async fn recover(site: &Site, host: usize, may_choose: bool) -> bool {
     site.note(&format!("the operator runs `recover` on host {host}"));
+    let _running = site.recovery.clone();
     let Ok(outcome) = timeout(RECOVERY_TIMEOUT, try_recover(site, host, may_choose)).await else {
         site.check::<()>(Err(format!("a way out: `recover` on host {host} has not ended after {RECOVERY_TIMEOUT:?}")));
         return false;
@@ -51,18 +53,35 @@ pub async fn recover(site: &Site, host: usize, may_choose: bool) -> bool {
     report(site, "recoveries", outcome).is_some()
 }
 
+/// Runs `recover` on the only survivor of a real loss. The command may refuse as long as that still knows a leader.
+pub async fn recover_survivor(site: &Site, host: usize) -> Result<(), String> {
+    for _ in 0..3 {
+        site.pause(3000..5000).await;
+        if recover(site, host, false).await {
+            return Ok(());
+        }
+    }
+    Err(format!("a way out: `recover` keeps failing on host {host}, the only survivor"))
+}
+
+async fn carry_out(site: &Site, host: usize, plan: &Plan) -> Result<(), String> {
+    site.ledger.borrow_mut().claims.extend(plan.kept_in_place().map(|cluster| (cluster, site.cluster.now())));
+    plan.carry_out(site, host).await
+}
+
 async fn try_recover(site: &Site, host: usize, may_choose: bool) -> Result<(), String> {
     let reachable = keys_within_reach(site, host);
     let plan = Plan::make(site, host, None).await?;
+    site.check(invariants::no_bystander_side(site, &plan.clusters()));
     let sides = plan.sides();
     if sides.is_empty() {
         let kept = &reachable & &keys_within_reach(site, host);
         site.ledger.borrow_mut().give_up_all_but(&kept);
-        return plan.carry_out(site, host).await;
+        return carry_out(site, host, &plan).await;
     }
     if !may_choose {
         // This is `--yes` alone, which agrees to no loss here.
-        return plan.carry_out(site, host).await;
+        return carry_out(site, host, &plan).await;
     }
 
     let (name, cluster) = site.pick(&sides);
@@ -75,27 +94,30 @@ async fn try_recover(site: &Site, host: usize, may_choose: bool) -> Result<(), S
     }
 
     // The other side may take writes until the command has ended.
-    let outcome = Plan::make(site, host, Some(&name)).await?.carry_out(site, host).await;
+    let outcome = carry_out(site, host, &Plan::make(site, host, Some(&name)).await?).await;
     site.ledger.borrow_mut().give_up_all_but(&kept);
     outcome
 }
 
 /// Stops a host, and restores into its directory.
-pub async fn restore(site: &Site, host: usize, source: &Path, to_revision: Option<i64>) -> Option<Restored> {
+pub async fn restore(site: &Site, host: usize, source: &Path, to_revision: Option<i64>, intent: Intent) -> Option<Restored> {
     site.stop(host);
-    site.note(&format!("the operator restores {} on host {host}, to revision {to_revision:?}", source.display()));
-    report(site, "manual restores", commands::restore(site, host, source, to_revision).await)
+    site.note(&format!("the operator restores {} on host {host}, to revision {to_revision:?}: {intent:?}", source.display()));
+    let restored = report(site, "manual restores", commands::restore(site, host, source, to_revision, intent).await)?;
+    site.stops.borrow_mut().vacate(site.disk(host));
+    Some(restored)
 }
 
 /// Restores the store's latest state on a host, or its last backup if it has no such state, and starts the host.
 pub async fn restore_latest(site: &Site, host: usize) -> bool {
     let store = site.cluster.store_dir();
     let mut kept = keys_within_reach(site, host);
-    let mut restored = restore(site, host, &store, None).await;
+    let mut restored = restore(site, host, &store, None, Intent::Rejoin).await;
+    let is_own = |backup: &BackupInfo| backup.cluster_id.is_none_or(|cluster| !site.ledger.borrow().bystanders.contains(&cluster));
     if restored.is_none()
-        && let Some(last) = backup::list(&store).unwrap().backups.pop()
+        && let Some(last) = backup::list(&store).unwrap().backups.into_iter().rfind(is_own)
     {
-        restored = restore(site, host, &last.path, None).await;
+        restored = restore(site, host, &last.path, None, Intent::Rejoin).await;
         kept = &kept & &site.ledger.borrow().keys_of(last.cluster_id.unwrap_or(0));
     }
 
@@ -117,7 +139,7 @@ pub async fn roll_back(site: &Site) {
         site.hosts().for_each(|host| site.stop(host));
     }
     let revision = site.pick(&saved);
-    if let Some(restored) = restore(site, host, &site.cluster.store_dir(), Some(revision)).await {
+    if let Some(restored) = restore(site, host, &site.cluster.store_dir(), Some(revision), Intent::Rejoin).await {
         site.ledger.borrow_mut().rollbacks.push(Rollback {
             from: server.cluster,
             to: restored.cluster_id,
@@ -127,13 +149,22 @@ pub async fn roll_back(site: &Site) {
     }
 }
 
-/// Shrinks the deployment. If that succeeds, gives up the other machines, and restarts the remaining ones with the new list.
-pub async fn shrink(site: &Site, host: usize) {
+/// Shrinks the deployment, and gives up the other machines. The remaining ones list them until their next start. Returns whether that
+/// succeeded.
+pub async fn retire(site: &Site, host: usize) -> bool {
     if report(site, "shrinks", commands::shrink(site, host).await).is_none() {
-        return;
+        return false;
     }
     for removed in CORE..site.size.replace(CORE) {
         site.take_disk(removed, false);
+    }
+    true
+}
+
+/// As [`retire`], and restarts the remaining machines with the new list.
+pub async fn shrink(site: &Site, host: usize) {
+    if !retire(site, host).await {
+        return;
     }
     for host in site.hosts().filter(|host| site.cluster.is_up(*host)) {
         site.stop(host);

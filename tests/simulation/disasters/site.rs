@@ -7,8 +7,9 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use std::vec;
 
-use quorate::backup::{self, BackupConfig};
+use quorate::backup::{self, BUMP_REVISION, BackupConfig};
 use quorate::embed::EmbedConfig;
 use quorate::proto::etcdserverpb::RangeRequest;
 use quorate::sim::{Cluster, End, Image, StoreFault};
@@ -17,19 +18,50 @@ use rand::rngs::StdRng;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use super::ledger::{DiskId, Holdings, Ledger, Write};
+use super::invariants;
+use super::ledger::{ClusterId, DiskId, Holdings, Ledger, Write};
+use super::stops::{self, Stops};
 
 /// The number of hosts in `JOIN`, and in the list after a shrink.
 pub const CORE: usize = 3;
 
+/// The prefix of the keys that are written to a bystander.
+pub const BYSTANDER_KEYS: &str = "key/bystander/";
+
 pub const SHIPPING_INTERVAL: Duration = Duration::from_millis(200);
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     Nodes,
     Auto,
+}
+
+/// The settings that a scene needs. The others are left to chance.
+#[derive(Clone, Copy, Default)]
+pub struct Needs {
+    pub backups: Backups,
+    pub can_shrink: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Backups {
+    #[default]
+    Optional,
+    Absent,
+    Required,
+    Continuous,
+}
+
+/// A machine that is no part of the deployment, whatever its address, and lists only itself.
+#[derive(Clone, Copy)]
+pub struct Bystander {
+    pub host: usize,
+    /// Whether it has the deployment's backup settings.
+    pub shares_store: bool,
 }
 
 #[derive(Default)]
@@ -47,14 +79,20 @@ pub struct Site {
     pub backup: Option<BackupConfig>,
     /// A host that starts with other backup settings.
     pub odd: RefCell<Option<(usize, Option<BackupConfig>)>>,
+    /// Whether the deployment's machines start with only a nightly schedule, which is never due within a run.
+    pub is_nightly: Cell<bool>,
     pub restores_itself: bool,
     /// The number of hosts in the deployment.
     pub size: Cell<usize>,
     /// A host outside the deployment, for rehearsals. It has no backup store.
     pub spare: usize,
+    pub bystander: Cell<Option<Bystander>>,
+    /// Each `recover` command holds a clone while it runs.
+    pub recovery: Rc<()>,
     /// Whether the clients have stopped writing.
     pub is_idle: Cell<bool>,
     pub ledger: RefCell<Ledger>,
+    pub stops: RefCell<Stops>,
     pub counts: RefCell<BTreeMap<String, u64>>,
     pub violations: RefCell<Vec<String>>,
     replace_after: Option<Duration>,
@@ -66,10 +104,10 @@ pub struct Site {
 }
 
 impl Site {
-    pub fn new(cluster: Arc<Cluster>, mode: Mode, seed: u64) -> Rc<Site> {
+    pub fn new(cluster: Arc<Cluster>, mode: Mode, seed: u64, needs: Needs) -> Rc<Site> {
         let mut rng = StdRng::seed_from_u64(seed);
         let extra = if mode == Mode::Nodes { 1 } else { 2 };
-        let size = if rng.random_ratio(1, 4) { CORE + extra } else { CORE };
+        let size = if rng.random_ratio(1, 4) || needs.can_shrink { CORE + extra } else { CORE };
         let machines = (0..=size).map(|_| Machine { disk: cluster.add_host(), ..Machine::default() }).collect();
         cluster.write_member_files();
 
@@ -77,9 +115,13 @@ impl Site {
         let mut backup = BackupConfig::new(cluster.store_dir());
         backup.keep = 0;
         backup.jitter = Duration::ZERO;
-        backup.continuous = rng.random_ratio(7, 8).then_some(SHIPPING_INTERVAL);
+        backup.continuous = (rng.random_ratio(7, 8) || needs.backups == Backups::Continuous).then_some(SHIPPING_INTERVAL);
         backup.schedule = backup.continuous.is_none().then(|| "*/5 * * * * *".into());
-        let backup = rng.random_ratio(7, 8).then_some(backup);
+        let backup = match needs.backups {
+            Backups::Optional => rng.random_ratio(7, 8).then_some(backup),
+            Backups::Absent => None,
+            Backups::Required | Backups::Continuous => Some(backup),
+        };
 
         Rc::new(Site {
             cluster,
@@ -87,10 +129,14 @@ impl Site {
             restores_itself: backup.is_some() && rng.random_ratio(3, 4),
             backup,
             odd: RefCell::default(),
+            is_nightly: false.into(),
             size: size.into(),
             spare: size,
+            bystander: Cell::default(),
+            recovery: Rc::default(),
             is_idle: false.into(),
             ledger: RefCell::default(),
+            stops: RefCell::default(),
             counts: RefCell::default(),
             violations: RefCell::default(),
             replace_after: rng.random_ratio(1, 2).then_some(Duration::from_secs(10)),
@@ -125,6 +171,8 @@ impl Site {
             loop {
                 sleep(OBSERVATION_INTERVAL).await;
                 (0..=site.spare).for_each(|host| site.observe(host));
+                stops::observe(&site);
+                site.check(invariants::no_bystander_joined(&site));
 
                 let failures = site.cluster.failures();
                 for host in failures[handled..].iter().filter_map(|failure| site.host_to_restart(failure)) {
@@ -167,8 +215,30 @@ impl Site {
         *self.counts.borrow_mut().entry(event.into()).or_default() += 1;
     }
 
+    /// Records a violation, unless its invariant has one already.
     pub fn check<T>(&self, outcome: Result<T, String>) {
-        self.violations.borrow_mut().extend(outcome.err());
+        let Err(violation) = outcome else { return };
+        let mut violations = self.violations.borrow_mut();
+        if violations.iter().all(|known| known.split(':').next() != violation.split(':').next()) {
+            self.note(&format!("violation of {violation}"));
+            violations.push(violation);
+        }
+    }
+
+    pub fn is_sound(&self) -> bool {
+        self.violations.borrow().is_empty()
+    }
+
+    /// Waits for an event that needs no operator.
+    pub async fn until(&self, event: &str, has_happened: impl AsyncFn() -> bool) -> Result<(), String> {
+        let deadline = self.cluster.now() + EVENT_TIMEOUT;
+        while !has_happened().await {
+            if self.cluster.now() > deadline {
+                return Err(format!("a way out: not within {EVENT_TIMEOUT:?}: {event}"));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     fn next_serial(&self) -> usize {
@@ -194,8 +264,34 @@ impl Site {
 
     // ---- Machines
 
-    pub fn hosts(&self) -> Range<usize> {
-        0..self.size.get()
+    /// The hosts of the deployment, without one whose address a bystander has.
+    pub fn hosts(&self) -> vec::IntoIter<usize> {
+        Vec::from_iter((0..self.size.get()).filter(|host| !self.is_bystander(*host))).into_iter()
+    }
+
+    /// The hosts on which a server runs, in any order.
+    pub fn shuffled_servers(&self) -> Vec<usize> {
+        self.shuffled_hosts().into_iter().filter(|host| self.cluster.accepts_clients(*host)).collect()
+    }
+
+    pub fn is_bystander(&self, host: usize) -> bool {
+        self.bystander.get().is_some_and(|bystander| bystander.host == host)
+    }
+
+    /// Deletes the bystander's machine, if there is one. Its backups stay.
+    pub fn dismiss_bystander(&self) {
+        if let Some(Bystander { host, .. }) = self.bystander.get() {
+            self.take_disk(host, false);
+            self.bystander.set(None);
+        }
+    }
+
+    /// The cluster of a host's node, or else of its member. The two modes have different kinds of ids.
+    pub fn cluster_of(&self, host: usize) -> Option<u128> {
+        match self.mode {
+            Mode::Nodes => self.cluster.node(host)?.cluster(),
+            Mode::Auto => Some(self.cluster.position(host)?.cluster.into()),
+        }
     }
 
     pub fn shuffled_hosts(&self) -> Vec<usize> {
@@ -205,15 +301,24 @@ impl Site {
     }
 
     fn backup_of(&self, host: usize) -> Option<BackupConfig> {
+        if let Some(bystander) = self.bystander.get().filter(|bystander| bystander.host == host) {
+            return self.backup.clone().filter(|_| bystander.shares_store);
+        }
         match &*self.odd.borrow() {
             Some((odd, backup)) if *odd == host => backup.clone(),
             _ if host == self.spare => None,
+            _ if self.is_nightly.get() => self.backup.clone().map(|mut backup| {
+                backup.continuous = None;
+                backup.schedule = Some("0 3 * * *".into());
+                backup
+            }),
             _ => self.backup.clone(),
         }
     }
 
     pub fn node_config(&self, host: usize) -> EmbedConfig {
-        let join = (0..CORE).map(|listed| Cluster::ip(listed).to_string());
+        let join = if self.is_bystander(host) { host..host + 1 } else { 0..CORE };
+        let join = join.map(|listed| Cluster::ip(listed).to_string());
         let mut config = EmbedConfig::default().with_join(join).with_hostname(Cluster::name(host));
         config.backup = self.backup_of(host);
         config.auto_restore = self.restores_itself && config.backup.is_some();
@@ -226,15 +331,22 @@ impl Site {
         match self.mode {
             Mode::Nodes => self.cluster.start_node(host, self.node_config(host)),
             Mode::Auto => {
-                let is_spare = host == self.spare;
-                let listed: Vec<usize> = self.hosts().chain(is_spare.then_some(host)).collect();
-                self.cluster.start_auto_with(host, &listed, self.backup_of(host), self.restores_itself && !is_spare);
+                let listed: Vec<usize> = if self.is_bystander(host) {
+                    vec![host]
+                } else {
+                    (0..self.size.get()).chain((host == self.spare).then_some(host)).collect()
+                };
+                let backup = self.backup_of(host);
+                let restores = self.restores_itself && backup.is_some();
+                self.cluster.start_auto_with(host, &listed, backup, restores);
             }
         }
+        stops::observe(self);
     }
 
     pub fn stop(&self, host: usize) {
         self.observe(host);
+        stops::observe(self);
         if !self.have_sides_met()
             && let Some(server) = self.cluster.position(host)
         {
@@ -253,6 +365,11 @@ impl Site {
         }
     }
 
+    pub fn are_connected(&self, first: usize, second: usize) -> bool {
+        let machines = self.machines.borrow();
+        first == second || !(machines[first].is_cut_off || machines[second].is_cut_off)
+    }
+
     pub fn heal_links(&self) {
         self.note("the links are healed");
         self.machines.borrow_mut().iter_mut().for_each(|machine| machine.is_cut_off = false);
@@ -260,6 +377,10 @@ impl Site {
     }
 
     // ---- Disks
+
+    pub fn disk(&self, host: usize) -> DiskId {
+        self.machines.borrow()[host].disk
+    }
 
     /// Stops a machine, and gives it an empty disk. Its own disk is lost for good unless it `returns`.
     pub fn take_disk(&self, host: usize, returns: bool) {
@@ -292,9 +413,7 @@ impl Site {
 
     /// The disks of the running machines that a host can reach.
     pub fn disks_seen_from(&self, from: usize) -> Vec<DiskId> {
-        let machines = self.machines.borrow();
-        let is_reachable = |host: usize| host == from || !(machines[host].is_cut_off || machines[from].is_cut_off);
-        self.hosts().filter(|host| self.cluster.is_up(*host) && is_reachable(*host)).map(|host| machines[host].disk).collect()
+        self.hosts().filter(|host| self.cluster.is_up(*host) && self.are_connected(from, *host)).map(|host| self.disk(host)).collect()
     }
 
     // ---- The backup store
@@ -330,6 +449,11 @@ impl Site {
         !self.is_store_unmounted.get() && self.hosts().all(works)
     }
 
+    /// Whether the store answers all hosts at once.
+    pub fn is_store_prompt(&self) -> bool {
+        !self.is_store_unmounted.get() && self.machines.borrow().iter().all(|machine| machine.store_fault == StoreFault::None)
+    }
+
     /// The revisions to which the store has a backup and an unbroken log.
     pub fn stored(&self) -> Holdings {
         let listing = backup::list(self.cluster.store_dir()).unwrap();
@@ -347,22 +471,53 @@ impl Site {
 
     /// Writes a new key at a host's server. Returns whether that was acknowledged.
     pub async fn write(&self, host: usize) -> bool {
-        if !self.cluster.accepts_clients(host) {
-            return false;
+        let Some(server) = self.cluster.position(host).filter(|_| self.cluster.accepts_clients(host)) else { return false };
+        let is_bystander = self.is_bystander(host);
+        if !is_bystander {
+            self.ledger.borrow_mut().written.insert(server.cluster);
         }
-        let key = format!("key/{}", self.next_serial());
+
+        let key = format!("{}{}", if is_bystander { BYSTANDER_KEYS } else { "key/" }, self.next_serial());
         let sent = self.cluster.now();
         let written = key.clone();
         let put = self.cluster.at(host, async move |client| client.put(written, "").await);
-        let Ok(Some(Ok(response))) = timeout(REQUEST_TIMEOUT, put).await else { return false };
+        let response = match timeout(REQUEST_TIMEOUT, put).await {
+            Ok(Some(outcome)) if is_bystander => return outcome.is_ok(),
+            Ok(Some(Ok(response))) => response,
+            Ok(Some(Err(error))) if stops::is_refusal(&error) => {
+                self.observe(host);
+                stops::check_refusal(self, host).await;
+                return false;
+            }
+            _ => return false,
+        };
 
         let header = response.header.expect("a header");
         let write = Write { key, host, cluster: header.cluster_id, revision: header.revision, sent, is_given_up: false };
         self.cluster.note(&format!("acknowledged: {write}"));
+        self.stops.borrow_mut().resume(write.cluster);
         self.ledger.borrow_mut().births.entry(write.cluster).or_insert(sent);
         self.ledger.borrow_mut().writes.push(write);
         self.observe(host);
         true
+    }
+
+    /// Writes until a server of the deployment acknowledges that. Returns the write's cluster and revision.
+    pub async fn write_anywhere(&self) -> Result<(ClusterId, i64), String> {
+        let is_written = async || match self.shuffled_servers().first() {
+            Some(host) => self.write(*host).await,
+            None => false,
+        };
+        self.until("a server takes a write", is_written).await?;
+        let ledger = self.ledger.borrow();
+        Ok(ledger.writes.last().map(|write| (write.cluster, write.revision)).expect("a write"))
+    }
+
+    /// As [`write_anywhere`](Self::write_anywhere), and waits until the backup store has the write.
+    pub async fn write_and_save(&self) -> Result<(ClusterId, i64), String> {
+        let (cluster, revision) = self.write_anywhere().await?;
+        self.until("a write is saved", async || self.stored().has(cluster, revision)).await?;
+        Ok((cluster, revision))
     }
 
     /// The keys that a host's server has applied.
@@ -380,8 +535,11 @@ impl Site {
             ledger.store_faulty_at = now;
         }
 
-        let Some(server) = self.cluster.position(host) else { return };
-        ledger.births.entry(server.cluster).or_insert(now);
+        let Some(server) = self.cluster.position(host).filter(|_| !self.is_bystander(host)) else { return };
+        let born = *ledger.births.entry(server.cluster).or_insert(now);
+        if server.revision.unsigned_abs() > BUMP_REVISION && !ledger.bystanders.contains(&server.cluster) {
+            ledger.claims.entry(server.cluster).or_insert(born);
+        }
         if server.is_mounted && server.is_durable {
             ledger.disks.entry(self.machines.borrow()[host].disk).or_default().add(server.cluster, server.revision);
         }

@@ -14,7 +14,7 @@ use quorate::sim::Fault;
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
-use super::site::{CORE, Mode, SHIPPING_INTERVAL, Site};
+use super::site::{CORE, Mode, Needs, SHIPPING_INTERVAL, Site};
 use crate::scenario::Report;
 use crate::{Suite, check_seeds, simulate};
 
@@ -54,7 +54,7 @@ fn run(seed: u64, fault: Option<Fault>, record_events: bool) -> Report {
             cluster.record_events();
         }
 
-        let mut site = Site::new(cluster.clone(), if seed.is_multiple_of(2) { Mode::Nodes } else { Mode::Auto }, seed);
+        let mut site = Site::new(cluster.clone(), if seed.is_multiple_of(2) { Mode::Nodes } else { Mode::Auto }, seed, Needs::default());
         let mut store = BackupConfig::new(cluster.store_dir());
         store.continuous = Some(SHIPPING_INTERVAL);
         store.key_file = site.one_in(2).then(|| key_file(&site, "key"));
