@@ -165,7 +165,7 @@ pub(crate) use store::is_missing;
 pub use store::{BackupInfo, LastTry, Soundness};
 pub(crate) use supervisor::NodeSite;
 pub(crate) use survey::{Finding, RestorePoint, StoreSurvey};
-pub(crate) use takeover::Takeover;
+pub(crate) use takeover::{Previous, Takeover};
 
 use expectation::Expectation;
 use maker::{BackupMaker, Source, join_error};

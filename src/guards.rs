@@ -11,10 +11,12 @@
 //! | [`members`] | leadership, membership, overload, and refusals to start |
 //! | [`connections`] | connections, streams and handshakes of clients and peers |
 //! | [`backups`] | verdicts on backups and on their store |
+//! | [`clusters`] | two clusters that meet |
 //!
 //! `embed/irreversible.rs` lists the steps that cannot be undone.
 
 mod backups;
+mod clusters;
 mod connections;
 mod members;
 mod state;

@@ -1,8 +1,9 @@
 //! Decides between the timelines of a cluster, for embedded nodes and for members with `initial-cluster-state=auto`. The two modes supply
-//! only their transport, and the layout of their files.
+//! their transport, the layout of their files, and their bootstrap.
 //!
-//! A restore, a self-restore or a recovery makes a *successor*: a new cluster, whose timeline records where it has forked from the earlier
-//! ones, and which of their later writes an operator has agreed to lose. The old servers may return at any time, or may never have stopped.
+//! A recovery, a self-restore or a restore with `--rejoin` makes a *successor*: a new cluster that claims the place of an earlier one. Its
+//! timeline records where it has forked, and which later writes an operator has agreed to lose. The old servers may return at any time, or
+//! may never have stopped. Any other restore makes a *copy*, which claims nothing.
 //!
 //! ```text
 //! two clusters meet   each server applies the rule: it joins the other, or both have diverged. The verdict is stored
@@ -14,7 +15,9 @@
 //! | module | job |
 //! |---|---|
 //! | [`rule`] | the verdict when two clusters meet; pure |
-//! | [`arbiter`] | applies the rule for one server, stores the verdicts, and stops its writes |
+//! | [`verdicts`] | one server's record of such meetings; pure |
+//! | [`lifecycle`] | whether a directory starts, waits, is set aside or is installed; pure |
+//! | [`arbiter`] | connects those three to a server, its disk and the backup store |
 //! | [`sources`] | a node's answer to a survey |
 //! | [`plan`] | the sides, and the choice among them; pure |
 //! | [`rebuild`] | the chosen node's work |
@@ -23,20 +26,30 @@
 //! | [`server_dir`] | reads and saves the data of a server that does not run |
 //!
 //! # Invariants
-//! The simulation checks each of them under this name.
+//! The simulation checks each of them under this name, and `exploration` checks them in every order of a few events.
 //! - *No silent loss:* if the serving cluster lacks an acknowledged write that a running node or the backup store has, then an operator
 //!   has accepted that, or health reports it.
 //! - *No unasked rollback:* a cluster that has kept serving gives up a write only if an operator chooses the other side.
 //! - *No flip:* after two sides have met, at most one takes writes, and no restart or election changes which.
 //! - *A way out:* once the faults end, the cluster serves, or its status names a command that makes it serve.
+//! - *Saved means restorable:* a revision that health reports as saved can be restored from the backup store.
+//! - *No bystander effect:* a stranger or a copy, running or in the backup store, causes at most a warning.
+//! - *No needless stop:* a cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor
+//!   that has writes.
+//! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.
+//! - Writes have no times. Those that old servers took after a recovery, and before their last restart, may count as the tail whose loss
+//!   was accepted. They are then set aside and reported.
 //! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;
 mod compat;
 pub(crate) mod confirm;
+#[cfg(test)]
+mod exploration;
+pub(crate) mod lifecycle;
 #[cfg(test)]
 mod model;
 pub(crate) mod plan;
@@ -45,6 +58,7 @@ pub(crate) mod report;
 pub(crate) mod rule;
 pub(crate) mod server_dir;
 pub(crate) mod sources;
+mod verdicts;
 
 use crate::error::{Error, Result};
 use crate::util::environment;

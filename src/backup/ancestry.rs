@@ -7,6 +7,7 @@
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
+use crate::raft::timeline::forks;
 
 /// A backup's place among the timelines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub(super) struct Lineage {
     pub forks: Vec<Fork>,
     /// The incarnations of the members. They identify a cluster in backups without a timeline id; a sole member records none.
     pub incarnations: Vec<u64>,
+    /// The peer URLs of the voters when the timeline was named; empty if they are unknown.
+    pub peer_urls: Vec<String>,
 }
 
 impl Lineage {
@@ -51,6 +54,27 @@ impl Lineage {
     pub fn is_related(&self, other: &Lineage) -> bool {
         let is_shared = |point: &TimelinePoint| point.timeline != 0 && other.points().any(|theirs| theirs.key() == point.key());
         self.points().any(is_shared) || self.supersedes(other) || other.supersedes(self)
+    }
+
+    /// The ids of this backup's cluster and of those that it claims.
+    pub fn family(&self) -> impl Iterator<Item = u64> {
+        forks::family(self.point.cluster_id, &self.forks)
+    }
+
+    /// Whether one of the two clusters claims the other, or both claim a third.
+    pub fn is_of_family(&self, other: &Lineage) -> bool {
+        self.family().any(|id| other.family().any(|theirs| theirs == id))
+    }
+
+    /// Whether this backup's cluster stems from the family of `original`, and does not claim its place.
+    pub fn is_copy_of(&self, original: &Lineage) -> bool {
+        let is_copied = |fork: &Fork| fork.is_ancestor && !fork.is_claim() && original.family().any(|id| id == fork.cluster_id);
+        self.forks.iter().any(is_copied) && !self.is_of_family(original)
+    }
+
+    /// Whether the cluster is known to have had no server at any of these peer URLs.
+    pub fn is_apart_from(&self, peer_urls: &[String]) -> bool {
+        !self.peer_urls.is_empty() && !peer_urls.is_empty() && !self.peer_urls.iter().any(|url| peer_urls.contains(url))
     }
 
     fn points(&self) -> impl Iterator<Item = &TimelinePoint> {

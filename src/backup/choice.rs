@@ -7,13 +7,15 @@
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
+use super::ancestry::Lineage;
 use super::catalog::{Catalog, Chain, StoredSegment, folder};
 use super::format;
 use super::keys::{FORGOTTEN_KEY, as_damage};
-use super::lineage::{self, Doubt, readable};
+use super::lineage::{self, Doubt, RivalBackup, readable};
 use super::segment::TimelineKey;
 use super::store::{BackupInfo, BackupStore, is_trusted};
 use crate::error::Error;
+use crate::member::Member;
 use crate::proto::internal::TimelinePoint;
 use crate::telemetry::status::format::{time, unix_ms};
 
@@ -166,6 +168,32 @@ fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
         _ => "",
     };
     Some(format!("a restore would need an operator: {}{caution}", refusal.explain_in_one_line(store)))
+}
+
+/// A warning if the store has backups of another cluster that may have writes which the member's cluster lacks.
+pub(super) fn rival_warning(member: &Member, catalog: &Catalog) -> Option<String> {
+    let cluster_id = member.identity.cluster_id;
+    let live = Lineage {
+        point: TimelinePoint { cluster_id, ..TimelinePoint::default() },
+        forks: member.timeline().known_forks(cluster_id),
+        peer_urls: member.voter_urls().into_keys().collect(),
+        ..Lineage::default()
+    };
+
+    Some(match lineage::rival_of(&live, &catalog.backups)? {
+        RivalBackup::Claimed(backup) => format!(
+            "the backup store has different timelines, and {} may have writes that this cluster lacks. On nodes and `auto` members, \
+             `quorate node recover` or `quorate cluster recover` compares them, and lets you keep one. If you do not need that timeline, \
+             move its backups away",
+            backup.path.display()
+        ),
+        RivalBackup::Unclaimed(backup) => format!(
+            "the backup store has different timelines: {} is of another cluster, such as a copy, its original, or one that started empty on \
+             these machines, so a restore may refuse or take the wrong one. If you need keys from it, copy them (docs/recovery.md). Then \
+             give each running cluster a backup store of its own, and move the other backups away",
+            backup.path.display()
+        ),
+    })
 }
 
 impl Refusal {

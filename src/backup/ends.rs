@@ -5,7 +5,6 @@
 
 use tokio::runtime::Handle;
 
-use super::ancestry::Lineage;
 use super::catalog::{Catalog, Chain};
 use super::choice::{self, Refusal};
 use super::keys::as_damage;
@@ -107,11 +106,7 @@ fn last_write(chain: &Chain, store: &dyn BackupStore) -> Option<LogEnd> {
 
 /// The histories at the ends of the timelines that go on, unless the catalog shows that none of them replaces this cluster.
 fn read_successors(store: &dyn BackupStore, cluster_id: u64) -> Result<Vec<History>> {
-    let names_cluster = |lineage: &Lineage| {
-        let mut earlier = lineage.forks.iter().map(|fork| fork.cluster_id).chain(lineage.predecessors.iter().map(|point| point.cluster_id));
-        lineage.point.cluster_id != cluster_id && earlier.any(|id| id == cluster_id)
-    };
-    if !lineage::readable(&store.list()?).any(|(_, lineage)| names_cluster(lineage)) {
+    if !lineage::is_claimed(cluster_id, &store.list()?) {
         return Ok(Vec::new());
     }
     Ok(StoreContent::read(store, &[])?.ends.into_iter().filter_map(|(source, _)| source.history).collect())

@@ -109,7 +109,8 @@ pub(super) fn lineage(header: &Header, members: &Members) -> Lineage {
         created_ms: header.created_unix_s.saturating_mul(1000).saturating_add(999),
     };
     let incarnations = if timeline.id == 0 { members.incarnations() } else { timeline.incarnations.clone() };
-    Lineage { point, predecessors: timeline.predecessors.clone(), forks: timeline.forks.clone(), incarnations }
+    let forks = timeline.known_forks(header.cluster_id);
+    Lineage { point, predecessors: timeline.predecessors.clone(), forks, incarnations, peer_urls: timeline.peer_urls.clone() }
 }
 
 /// Reads the items of a backup: metadata first, then the history. Items are unverified until all have been read.

@@ -3,16 +3,15 @@
 //! ```text
 //! A   r10 ── r20 ── r30          A's r20 was restored as B, while the store had r30
 //!             └ B   r1020        the latest is B's r1020
-//! A   … ── r40                   A went on after B began, as after a rehearsal: there is no latest
+//! A   … ── r40                   A went on after B began: there is no latest, unless B is a copy on other machines
 //! C   r1                         the disks were lost, and the cluster started empty: there is no latest
 //! ```
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
 
 use super::ancestry::{Lineage, is_decided_over};
 use super::store::BackupInfo;
-use crate::proto::internal::{Fork, TimelinePoint};
+use crate::proto::internal::TimelinePoint;
 
 #[cfg(test)]
 mod tests;
@@ -41,50 +40,44 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
     ends(replaced).into_iter().map(|(_, end)| end.point).collect()
 }
 
-/// A running cluster, as one of its servers knows it.
-pub(super) struct LiveCluster<'a> {
-    pub id: u64,
-    /// The forks of its timeline. They show an operator's choice of a side before any backup does.
-    pub forks: &'a [Fork],
-    /// The time of its bootstrap or restore, if that is recorded.
-    pub created: Option<SystemTime>,
-    pub server_started: SystemTime,
+/// The clusters that are copies on other machines, and whose originals have gone on. Their backups are no candidates for the latest.
+pub(super) fn bystanders(backups: &[BackupInfo]) -> Vec<u64> {
+    let ends = ends(readable(backups));
+    let is_bystander = |copy: &Lineage| {
+        ends.iter().any(|(_, original)| copy.is_copy_of(original) && copy.is_apart_from(&original.peer_urls) && !copy.supersedes(original))
+    };
+    ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
 }
 
-/// The last backup of another cluster, which may have writes that the live one lacks.
+/// Whether the cluster of any backup claims the place of this one.
+pub(super) fn is_claimed(cluster_id: u64, backups: &[BackupInfo]) -> bool {
+    readable(backups).any(|(_, lineage)| lineage.point.cluster_id != cluster_id && lineage.family().any(|id| id == cluster_id))
+}
+
+/// The last backup of another cluster, which may have writes that a running one lacks.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RivalBackup<'a> {
-    /// Of a successor, or of a predecessor that went on.
-    Related(&'a BackupInfo),
-    /// Of an unrelated cluster that may have [stood in](has_stood_in) for the live one.
-    Interim(&'a BackupInfo),
+    /// Of a successor, or of a predecessor that went on. A recovery compares the two.
+    Claimed(&'a BackupInfo),
+    /// Of a copy or its original, or of an unrelated cluster on the same machines, as after an empty start below late disks.
+    Unclaimed(&'a BackupInfo),
 }
 
-/// Finds the rival of a cluster among the backups. A related one comes first, because it is certain.
-pub(super) fn rival_of<'a>(live: &LiveCluster<'_>, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
-    let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == live.id);
-    others.retain(|(_, other)| !is_decided_over(live.forks, &other.point) && !own.iter().any(|(_, end)| end.supersedes(other)));
+/// Finds the rival of the running cluster `live` among the backups. Its forks show an operator's choice before any backup does.
+pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
+    let id = live.point.cluster_id;
+    let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == id);
+    others.retain(|(_, other)| !is_decided_over(&live.forks, &other.point) && !own.iter().any(|(_, end)| end.supersedes(other)));
     let last_of = |is_meant: &dyn Fn(&Lineage) -> bool| {
         others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
     };
 
-    // A successor may have pruned all backups of this cluster.
-    let is_successor = |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == live.id);
-    let related = last_of(&|other| is_successor(other) || own.iter().any(|(_, end)| end.is_related(other)));
-    related
-        .map(RivalBackup::Related)
-        .or_else(|| last_of(&|other| has_stood_in(other.point.cluster_id, live, backups)).map(RivalBackup::Interim))
-}
-
-/// Whether the `other` cluster seems to have run only during an outage of the live one, as after an empty start below late disks. It has
-/// no common ancestor, so only the times tell it from a neighbour. That is good enough for a warning.
-fn has_stood_in(other: u64, live: &LiveCluster<'_>, backups: &[BackupInfo]) -> bool {
-    let times = |cluster_id: u64| backups.iter().filter(move |backup| backup.cluster_id == Some(cluster_id)).map(|backup| backup.created);
-    let (Some(first), Some(last)) = (times(other).min(), times(other).max()) else { return false };
-
-    // The backups from before the outage may have been pruned since, or there may have been none.
-    let seen_before = times(live.id).filter(|created| *created <= last).max().or(live.created);
-    last < live.server_started && seen_before.is_some_and(|seen| seen < first)
+    // A descendant may have pruned all backups of this cluster.
+    let is_related =
+        |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
+    let shares_machine = |other: &Lineage| other.peer_urls.iter().any(|url| live.peer_urls.contains(url));
+    let claimed = last_of(&|other| is_related(other) && live.is_of_family(other)).map(RivalBackup::Claimed);
+    claimed.or_else(|| last_of(&|other| is_related(other) || shares_machine(other)).map(RivalBackup::Unclaimed))
 }
 
 /// Why a store has no latest backup.
@@ -97,23 +90,32 @@ pub(super) enum Doubt<'a> {
     Diverged(Vec<&'a BackupInfo>),
 }
 
-/// The latest readable backup, or else those between which an operator has to choose.
+/// The latest readable backup, or else those between which an operator has to choose. An original that only its copies supersede is
+/// included, because its own servers have no use for those.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
-    superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter)
+    let mut open = superseding(backups, &[]).map_or_else(|candidates| candidates, Vec::from_iter);
+    let ends = ends(readable(backups));
+    for (backup, end) in &ends {
+        let later: Vec<&Lineage> = ends.iter().map(|(_, other)| *other).filter(|other| other != end && other.supersedes(end)).collect();
+        if !later.is_empty() && later.iter().all(|other| other.is_copy_of(end)) && !open.contains(backup) {
+            open.push(backup);
+        }
+    }
+    open
 }
 
-/// The backup that supersedes all readable ones, unless there are none. The error has the candidates.
-fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&BackupInfo>> {
-    let ends = ends(readable(backups));
-    match ends.iter().find(|(_, end)| readable(backups).all(|(_, other)| end.supersedes(other))) {
-        None if !ends.is_empty() => Err(candidates(backups, &ends)),
+/// The backup that supersedes all readable ones, except those of the `ignored` clusters. The error has the candidates.
+fn superseding<'a>(backups: &'a [BackupInfo], ignored: &[u64]) -> Result<Option<&'a BackupInfo>, Vec<&'a BackupInfo>> {
+    let counted = || readable(backups).filter(|(_, lineage)| !ignored.contains(&lineage.point.cluster_id));
+    match ends(counted()).iter().find(|(_, end)| counted().all(|(_, other)| end.supersedes(other))) {
+        None if counted().next().is_some() => Err(candidates(backups, &ends(readable(backups)))),
         found => Ok(found.map(|(backup, _)| *backup)),
     }
 }
 
-/// The backup that supersedes all others.
+/// The backup that supersedes all others, apart from those of [`bystanders`].
 pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
-    let found = superseding(backups).map_err(Doubt::Diverged)?;
+    let found = superseding(backups, &bystanders(backups)).map_err(Doubt::Diverged)?;
 
     // The name of an unreadable backup still tells its revision.
     let unreadable = backups.iter().filter(|backup| backup.lineage.is_none()).max_by_key(|backup| backup.revision);

@@ -175,11 +175,12 @@ impl BackupMaker {
         }
     }
 
-    /// Whether this process is responsible for scheduled and continuous backups now.
+    /// Whether this process is responsible for scheduled and continuous backups now. A cluster that has stopped its writes for another
+    /// leaves the store to that one.
     pub fn is_on_duty(&self) -> bool {
         match &self.source {
             Source::Member { .. } => true,
-            Source::Leader(member) => member.leadership.is_leader(),
+            Source::Leader(member) => member.leadership.is_leader() && !member.controls().is_fenced(),
             Source::Node { leads, .. } => leads.as_ref().is_some_and(|leads| leads()),
         }
     }

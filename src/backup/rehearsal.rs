@@ -47,7 +47,7 @@ pub fn rehearse(config: &BackupConfig, scratch: impl AsRef<Path>) -> Result<Rehe
         let current_at = plan.catalog.saved_at(&plan.chain);
 
         let destination = Destination { data_dir: dir.path(), is_embedded: false };
-        let takeover = Takeover::manual(dir.path(), None, false);
+        let takeover = Takeover::copy();
         let restored = restore_planned(&config.dir, Some(plan), &options, destination, &takeover, &Owner::of(dir.path()))?;
         Ok(Rehearsal {
             revision: restored.backup_revision,

@@ -93,6 +93,9 @@ pub struct Restored {
     pub alarms: usize,
     /// The new location of the previous member, which is an unchanged data directory. `None` if there was no previous member.
     pub aside: Option<PathBuf>,
+    /// Whether the new cluster claims the place of the old one, whose nodes or `auto` members then join it. Otherwise it is a copy. See
+    /// [`RestoreOptions::rejoin`].
+    pub is_successor: bool,
 }
 
 /// Restores a backup as a member of a new cluster; see the [module docs](self). Blocks on disk I/O.
@@ -111,11 +114,8 @@ pub struct Restored {
 /// leave the directory unchanged. `Failed` means that swapping the previous member for the new one was interrupted, or may not survive a
 /// power failure; the message gives the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
-    let member = options.data_dir.join(MEMBER);
-    // A damaged identity must not prevent a restore.
-    let previous = dir::identity_in(&member).ok().flatten().map(|identity| identity.cluster_id);
     let destination = Destination { data_dir: &options.data_dir, is_embedded: false };
-    restore_as(file.as_ref(), options, destination, &Takeover::manual(&member, previous, true))
+    restore_as(file.as_ref(), options, destination, &Takeover::of_member(&options.data_dir.join(MEMBER), options))
 }
 
 /// The member or the node that is being restored.
@@ -310,6 +310,7 @@ fn convert(file: &Path, etcd: EtcdDirectory, options: &RestoreOptions) -> Result
         keys: converted.keys,
         alarms: converted.alarms,
         aside: converted.aside,
+        is_successor: false,
     })
 }
 
@@ -362,7 +363,7 @@ impl NewMember<'_> {
         dir.claim_log()?;
         revision::record(dir.member(), restored.revision)?;
         if let Some(timeline) = timeline {
-            let confirmation = self.takeover.confirmation(&timeline, &self.catalogs);
+            let confirmation = Some(self.takeover.confirmation(&timeline, &self.catalogs));
             let file = VerdictFile { cluster_id: restored.cluster_id, timeline: Some(timeline), confirmation, ..VerdictFile::default() };
             verdict_file::write(dir.member(), &file)?;
         }
@@ -442,6 +443,7 @@ impl NewMember<'_> {
             keys: 0,
             alarms: 0,
             aside: None,
+            is_successor: self.takeover.claims,
         };
         Ok(NewCluster { identity, seed, metas, timeline, restored })
     }
@@ -488,7 +490,11 @@ impl NewMember<'_> {
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
         let forks = self.takeover.forks(parent, backup.header.applied.term, &replaced);
-        Some(Timeline { first_revision, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks))
+        let mut timeline = Timeline { first_revision, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
+
+        let strangers = lineage::readable(&stored).filter(|(_, other)| !source.is_of_family(other));
+        self.takeover.limit_claims(&mut timeline.forks, &strangers.map(|(_, other)| other.point.cluster_id).collect::<Vec<_>>());
+        Some(timeline)
     }
 
     /// Creates the member's identity and its new cluster. Outside the embedded mode, the IDs depend on the backup's checksum.

@@ -243,6 +243,9 @@ impl Shipper {
     /// Uploads all entries that are committed now. Returns false if that needs a new base.
     async fn upload(&self) -> Result<bool> {
         let _uploading = self.uploading.lock().await;
+        if self.member.controls().is_fenced() {
+            return Ok(true);
+        }
         let Some(mut cursor) = self.cursor().filter(|cursor| cursor.index > 0) else { return Ok(false) };
         let began = Instant::now();
         let (end, revision) = self.committed();

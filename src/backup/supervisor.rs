@@ -8,7 +8,7 @@
 //! | any other | not at all. It only [compares](super::agreement) its settings with the leader's |
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use tokio::time::{Instant, sleep};
@@ -16,11 +16,10 @@ use tokio::time::{Instant, sleep};
 use super::agreement::Agreement;
 use super::catalog::Catalog;
 use super::expectation::Expectation;
-use super::lineage::{LiveCluster, RivalBackup};
 use super::maker::{BackupMaker, RunsSchedule};
 use super::shipper::Shipper;
 use super::store::{BackupInfo, BackupStore, LastTry};
-use super::{choice, lineage, newest};
+use super::{choice, newest};
 use crate::member::Member;
 use crate::proto::node::Origin;
 use crate::telemetry::metrics::Counters;
@@ -57,7 +56,6 @@ pub(super) struct Supervisor {
     maker: Arc<BackupMaker>,
     counters: Arc<Counters>,
     subject: Subject,
-    started: SystemTime,
     pub shipper: Option<Arc<Shipper>>,
 }
 
@@ -76,13 +74,6 @@ impl Subject {
         }
     }
 
-    fn origin(&self) -> Option<Origin> {
-        match self {
-            Subject::Member(_) => None,
-            Subject::Node(node, _) => (node.origin)(),
-        }
-    }
-
     fn is_client(&self) -> bool {
         matches!(self, Subject::Node(node, _) if node.leads.is_none())
     }
@@ -92,7 +83,7 @@ impl Supervisor {
     pub fn new(maker: Arc<BackupMaker>, counters: Arc<Counters>, subject: Subject) -> Supervisor {
         let shipped = subject.member().zip(maker.config.continuous);
         let shipper = shipped.map(|(member, interval)| Shipper::new(maker.clone(), member.clone(), interval));
-        Supervisor { maker, counters, subject, started: environment::now(), shipper }
+        Supervisor { maker, counters, subject, shipper }
     }
 
     /// Runs until the future is dropped.
@@ -172,7 +163,8 @@ impl Supervisor {
             Ok((catalog, last_try, warning)) => {
                 self.see(&catalog.backups, last_try.as_ref());
                 self.report_stranded(&catalog);
-                warning.or_else(|| self.rival_warning(&catalog)).or_else(|| self.maker.activity().pruning_failure.clone())
+                let rival = || choice::rival_warning(self.subject.member()?, &catalog);
+                warning.or_else(rival).or_else(|| self.maker.activity().pruning_failure.clone())
             }
             // A client needs no access to the store, and a failed backup is reported by itself.
             Err(_) if self.subject.is_client() || has_failed => None,
@@ -195,32 +187,6 @@ impl Supervisor {
         {
             expectation.see_foreign_attempt(last.at, now);
         }
-    }
-
-    /// A server looks for a successor before it starts, but the backup store may not have answered then.
-    fn rival_warning(&self, catalog: &Catalog) -> Option<String> {
-        let member = self.subject.member()?;
-        let live = LiveCluster {
-            id: member.identity.cluster_id,
-            forks: &member.timeline().forks,
-            created: self.subject.origin().and_then(|origin| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(origin.created_ms))),
-            server_started: self.started,
-        };
-
-        Some(match lineage::rival_of(&live, &catalog.backups)? {
-            RivalBackup::Related(backup) => format!(
-                "the backup store has different timelines, and {} may have writes that this cluster lacks. On nodes and `auto` members, \
-                 `quorate node recover` or `quorate cluster recover` compares them, and lets you keep one. If you do not need that \
-                 timeline, move its backups away",
-                backup.path.display()
-            ),
-            RivalBackup::Interim(backup) => format!(
-                "the backup store has different timelines: {} is of a cluster that may have started empty while this one was down. If that \
-                 cluster only shares the backup store, do nothing: its next backup ends this warning. Otherwise copy the keys that you \
-                 need from that backup (docs/recovery.md), and then move all backups of its timeline away",
-                backup.path.display()
-            ),
-        })
     }
 
     fn report_stranded(&self, catalog: &Catalog) {

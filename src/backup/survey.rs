@@ -61,9 +61,9 @@ impl RestorePoint {
         let (term, index) = segments.last().map_or((header.applied.term, header.applied.index), |last| (last.span.term, last.span.last));
 
         let mut former_clusters = Vec::new();
-        for point in base.lineage.iter().flat_map(|lineage| lineage.predecessors.iter().rev()) {
-            if point.cluster_id != header.cluster_id && !former_clusters.contains(&point.cluster_id) {
-                former_clusters.push(point.cluster_id);
+        for fork in base.lineage.iter().flat_map(|lineage| lineage.forks.iter().rev()) {
+            if fork.is_claim() && fork.cluster_id != header.cluster_id && !former_clusters.contains(&fork.cluster_id) {
+                former_clusters.push(fork.cluster_id);
             }
         }
 
@@ -211,7 +211,11 @@ impl StoreSurvey {
 pub(super) fn examine(store: &dyn BackupStore, last: Option<&(Catalog, RestorePoint)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
         // A reservation may be the caller's own, and is no sign of a running cluster.
-        let ends = Catalog { reserved: 0, ..ends };
+        let mut ends = Catalog { reserved: 0, ..ends };
+        let bystanders = super::lineage::bystanders(&ends.states());
+        ends.backups.retain(|backup| backup.cluster_id.is_none_or(|id| !bystanders.contains(&id)));
+        ends.logs.retain(|(cluster_id, _), _| !bystanders.contains(cluster_id));
+
         let finding = match last {
             Some((earlier, point)) if *earlier == ends => Finding::Restore(point.clone()),
             _ => finding_of(ends.clone(), store)?,

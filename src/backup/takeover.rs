@@ -1,30 +1,35 @@
 //! The claims of a restored cluster on the clusters before it, which depend on who has asked for the restore.
 //!
-//! | restore | writes that it may leave behind |
+//! | restore | claim, and the writes that it may leave behind |
 //! |---|---|
-//! | a self-restore, or a node's without `--rejoin` | none |
-//! | by hand | the tail of the backup's timeline |
-//! | by hand, over a directory of a cluster | all writes of that cluster: this is a deliberate rollback |
+//! | by hand, without `--rejoin`, and no rollback | none: it makes a copy |
+//! | a self-restore | the backup's cluster; no writes |
+//! | by hand, with `--rejoin` | the same; the tail of the backup's timeline |
+//! | the same, over a directory of a cluster | also that cluster, and its claims; all of its writes: this is a rollback |
 //! | the same with `--latest`, over a client or from a shipped log | only the tail, because nothing is meant to be undone |
-//! | a recovery | the tail of its source's timeline, and the sides that the operator has chosen against |
+//! | a recovery | all sides; the tail of its source's timeline, and the sides that the operator has chosen against |
 
 use std::path::Path;
 use std::sync::Arc;
 
 use super::catalog::Catalog;
 use super::ends::StoreContent;
+use crate::config::RestoreOptions;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::{Confirmation, Resolution};
+use crate::raft::timeline::forks;
 use crate::storage::{dir, verdict_file};
 
 /// The circumstances of a restore.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Takeover {
     cause: Cause,
     /// Whether the servers of the earlier clusters are to join the new one.
-    takes_over: bool,
+    pub(super) claims: bool,
+    /// Whether the source is a surviving server, which had followed the leaders of its cluster until the disaster.
+    is_from_server: bool,
     /// Whether an operator restores over a server's data.
     replaces_server: bool,
     /// The clusters over whose directories an operator restores, as after an empty start. A standalone one may have the source's id.
@@ -34,43 +39,58 @@ pub(crate) struct Takeover {
     pub(super) store: Option<Arc<StoreContent>>,
 }
 
+/// The cluster in whose directory an operator restores.
+pub(crate) struct Previous {
+    pub cluster_id: u64,
+    pub forks: Vec<Fork>,
+    pub has_server: bool,
+}
+
+impl Previous {
+    /// The cluster `cluster_id`, as the directory `member` knows it. A client has only the `known` forks.
+    pub fn read(member: &Path, cluster_id: u64, known: &[Fork]) -> Previous {
+        let stored = verdict_file::read(member, cluster_id).timeline.unwrap_or_default().forks;
+        Previous { cluster_id, forks: forks::merged(&[&stored, known]), has_server: member.exists() && !dir::is_removed(member) }
+    }
+}
+
 impl Takeover {
+    pub fn copy() -> Takeover {
+        Takeover { cause: Cause::ManualRestore, ..Takeover::default() }
+    }
+
     pub fn self_restore() -> Takeover {
-        Takeover {
-            cause: Cause::SelfRestore,
-            takes_over: true,
-            replaces_server: false,
-            given_up: Vec::new(),
-            resolution: Resolution::default(),
-            store: None,
-        }
+        Takeover { cause: Cause::SelfRestore, claims: true, ..Takeover::default() }
     }
 
-    pub fn recovery(resolution: Resolution, store: Option<Arc<StoreContent>>) -> Takeover {
-        Takeover { cause: Cause::Recovery, takes_over: true, replaces_server: false, given_up: Vec::new(), resolution, store }
+    pub fn recovery(resolution: Resolution, store: Option<Arc<StoreContent>>, is_from_backup: bool) -> Takeover {
+        Takeover { cause: Cause::Recovery, claims: true, is_from_server: !is_from_backup, resolution, store, ..Takeover::default() }
     }
 
-    /// An operator's restore over the directory `member`, which belongs to the cluster `previous`.
-    pub fn manual(member: &Path, previous: Option<u64>, takes_over: bool) -> Takeover {
-        let replaces_server = member.exists() && !dir::is_removed(member);
-        let mut forks = Vec::new();
-        if let Some(previous) = previous {
-            // A cluster that leaves the other nodes alone is no choice against them.
-            forks.push(Fork::replacing(previous, 0, if takes_over { Consent::All } else { Consent::Tail }));
-
+    /// An operator's restore that makes a claim.
+    pub fn rejoin(previous: Option<Previous>) -> Takeover {
+        let mut takeover = Takeover { claims: true, ..Takeover::copy() };
+        if let Some(Previous { cluster_id, forks, has_server }) = previous {
             // The operator may be trying another revision, before all servers have heard of the first rollback.
-            let earlier = verdict_file::read(member, previous).timeline.unwrap_or_default().forks;
-            let given_up = earlier.iter().filter(|fork| fork.consent() == Consent::All);
-            forks.extend(given_up.map(|fork| Fork::replacing(fork.cluster_id, fork.timeline, Consent::All)));
+            let inherited = forks.iter().filter(|fork| fork.is_claim()).map(Fork::inherited);
+            let forks: Vec<Fork> = [Fork::replacing(cluster_id, 0, Consent::All)].into_iter().chain(inherited).collect();
+
+            takeover.given_up = forks.iter().filter(|fork| fork.consent() == Consent::All).map(|fork| fork.cluster_id).collect();
+            takeover.resolution.forks = forks;
+            takeover.replaces_server = has_server;
         }
-        Takeover {
-            cause: Cause::ManualRestore,
-            takes_over,
-            replaces_server,
-            given_up: forks.iter().filter(|fork| fork.consent() == Consent::All).map(|fork| fork.cluster_id).collect(),
-            resolution: Resolution { forks, pulses: Vec::new() },
-            store: None,
+        takeover
+    }
+
+    /// An operator's restore of a standalone member into the directory `member`.
+    pub(super) fn of_member(member: &Path, options: &RestoreOptions) -> Takeover {
+        // A damaged identity must not prevent a restore.
+        let identity = dir::identity_in(member).ok().flatten();
+        let is_rollback = identity.as_ref().is_some_and(|identity| !dir::is_removed(member) && has_own_list(member, identity, options));
+        if !options.rejoin && !is_rollback {
+            return Takeover::copy();
         }
+        Takeover::rejoin(identity.map(|identity| Previous::read(member, identity.cluster_id, &[])))
     }
 
     /// These circumstances for a restore of the latest state of the cluster `source`. That rolls the cluster back only if a server's data
@@ -97,23 +117,43 @@ impl Takeover {
     }
 
     /// The new forks of a timeline that continues `parent` after an entry of `term`, and is put in the place of the `replaced` backups.
-    pub(super) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
-        let consent = if self.takes_over && self.cause != Cause::SelfRestore { Consent::Tail } else { Consent::None };
+    pub(crate) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
+        let consent = if self.cause == Cause::SelfRestore { Consent::None } else { Consent::Tail };
+        let parent = Fork { covers_later_terms: !self.is_from_server, ..Fork::at(parent, term, consent) };
         let replaced = replaced.iter().map(|point| Fork::replacing(point.cluster_id, point.timeline, Consent::None));
-        [Fork::at(parent, term, consent)].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
+        [parent].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
+    }
+
+    /// Withdraws all claims of a copy. A successor withdraws those on `strangers` that it has only because it replaces their backups.
+    pub(crate) fn limit_claims(&self, forks: &mut [Fork], strangers: &[u64]) {
+        let is_unintended = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.consent() == Consent::None && fork.decision == 0;
+        forks::disclaim(forks, |fork| !self.claims || is_unintended(fork));
     }
 
     /// The conditions for the first start of the cluster with this timeline, given the stores that the restore has read.
-    pub(super) fn confirmation(&self, timeline: &Timeline, stores: &[Catalog]) -> Option<Confirmation> {
+    pub(super) fn confirmation(&self, timeline: &Timeline, stores: &[Catalog]) -> Confirmation {
         let must_have_stopped = |cluster_id: u64| {
             let consents = timeline.forks.iter().filter(|fork| fork.cluster_id == cluster_id).map(Fork::consent);
-            consents.max().is_some_and(|consent| consent != Consent::All)
+            matches!(consents.max(), Some(Consent::None | Consent::Tail))
         };
         let pulses = if self.is_recovery() {
             self.resolution.pulses.clone()
         } else {
             stores.iter().flat_map(Catalog::pulses).filter(|pulse| must_have_stopped(pulse.cluster_id)).collect()
         };
-        self.takes_over.then(|| Confirmation { cause: self.cause.into(), pulses })
+        Confirmation { cause: self.cause.into(), pulses }
     }
+}
+
+/// Whether the options describe the cluster of the member in the directory: they keep its peer URL, and its name or one of its peers.
+/// Only `auto` members store those URLs.
+fn has_own_list(member: &Path, identity: &dir::Identity, options: &RestoreOptions) -> bool {
+    let stored = verdict_file::read(member, identity.cluster_id);
+    let Ok(config) = options.bootstrap_config() else { return false };
+    let own_urls: Vec<String> = config.advertised_peer_urls(&[]).iter().map(ToString::to_string).collect();
+    let listed = config.initial_members().unwrap_or_default().into_iter().flat_map(|(_, urls)| urls).map(|url| url.to_string());
+
+    let has_moved = !own_urls.is_empty() && !stored.peer_urls.is_empty() && !own_urls.iter().any(|url| stored.peer_urls.contains(url));
+    let keeps_peer = listed.filter(|url| !own_urls.contains(url)).any(|url| stored.voters.contains_key(&url));
+    !has_moved && (options.name == identity.name || keeps_peer)
 }

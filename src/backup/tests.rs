@@ -33,7 +33,7 @@ fn restore(store: &Arc<dyn BackupStore>) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let options = RestoreOptions { latest: true, ..RestoreOptions::new(dir.path()) };
     let destination = Destination { data_dir: dir.path(), is_embedded: false };
-    let takeover = Takeover::manual(dir.path(), None, false);
+    let takeover = Takeover::copy();
     let source = store.path("");
 
     let restored = RestorePlan::run_in(store, &source, &options, |plan| {

@@ -377,7 +377,9 @@ pub struct RestoreOptions {
     /// When importing from etcd, the value of etcd's `--max-learners` flag, which decides the outcome of membership changes in its WAL.
     /// Default: 1.
     pub etcd_max_learners: usize,
-    /// When restoring a node, whether the nodes of the lost cluster may set their data aside and join the restored cluster. Default: false.
+    /// Whether the restored cluster claims the place of the lost one, whose nodes or `auto` members then set their data aside and join it.
+    /// A restore over a standalone member's directory, with that cluster's own list, does so in any case. Any other restore makes a copy,
+    /// which affects no cluster. Default: false.
     pub rejoin: bool,
     /// Counts the bytes of data that the restore has copied. Default: `None`.
     pub progress: Option<Progress>,

@@ -21,7 +21,8 @@ use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{Run, previous_url};
 use crate::embed::cluster::member::other_voters;
 use crate::embed::cluster::rediscovery;
-use crate::proto::node::{Extension, Report};
+use crate::proto::node::{Extension, RecordFile, Report};
+use crate::raft::timeline::forks;
 
 mod compat;
 pub(super) mod copies;
@@ -84,6 +85,16 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         });
         node.log_failure("store the cluster record", merged.await);
         node.apply_record();
+    }
+
+    // A restore over this directory inherits the cluster's claims. A server has them in its own files.
+    if extension.has_leader
+        && node.role() == Role::Client
+        && let Some(history) = extension.report.as_ref().and_then(|report| report.standing.as_ref()?.history.as_ref())
+        && !history.forks.is_empty()
+    {
+        let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &history.forks]);
+        node.log_failure("store the cluster record", node.record.update_file(merge).await);
     }
 
     // A server with a leader speaks for a quorum, which may therefore declare this node's data obsolete.

@@ -42,8 +42,8 @@
 //! |---|---|---|
 //! | serve a successor for the first time | its predecessor shows no quorum, and is quiet in the store; or an operator has chosen against it | `arbiter`, `confirm` |
 //! | abandon a successor | it has never served, and its predecessor has a quorum or moves in the store; the data is kept | `rule`, `confirm` |
-//! | set data aside for a successor | that has served, and has every write in the stopped server's log, except those that an operator has given up | `rule`, `arbiter` |
-//! | stop the writes until an operator has chosen | another cluster claims the same servers, and has writes that this one lacks, or lacks some of this one's | `rule` |
+//! | set data aside for a successor | that claims the cluster's place, has served, and has every write in the stopped server's log, except those that an operator has given up | `rule`, `arbiter` |
+//! | stop the writes until an operator has chosen | a successor with a quorum or writes lacks some of this cluster's writes; or another quorum of the deployment runs | `rule` |
 //! | replace a cluster without a quorum | an operator; the source has all writes that were found; the former data is kept | `plan`, `rebuild` |
 //! | give up a side | an operator names another, or restores an earlier state over one of its directories; its servers save backups | `plan`, `backup::takeover` |
 //!

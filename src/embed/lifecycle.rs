@@ -341,7 +341,7 @@ impl Supervisor<'_> {
         let show = |why: String| outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(why)).1));
         tokio::select! {
             biased;
-            () = start_check::confirm_successor(&node, &config, show) => {
+            () = start_check::confirm_successor(&node, show) => {
                 outputs.report.set(|facts| facts.progress = Some(node.driver.progress()));
             }
             () = self.control.stop.cancelled() => return Err(Error::Stopped),

@@ -2,7 +2,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-const LISTS: [&str; 4] = [include_str!("state.rs"), include_str!("members.rs"), include_str!("connections.rs"), include_str!("backups.rs")];
+const LISTS: [&str; 5] = [
+    include_str!("state.rs"),
+    include_str!("clusters.rs"),
+    include_str!("members.rs"),
+    include_str!("connections.rs"),
+    include_str!("backups.rs"),
+];
 
 /// The cells of each guard's row.
 fn rows() -> impl Iterator<Item = Vec<&'static str>> {

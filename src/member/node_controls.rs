@@ -21,6 +21,8 @@ pub(crate) struct NodeControls {
     /// Whether `divergence` stops the writes, so that requests need no lock.
     is_fenced: AtomicBool,
     divergence: Mutex<Option<Divergence>>,
+    /// `None` unless the member has an arbiter. Otherwise whether that has been asked to look for a successor in the backup store.
+    store_check: Mutex<Option<bool>>,
     writes_set_aside: Mutex<Option<String>>,
     login_warning: Mutex<Option<NodeWarning>>,
     listed_members: AtomicUsize,
@@ -74,6 +76,25 @@ impl NodeControls {
         lock(&self.divergence).clone()
     }
 
+    /// Whether the cluster has stopped its writes for another. It then writes nothing to the backup store either.
+    pub fn is_fenced(&self) -> bool {
+        self.is_fenced.load(Ordering::Acquire)
+    }
+
+    /// Asks the member's [arbiter](crate::recovery::arbiter), if it has one, to look for a successor in the backup store.
+    pub fn request_store_check(&self) {
+        lock(&self.store_check).iter_mut().for_each(|is_pending| *is_pending = true);
+    }
+
+    pub fn is_store_check_pending(&self) -> bool {
+        *lock(&self.store_check) == Some(true)
+    }
+
+    /// For the arbiter: it follows this member, and has answered all requests.
+    pub fn complete_store_check(&self) {
+        *lock(&self.store_check) = Some(false);
+    }
+
     /// Reports the writes that a former member in this directory had, and that the cluster lacks.
     pub fn set_writes_set_aside(&self, description: Option<String>) {
         *lock(&self.writes_set_aside) = description;
@@ -102,7 +123,7 @@ impl NodeControls {
     }
 
     pub(super) fn check_not_diverged(&self) -> Result<()> {
-        if self.is_fenced.load(Ordering::Acquire)
+        if self.is_fenced()
             && let Some(Divergence { reason, stops_writes: true }) = self.divergence()
         {
             return Err(Error::Refused { code: Code::FailedPrecondition as i32, message: reason });

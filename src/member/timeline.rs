@@ -5,6 +5,7 @@
 //! - No id is proposed while a member is seen to run an earlier release, which would miss it. A silent member is not waited for.
 //! - An id that a peer has is adopted, not replaced.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Member;
@@ -24,6 +25,12 @@ impl Member {
     /// The cluster's timeline, as far as this member has applied the log.
     pub fn timeline(&self) -> Timeline {
         lock(&self.machine.members).timeline().clone()
+    }
+
+    /// The ids of the voters in the latest membership, by the first peer URL of each.
+    pub fn voter_urls(&self) -> BTreeMap<String, u64> {
+        let membership = self.membership.latest();
+        membership.voter_ids().filter_map(|id| Some((membership.get_node(&id)?.peer_urls.first()?.clone(), id))).collect()
     }
 
     /// Commits an id for the timeline, if it has none and the cluster is able to.
@@ -77,7 +84,8 @@ impl Member {
         let named = others.pop().unwrap_or_else(|| {
             let index = self.machine.applied_log_id().map_or(0, |id| id.index);
             let now = TimelinePoint::at_entry(self.identity.cluster_id, 0, self.store().revision(), index);
-            own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations())
+            let peer_urls = self.voter_urls().into_keys().collect();
+            Timeline { peer_urls, ..own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations()) }
         });
         self.proposer.propose_command(command(Change::Name(named), Vec::new())).await.map(drop)
     }

@@ -14,6 +14,7 @@ use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{self, Command, Timeline};
 use crate::proto::recovery::{History, LogEnd};
 use crate::raft::log::decode;
+use crate::raft::timeline::forks;
 use crate::storage::wal::{LogEntry, LogId, Wal};
 
 /// Maximum entries that are examined in one search for the last write. Beyond it, the next entry counts as that write.
@@ -98,6 +99,11 @@ impl History {
     /// Whether this is a copy of the given timeline. A timeline without an id may be any of its cluster.
     pub(crate) fn is_on(&self, cluster_id: u64, timeline: u64) -> bool {
         self.cluster_id == cluster_id && (self.timeline == timeline || self.timeline == 0 || timeline == 0)
+    }
+
+    /// The ids of this cluster and of those that it claims.
+    pub(crate) fn family(&self) -> impl Iterator<Item = u64> {
+        forks::family(self.cluster_id, &self.forks)
     }
 
     pub(crate) fn shares_timeline(&self, other: &History) -> bool {

@@ -69,6 +69,18 @@ impl Timeline {
         Timeline { id, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations, ..self.clone() }
     }
 
+    /// Records that the parent has gone another way elsewhere, from an unknown point on, so that none of its writes counts as contained.
+    /// The parent's point stays, because members of earlier releases compare it.
+    fn contradict_parent(&mut self) {
+        let Some(parent) = self.parent else { return };
+        for point in self.predecessors.iter_mut().filter(|point| point.key() == parent.key()) {
+            *point = TimelinePoint::at_entry(parent.cluster_id, parent.timeline, 0, 0);
+        }
+        for fork in self.forks.iter_mut().filter(|fork| (fork.cluster_id, fork.timeline) == parent.key()) {
+            *fork = Fork { term: 0, index: 0, revision: 0, ..*fork };
+        }
+    }
+
     /// Applies a change in the entry at `index` of `term`, at which the store has `revision`. Returns the metadata to store, if any.
     pub(super) fn apply(&mut self, change: &TimelineChange, revision: i64, term: u64, index: u64) -> Option<StoredChange> {
         *self = match change.change.as_ref()? {
@@ -90,7 +102,12 @@ impl Timeline {
                 }
 
                 let first_revision = if is_forced { revision } else { self.first_revision };
-                Timeline { first_revision, ..self.fork(point, &[]) }.with_forks(&forks)
+                let mut forked = Timeline { first_revision, ..self.fork(point, &[]) }.with_forks(&forks);
+                let is_own = |fork: &Fork| !fork.is_ancestor && fork.decision == 0 && (fork.cluster_id, fork.timeline) == point.key();
+                if change.forks.iter().any(is_own) {
+                    forked.contradict_parent();
+                }
+                forked
             }
         };
         Some((META_TIMELINE.to_vec(), Some(prost::Message::encode_to_vec(self).into())))
@@ -155,6 +172,19 @@ mod tests {
         let mut late = Timeline::default();
         late.apply(&plain(Change::Name(timeline.clone())), 6, 2, 15);
         assert_eq!(late, timeline);
+    }
+
+    #[test]
+    fn timeline_that_contradicts_its_parent_contains_none_of_its_writes() {
+        let saved = TimelinePoint::at_entry(1, 7, 5, 9);
+        for (forks, contains_saved) in [(Vec::new(), true), (vec![Fork::replacing(1, 7, Consent::None)], false)] {
+            let mut timeline = Timeline { id: 7, ..Timeline::default() };
+            timeline.apply(&TimelineChange { change: Some(Change::ForcedFrom(1)), forks }, 6, 2, 12);
+
+            assert_eq!(timeline.parent, Some(TimelinePoint::at_entry(1, 7, 6, 12)));
+            assert_eq!(timeline.predecessors[0].reaches(&saved), contains_saved);
+            assert_eq!(timeline.forks[0].index >= saved.index, contains_saved);
+        }
     }
 
     #[test]

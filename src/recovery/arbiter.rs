@@ -1,39 +1,40 @@
-//! Applies the [rule](super::rule) for one server, whether or not that runs, and stores the verdicts beside its data.
+//! Follows one server, whether or not that runs: feeds its log and its meetings to its [verdicts](super::verdicts), stores those beside
+//! its data, and gathers the facts for its [lifecycle](super::lifecycle).
 //!
 //! ```text
-//! meet a server of another cluster --> Join or Abandon: the caller stops the server, and calls `leave`
+//! meet a server of another cluster --> Join or Abandon: the caller stops the server, and lets the arbiter `decide`
 //!                                  --> Diverged: the other cluster is stored as a rival
 //! read the backup store            --> a successor with writes is stored as a rival
-//! meet a peer                      --> its rivals are adopted, so that the whole cluster stops together
-//! the timeline changes             --> rivals that an operator has decided on are dropped
+//! meet a peer                      --> it counts towards the quorum, and its rivals are adopted
+//! the log changes                  --> rivals that are settled are dropped
 //! ```
 //!
 //! # Invariants
 //! - A server leaves only on a verdict about its final log, after it has stopped. A write that arrives in between keeps it in place.
-//! - A rival is dropped only by an operator's decision in the server's own timeline.
 //! - The reported history may lag. A peer's verdict on it is then too mild, and the next meeting corrects that.
-//! - The unreadable part of a log counts as having writes.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::blocking;
 use super::confirm::{Activity, StoreCheck};
+use super::lifecycle::{self, Check, Facts, Fate, Peers, Step};
 use super::rule::{self, Loss, Meeting, Verdict};
 use super::server_dir::ServerDir;
+use super::verdicts::Verdicts;
 use crate::backup::{self, StoreReader};
 use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::proto::internal::Fork;
-use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::confirmation::Cause;
-use crate::proto::recovery::{History, LogEnd, Rival, Standing, VerdictFile};
+use crate::proto::recovery::{History, LogEnd, Standing, VerdictFile};
 use crate::storage::verdict_file;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
@@ -45,10 +46,17 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server that starts waits for the backup store. A restart must not depend on it.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum stored rivals. Beyond it the last one is replaced, and its effect on the writes is kept.
-const RIVALS_MAX: usize = 16;
+/// How long a voter counts as running after its last message. Servers without a leader poll each other at least that often.
+const VOTER_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The verdicts of one server.
+/// The backup settings of a server.
+#[derive(Clone, Default)]
+pub(crate) struct StoreSettings {
+    pub store: Option<BackupConfig>,
+    /// Whether self-restore is enabled.
+    pub restores: bool,
+}
+
 pub(crate) struct Arbiter {
     cluster_id: u64,
     /// The name of the node or the member.
@@ -56,6 +64,7 @@ pub(crate) struct Arbiter {
     pub dir: ServerDir,
     /// The directory in which the data is saved as a backup if it is given up.
     data_dir: PathBuf,
+    settings: StoreSettings,
     state: Mutex<State>,
     /// The content of the file. The lock is held during all work on the disk.
     stored: Arc<tokio::sync::Mutex<VerdictFile>>,
@@ -67,133 +76,31 @@ pub(crate) struct Arbiter {
 
 #[derive(Default)]
 struct State {
-    file: VerdictFile,
+    verdicts: Verdicts,
     member: Weak<Member>,
-    /// The history as the log shows it.
-    history: Option<History>,
-    /// Whether `history` is that of the stopped server's whole log.
+    has_leader: bool,
+    /// The voters that were heard running since the server last had a leader.
+    heard: BTreeMap<u64, Instant>,
+    /// Whether the history in the verdicts is that of the stopped server's whole log.
     is_final: bool,
-    /// Whether the log may have entries beyond the readable ones.
-    is_cut_short: bool,
-    /// The end of the log when the server first started in this process, and whether it has had a leader since.
-    index_at_start: Option<u64>,
-    has_had_leader: bool,
-    /// For a node: the clusters whose nodes its cluster takes over.
-    adopted: Option<Vec<u64>>,
-    /// The meeting that has told the server to leave.
+    /// The meeting that has told the server to leave, and whether its final log has confirmed one.
     leaving: Option<(Standing, Meeting)>,
-}
-
-impl State {
-    /// The history, with the facts that are not in the log.
-    fn history(&self) -> Option<History> {
-        let mut history = self.history.clone()?;
-        let is_recent = |write: LogEnd| self.index_at_start.is_some_and(|start| write.index > start);
-        history.has_recent_write = self.file.has_recent_write || history.last_write.is_some_and(is_recent);
-        history.had_quorum = if self.file.rivals.is_empty() { self.has_had_leader } else { self.file.had_quorum };
-        if self.is_cut_short {
-            let end = LogEnd { index: u64::MAX, ..history.end.unwrap_or_default() };
-            history.last_write = Some(end);
-            history.committed = end.index;
-            history.end.get_or_insert(end);
-        }
-
-        if let Some(adopted) = &self.adopted {
-            // Releases up to 0.1.3 have restored without a timeline.
-            for &id in adopted {
-                if history.forks.iter().all(|fork| fork.cluster_id != id) {
-                    history.forks.push(Fork::replacing(id, 0, Consent::Tail));
-                }
-            }
-            let is_decided = |id: &u64| history.forks.iter().any(|fork| fork.cluster_id == *id && fork.decision > 0);
-            history.separate =
-                history.forks.iter().map(|fork| fork.cluster_id).filter(|id| !adopted.contains(id) && !is_decided(id)).collect();
-        }
-        Some(history)
-    }
-
-    /// Stores a rival, with the evidence of the server that has met it.
-    fn add_rival(&mut self, rival: &Rival, witness: &History) {
-        let last_write = |rival: &Rival| rival.history.as_ref().and_then(|history| history.last_write).map(LogEnd::rank);
-        self.file.has_recent_write |= witness.has_recent_write;
-        self.file.had_quorum |= witness.had_quorum;
-
-        let rivals = &mut self.file.rivals;
-        let known = rivals.iter().position(|known| known.cluster_id() == rival.cluster_id());
-        match known.or((rivals.len() >= RIVALS_MAX).then_some(RIVALS_MAX - 1)) {
-            Some(at) => {
-                let stops_writes = rivals[at].stops_writes || rival.stops_writes;
-                if known.is_none() || last_write(rival) > last_write(&rivals[at]) {
-                    rivals[at] = rival.clone();
-                }
-                rivals[at].stops_writes = stops_writes;
-            }
-            None => {
-                environment::count(if rival.stops_writes { "diverged, and stops its writes" } else { "diverged, and goes on" });
-                tracing::error!(
-                    other = %format_args!("{:x}", rival.cluster_id()), at = rival.name, stops_writes = rival.stops_writes,
-                    "this cluster has diverged from another: all data stays in place, and `quorate status` names the remedy"
-                );
-                rivals.push(rival.clone());
-            }
-        }
-    }
-
-    fn drop_settled_rivals(&mut self) {
-        let Some(own) = self.history() else { return };
-        self.file.rivals.retain(|rival| !rival.is_settled_by(&own));
-        if self.file.rivals.is_empty() {
-            self.file.has_recent_write = false;
-            self.file.had_quorum = false;
-        }
-    }
-
-    fn abandon(&mut self, evidence: &str) {
-        if self.file.abandoned.is_empty() {
-            environment::count("abandoned");
-            self.file.abandoned = format!("the restored cluster is abandoned, because {evidence}");
-            tracing::error!("{}", self.file.abandoned);
-        }
-    }
-
-    /// Whether an operator has restored this server in vain. It does not join the running cluster: it may be a spare machine, and
-    /// another rehearsal in its directory would then count as a rollback.
-    fn stays_abandoned(&self) -> bool {
-        let is_manual = self.file.confirmation.as_ref().is_some_and(|confirmation| confirmation.cause() == Cause::ManualRestore);
-        is_manual && !self.file.abandoned.is_empty()
-    }
-
-    /// Applies the rule, and records a divergence.
-    fn judge(&mut self, other: &Standing, meeting: Meeting) -> Verdict {
-        let (Some(own), Some(theirs)) = (self.history(), &other.history) else { return Verdict::Apart };
-        let verdict = rule::meet(&own, theirs, meeting);
-        if let Verdict::Diverged { stops_writes } = verdict {
-            self.add_rival(&Rival { name: other.name.clone(), history: other.history.clone(), stops_writes }, &own);
-        }
-        verdict
-    }
-}
-
-impl Rival {
-    /// Whether the rival's server would now join the cluster with the history `own`.
-    fn is_settled_by(&self, own: &History) -> bool {
-        self.history.as_ref().is_none_or(|theirs| rule::succeeds(own, theirs) && rule::loss(own, theirs) != Loss::Unaccepted)
-    }
+    has_left: bool,
 }
 
 impl Arbiter {
-    /// Reads the verdicts of a server, whose directory need not exist yet.
-    pub fn open(cluster_id: u64, name: &str, dir: ServerDir, data_dir: PathBuf) -> Arbiter {
+    /// Reads the verdicts of a server that is about to start. Its directory need not exist yet.
+    pub fn open(cluster_id: u64, name: &str, dir: ServerDir, data_dir: PathBuf, settings: StoreSettings) -> Arbiter {
         let file = verdict_file::read(&dir.member(), cluster_id);
-        let state = Mutex::new(State { file: file.clone(), ..State::default() });
-        let stored = Arc::new(file.into());
+        let verdicts = Verdicts { file: file.clone(), is_running: true, ..Verdicts::default() };
         Arbiter {
             cluster_id,
             name: name.into(),
             dir,
             data_dir,
-            state,
-            stored,
+            settings,
+            state: Mutex::new(State { verdicts, ..State::default() }),
+            stored: Arc::new(file.into()),
             store_check: Default::default(),
             store_reader: Default::default(),
             failures: LogLimiter::default(),
@@ -201,70 +108,107 @@ impl Arbiter {
         }
     }
 
+    /// Locks the state, and counts the voters that run.
+    fn state(&self) -> MutexGuard<'_, State> {
+        let mut state = lock(&self.state);
+        let State { verdicts, member, has_leader, heard, .. } = &mut *state;
+        *has_leader = member.upgrade().is_some_and(|member| member.leadership.has_leader());
+        heard.retain(|_, at| !*has_leader && at.elapsed() < VOTER_TIMEOUT);
+
+        let file = &verdicts.file;
+        let running = file.voters.values().filter(|id| **id == file.member_id || heard.contains_key(id)).count();
+        verdicts.has_majority = *has_leader || (verdicts.is_running && 2 * running > file.voters.len());
+        state
+    }
+
     /// Restricts the claims of a node's cluster to these clusters, and to those that a recovery has decided on.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
-        lock(&self.state).adopted = Some(clusters);
+        self.state().verdicts.adopted = Some(clusters);
     }
 
     /// Follows a server that has just started.
     pub fn attach(&self, member: &Arc<Member>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.member = Arc::downgrade(member);
         state.is_final = false;
-        state.index_at_start.get_or_insert(member.wal().log_state().last.map_or(0, |last| last.index));
+        state.verdicts.is_running = true;
+        state.verdicts.index_at_start.get_or_insert(member.wal().log_state().last.map_or(0, |last| last.index));
         drop(state);
+
+        member.controls().complete_store_check();
         self.apply();
     }
 
     /// Notes that the server has stopped, and has closed its files.
     pub fn detach(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state();
         state.member = Weak::new();
         state.is_final = false;
+        state.verdicts.is_running = false;
     }
 
     /// The server's description of itself. It waits for no disk.
     pub fn standing(&self) -> Standing {
-        let state = lock(&self.state);
-        Standing {
-            cluster_id: self.cluster_id,
-            name: self.name.clone(),
-            history: state.history(),
-            rivals: state.file.rivals.clone(),
-            has_quorum: state.member.upgrade().is_some_and(|member| member.leadership.has_leader()),
-            abandoned: state.file.abandoned.clone(),
-        }
+        let state = self.state();
+        Standing { name: self.name.clone(), has_quorum: state.has_leader, ..state.verdicts.standing() }
     }
 
     /// The history of the data that a recovery could use. `None` if there is none.
     pub(super) async fn readable_history(&self) -> Option<History> {
         self.refresh().await;
-        let state = lock(&self.state);
-        let History { end, last_write, committed, .. } = *state.history.as_ref()?;
-        (end.is_some() && state.file.abandoned.is_empty()).then_some(History { end, last_write, committed, ..state.history()? })
+        let verdicts = &self.state().verdicts;
+        let History { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
+        let history = History { end, last_write, committed, ..verdicts.history()?.with_separate() };
+        (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(history)
     }
 
-    /// Keeps the history and the file up to date while the server runs.
+    /// Keeps the history and the file up to date while the server runs, and checks the backup store when its backups ask for that.
     pub async fn run(&self) -> Infallible {
         loop {
             self.refresh().await;
+            let asks = self.member().is_some_and(|member| member.controls().is_store_check_pending());
+            if asks && self.meet_store().await {
+                self.member().inspect(|member| member.controls().complete_store_check());
+            }
             sleep(REFRESH_INTERVAL).await;
+        }
+    }
+
+    /// Makes the checks that the lifecycle asks for, and returns its step. The server must be stopped. `peers` meets the other servers.
+    pub async fn decide(&self, mut facts: Facts, peers: impl Future<Output = Peers>) -> Step {
+        let mut peers = pin!(peers);
+        loop {
+            match lifecycle::next_step(&facts) {
+                Step::Check(Check::Predecessor) => facts.predecessor = Some(self.check_predecessor().await),
+                Step::Check(Check::Peers) => facts.peers = Some(peers.as_mut().await),
+                Step::Check(Check::Log) => facts.fate = Some(self.fate().await),
+                Step::Check(Check::Store) => {
+                    if !self.meet_store().await {
+                        tracing::info!("starting without checking the backup store for a successor: it is missing, slow or unreadable");
+                    }
+                    facts.has_read_store = true;
+                }
+                step => {
+                    self.state().verdicts.is_running = step == Step::Start;
+                    return step;
+                }
+            }
         }
     }
 
     /// Handles the standing of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller has to act on it.
     pub async fn meet(&self, other: &Standing, are_listed_together: bool) -> Verdict {
         if other.cluster_id == self.cluster_id {
-            self.adopt_rivals(other).await;
+            self.meet_peer(other).await;
             return Verdict::Apart;
         }
         self.refresh().await;
 
-        let meeting = Meeting { has_quorum: other.has_quorum, are_listed_together };
+        let meeting = Meeting::with(other, are_listed_together);
         let verdict = {
-            let mut state = lock(&self.state);
-            let verdict = state.judge(other, meeting);
-            if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.stays_abandoned()) {
+            let mut state = self.state();
+            let verdict = state.verdicts.judge(other, meeting);
+            if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.verdicts.stays_abandoned()) {
                 state.leaving = Some((other.clone(), meeting));
                 self.told_to_leave.notify_one();
             }
@@ -274,58 +218,41 @@ impl Arbiter {
         verdict
     }
 
-    /// Looks for a successor in the backup store, whose servers may be down or gone. Call this before a start, unless a peer has a quorum.
-    pub async fn meet_store(&self, store: Option<&BackupConfig>) {
-        let Some(store) = store else { return };
+    async fn meet_peer(&self, peer: &Standing) {
+        {
+            let mut state = self.state();
+            if peer.is_running && state.verdicts.file.voters.values().any(|id| *id == peer.member_id) {
+                state.heard.insert(peer.member_id, Instant::now());
+            } else {
+                state.heard.remove(&peer.member_id);
+            }
+        }
+
+        if !peer.rivals.is_empty() {
+            self.refresh().await;
+            self.state().verdicts.adopt(peer);
+            self.store().await;
+        }
+    }
+
+    /// Looks for a successor in the backup store. Returns whether the store has answered in time.
+    async fn meet_store(&self) -> bool {
+        let Some(store) = &self.settings.store else { return true };
         let read = async { self.store_reader.lock().await.successors(store, self.cluster_id).await };
-        let Ok(Ok(Some(ends))) = timeout(STORE_TIMEOUT, read).await else {
-            tracing::info!("starting without checking the backup store for a successor: it is missing, slow or unreadable");
-            return;
-        };
+        let Ok(Ok(Some(ends))) = timeout(STORE_TIMEOUT, read).await else { return false };
+
         // The usual restart need not read its log twice.
-        if ends.iter().all(|end| end.cluster_id == self.cluster_id) {
-            return;
+        if ends.iter().any(|end| end.cluster_id != self.cluster_id) {
+            self.refresh().await;
+            self.state().verdicts.judge_store(&ends);
+            self.store().await;
         }
-        self.refresh().await;
-
-        {
-            let mut state = lock(&self.state);
-            if let Some(own) = state.history()
-                && let Some(successor) = rule::successor_in_store(&own, &ends)
-                && state.file.rivals.iter().all(|rival| rival.cluster_id() != successor.cluster_id)
-            {
-                environment::count("finds its successor in the store");
-                state.add_rival(&Rival { name: "the backup store".into(), history: Some(successor.clone()), stops_writes: true }, &own);
-            }
-        }
-        self.store().await;
+        true
     }
 
-    async fn adopt_rivals(&self, peer: &Standing) {
-        if peer.rivals.is_empty() {
-            return;
-        }
-        self.refresh().await;
-
-        {
-            let mut state = lock(&self.state);
-            let own = state.history().unwrap_or_default();
-            // The peer may not have applied the operator's decision yet.
-            for rival in peer.rivals.iter().filter(|rival| !rival.is_settled_by(&own)) {
-                state.add_rival(rival, peer.history.as_ref().unwrap_or(&own));
-            }
-        }
-        self.store().await;
-    }
-
-    /// Whether the server has to be stopped, so that it can [`leave`](Self::leave).
+    /// Whether the server has to be stopped, so that it can leave its cluster.
     pub fn must_leave(&self) -> bool {
-        lock(&self.state).leaving.is_some()
-    }
-
-    /// Whether the server neither starts nor leaves, because an operator has restored it in vain.
-    pub fn stays_abandoned(&self) -> bool {
-        lock(&self.state).stays_abandoned()
+        self.state().leaving.is_some()
     }
 
     pub async fn until_told_to_leave(&self) {
@@ -334,14 +261,25 @@ impl Arbiter {
         }
     }
 
-    /// Repeats the verdict for the stopped server. Returns whether the caller is to set its data aside, and to join the other cluster.
-    pub async fn leave(&self) -> bool {
-        self.detach();
-        self.refresh().await;
-        let Some((other, meeting)) = lock(&self.state).leaving.take() else { return false };
+    /// Repeats a verdict to leave for the stopped server's final log, and returns the result.
+    async fn fate(&self) -> Fate {
+        if self.must_leave() {
+            self.detach();
+            self.refresh().await;
+            let leaves = self.leave().await;
+            self.state().has_left |= leaves;
+            self.store().await;
+        }
 
-        let verdict = lock(&self.state).judge(&other, meeting);
-        let leaves = match verdict {
+        let state = self.state();
+        state.verdicts.fate(state.has_left)
+    }
+
+    /// Returns whether the meeting that has told the server to leave still does.
+    async fn leave(&self) -> bool {
+        let Some((other, meeting)) = self.state().leaving.take() else { return false };
+        let verdict = self.state().verdicts.judge(&other, meeting);
+        match verdict {
             Verdict::Join(loss) => {
                 let lost_writes = self.give_up(&other.history.unwrap_or_default(), loss).await;
                 self.set_yielded(true, lost_writes);
@@ -353,18 +291,15 @@ impl Arbiter {
                 is_recorded
             }
             Verdict::Abandon => {
-                let mut state = lock(&self.state);
-                state.abandon(&format!("cluster {:x} has a quorum at {}", other.cluster_id, other.name));
-                !state.stays_abandoned()
+                self.state().verdicts.abandon(&format!("cluster {:x} has a quorum at {}", other.cluster_id, other.name));
+                true
             }
             Verdict::Apart | Verdict::Prevail | Verdict::Diverged { .. } => false,
-        };
-        self.store().await;
-        leaves
+        }
     }
 
     fn set_yielded(&self, has_yielded: bool, lost_writes: Option<String>) {
-        let file = &mut lock(&self.state).file;
+        let file = &mut self.state().verdicts.file;
         file.has_yielded = has_yielded;
         file.lost_writes = lost_writes.unwrap_or_default();
     }
@@ -377,7 +312,7 @@ impl Arbiter {
             Loss::Tail => "joins, and reports its tail",
             Loss::Chosen | Loss::Unaccepted => "joins the side that an operator has chosen",
         });
-        let own = lock(&self.state).history.clone()?;
+        let own = self.state().verdicts.log.clone()?;
         if loss == Loss::None {
             return None;
         }
@@ -398,26 +333,28 @@ impl Arbiter {
 
     /// Whether the server belongs to a restored cluster that has yet to serve, and still may.
     pub async fn is_unconfirmed(&self) -> bool {
-        if lock(&self.state).file.confirmation.is_none() {
+        if self.state().verdicts.file.confirmation.is_none() {
             return false;
         }
         self.refresh().await;
-        let state = lock(&self.state);
-        state.file.confirmation.is_some() && state.file.abandoned.is_empty()
+        let file = &self.state().verdicts.file;
+        file.confirmation.is_some() && file.abandoned.is_empty()
     }
 
-    /// Checks the backup store before the first start of a restored cluster, and abandons that if its predecessor has gone on. Returns a
-    /// delay and its reason if the check has to be repeated.
-    pub async fn confirm(&self, store: Option<&BackupConfig>, restores: bool) -> Option<(Duration, String)> {
-        let confirmation = lock(&self.state).file.confirmation.clone()?;
-        let activity = self.store_check.lock().await.poll(self.cluster_id, &confirmation, store, restores).await;
-        match activity {
-            Activity::Wait(delay, reason) => return Some((delay, reason)),
-            Activity::Running(evidence) => lock(&self.state).abandon(&evidence),
-            Activity::Stopped => {}
+    /// Checks the backup store before the first start of a restored cluster, and abandons that if its predecessor has gone on.
+    async fn check_predecessor(&self) -> Activity {
+        if !self.is_unconfirmed().await {
+            return Activity::Stopped;
         }
-        self.store().await;
-        None
+
+        let confirmation = self.state().verdicts.file.confirmation.clone().unwrap_or_default();
+        let StoreSettings { store, restores } = &self.settings;
+        let activity = self.store_check.lock().await.poll(self.cluster_id, &confirmation, store.as_ref(), *restores).await;
+        if let Activity::Running(evidence) = &activity {
+            self.state().verdicts.abandon(evidence);
+            self.store().await;
+        }
+        activity
     }
 
     /// Commits an operator's choice of this server's cluster to its log.
@@ -425,7 +362,7 @@ impl Arbiter {
     /// # Errors
     /// Those of a write.
     pub async fn keep(&self, forks: Vec<Fork>) -> Result<()> {
-        let member = lock(&self.state).member.upgrade().ok_or(Error::Stopped)?;
+        let member = self.member().ok_or(Error::Stopped)?;
         tracing::warn!("an operator has chosen this cluster: the other sides join it");
         environment::count("kept in place");
         member.fork_timeline(forks).await?;
@@ -434,37 +371,33 @@ impl Arbiter {
         Ok(())
     }
 
+    fn member(&self) -> Option<Arc<Member>> {
+        self.state().member.upgrade()
+    }
+
     /// Reads the history again if it may have changed, and drops the verdicts that it has made obsolete.
     async fn refresh(&self) {
         let on_disk = self.stored.lock().await;
-        let member = lock(&self.state).member.upgrade();
-        let read = match member {
+        let read = match self.member() {
             Some(member) => self.read_running(member).await,
             None => self.read_stopped().await,
         };
         drop(on_disk);
         if let Err(error) = read {
-            lock(&self.state).history = None;
+            self.state().verdicts.log = None;
             self.log_failure("read this server's history", &error);
         }
 
-        {
-            let mut state = lock(&self.state);
-            state.drop_settled_rivals();
-            // An earlier release may have served the cluster, without asking.
-            if state.history.as_ref().is_some_and(History::has_served) {
-                state.file.confirmation = None;
-                state.file.abandoned.clear();
-            }
-        }
+        self.state().verdicts.drop_settled();
         self.store().await;
     }
 
     async fn read_running(&self, member: Arc<Member>) -> Result<()> {
         let cluster_id = self.cluster_id;
-        let earlier = lock(&self.state).history.clone();
-        let has_had_leader = member.leadership.has_had_leader();
-        let seat = member.membership.latest().get_node(&member.identity.member_id).cloned();
+        let earlier = self.state().verdicts.log.clone();
+        let member_id = member.identity.member_id;
+        let peer_urls = member.membership.latest().get_node(&member_id).map(|own| own.peer_urls.clone()).unwrap_or_default();
+        let voters = member.voter_urls();
         let is_unchanged = earlier.as_ref().is_some_and(|earlier| earlier.end == member.wal().log_state().last.map(LogEnd::of));
 
         let read = move || loop {
@@ -478,21 +411,19 @@ impl Arbiter {
         // An idle server reads no entry, and need not wake another thread.
         let (history, timeline) = if is_unchanged { read()? } else { blocking(read).await? };
 
-        let mut state = lock(&self.state);
+        let verdicts = &mut self.state().verdicts;
         if history.has_served() {
-            state.file.timeline = Some(timeline);
-            state.file.peer_urls = seat.unwrap_or_default().peer_urls;
+            verdicts.file = VerdictFile { timeline: Some(timeline), peer_urls, member_id, voters, ..std::mem::take(&mut verdicts.file) };
         }
-        state.has_had_leader |= has_had_leader;
-        state.is_cut_short = false;
-        state.history = Some(history);
+        verdicts.is_cut_short = false;
+        verdicts.log = Some(history);
         Ok(())
     }
 
     async fn read_stopped(&self) -> Result<()> {
-        let (timeline, revision) = match &*lock(&self.state) {
+        let (timeline, revision) = match &*self.state() {
             State { is_final: true, .. } => return Ok(()),
-            State { file, history, .. } => (file.timeline.clone(), history.as_ref().map_or(0, |history| history.revision)),
+            State { verdicts, .. } => (verdicts.file.timeline.clone(), verdicts.log.as_ref().map_or(0, |log| log.revision)),
         };
 
         let cluster_id = self.cluster_id;
@@ -506,17 +437,16 @@ impl Arbiter {
         });
         let (history, is_whole) = read.await?;
 
-        let mut state = lock(&self.state);
-        state.history = Some(history);
-        state.is_cut_short = !is_whole;
+        let mut state = self.state();
+        state.verdicts.log = Some(history);
+        state.verdicts.is_cut_short = !is_whole;
         state.is_final = true;
         Ok(())
     }
 
     /// Stops or allows the writes of the running server.
     fn apply(&self) {
-        let member = lock(&self.state).member.upgrade();
-        if let Some(member) = member {
+        if let Some(member) = self.member() {
             member.controls().set_divergence(self.standing().divergence());
         }
     }
@@ -525,7 +455,7 @@ impl Arbiter {
     async fn store(&self) -> bool {
         self.apply();
         let mut stored = self.stored.clone().lock_owned().await;
-        let file = lock(&self.state).file.clone();
+        let file = self.state().verdicts.file.clone();
         if file == *stored {
             return true;
         }

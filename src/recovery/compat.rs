@@ -1,8 +1,9 @@
-//! Stands in for the histories that releases up to 0.1.4 do not send.
+//! Stands in for the histories that releases up to 0.1.4 do not send, and for the claims that release 0.1.5 keeps outside its forks.
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
 use crate::proto::recovery::{History, LogEnd, Standing};
+use crate::raft::timeline::forks;
 
 impl History {
     /// The history of a log that ends at `end`, in a cluster that has replaced the `former` ones. Its forks are unknown, so all
@@ -11,6 +12,31 @@ impl History {
         let forks = former.iter().filter(|id| **id != cluster_id).map(|id| Fork::replacing(*id, 0, Consent::Tail)).collect();
         History { cluster_id, end, last_write: end, forks, ..History::default() }
     }
+
+    /// Reconciles the forks with the clusters that a node's record `adopts`. Releases up to 0.1.3 have restored without a timeline, and
+    /// later ones have recorded a restore without `--rejoin` only there.
+    pub(super) fn apply_adopted(&mut self, adopted: &[u64]) {
+        for &id in adopted {
+            if self.forks.iter().all(|fork| fork.cluster_id != id) {
+                self.forks.push(Fork::replacing(id, 0, Consent::Tail));
+            }
+        }
+        let decided: Vec<u64> = self.forks.iter().filter(|fork| fork.decision > 0).map(|fork| fork.cluster_id).collect();
+        forks::disclaim(&mut self.forks, |fork| !adopted.contains(&fork.cluster_id) && !decided.contains(&fork.cluster_id));
+    }
+
+    /// Repeats the unclaimed clusters in the list that release 0.1.5 reads.
+    pub(super) fn with_separate(self) -> History {
+        let separate = self.forks.iter().map(|fork| fork.cluster_id).filter(|id| self.family().all(|claimed| claimed != *id)).collect();
+        History { separate, ..self }
+    }
+
+    /// Applies that list to the forks of a history that was received.
+    pub(crate) fn without_separate(mut self) -> History {
+        let separate = std::mem::take(&mut self.separate);
+        forks::disclaim(&mut self.forks, |fork| separate.contains(&fork.cluster_id));
+        self
+    }
 }
 
 impl Standing {
@@ -18,7 +44,8 @@ impl Standing {
     /// any fork.
     pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> Standing {
         let end = Some(LogEnd { term: 0, index: u64::MAX });
-        let history = History { last_write: Some(LogEnd::default()), had_quorum: has_quorum, ..History::assumed(cluster_id, end, former) };
+        let history =
+            History { last_write: Some(LogEnd::default()), has_majority: has_quorum, ..History::assumed(cluster_id, end, former) };
         Standing { cluster_id, name: name.into(), history: Some(history), has_quorum, ..Standing::default() }
     }
 }

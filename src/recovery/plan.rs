@@ -26,7 +26,7 @@ pub(crate) struct Participant {
     /// Identifies it among the participants.
     pub id: u128,
     pub name: String,
-    /// Its cluster, or 0 if it has none, and the clusters that it knows to have preceded that.
+    /// Its cluster, or 0 if it has none, and the clusters whose place that claims.
     pub cluster_id: u64,
     pub former_clusters: Vec<u64>,
     /// Whether its cluster is known to have had no write.
@@ -173,7 +173,8 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
             is_serving: false,
         };
         for source in &participant.sources {
-            let history = source.history.clone().unwrap_or_else(|| History::assumed(*cluster_id, source.end, former_clusters));
+            let assumed = || History::assumed(*cluster_id, source.end, former_clusters);
+            let history = source.history.clone().map_or_else(assumed, History::without_separate);
             let has_quorum = participant.is_in_majority && source.kind() == Kind::Server;
             all.push(Candidate { has_quorum, ..candidate(Some(*id), &participant.name, source.clone(), history) });
         }
@@ -207,16 +208,16 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     distinct
 }
 
-/// Drops the backups of other clusters that share the store, and the leftovers of a directory's earlier uses.
+/// Drops the data of other families: the backups of copies and of clusters that share the store, and the leftovers of a directory's
+/// earlier uses.
 fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant]) {
-    let clusters = |history: &History| history.forks.iter().map(|fork| fork.cluster_id).chain([history.cluster_id]).collect::<Vec<_>>();
     let mut related: Vec<u64> = participants.iter().flat_map(|it| it.former_clusters.iter().copied().chain([it.cluster_id])).collect();
     related.sort_unstable();
     related.dedup();
 
     let is_present = |it: &&Candidate| it.holder.is_none() || related.contains(&it.history.cluster_id);
-    let known: Vec<u64> = candidates.iter().filter(is_present).flat_map(|it| clusters(&it.history)).collect();
-    candidates.retain(|it| clusters(&it.history).iter().any(|id| related.contains(id) || known.contains(id)));
+    let known: Vec<u64> = candidates.iter().filter(is_present).flat_map(|it| it.history.family()).collect();
+    candidates.retain(|it| it.history.family().any(|id| related.contains(&id) || known.contains(&id)));
 }
 
 fn sides(candidates: &[Candidate]) -> Vec<Side> {
@@ -291,7 +292,7 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
 fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &[Participant]) -> Choice {
     let kept = &side.head;
     let clusters = participants.iter().map(|it| it.cluster_id).filter(|id| ![0, kept.history.cluster_id].contains(id));
-    let takes_over = |id: u64| kept.history.forks.iter().any(|fork| fork.cluster_id == id) && !kept.history.separate.contains(&id);
+    let takes_over = |id: u64| kept.history.family().any(|claimed| claimed == id);
     // The backup store has no latest state as long as it lists another timeline.
     let is_stray = |it: &Candidate| it.source.kind() == Kind::Backup && it.history.cluster_id != kept.history.cluster_id;
     let is_saved = candidates.iter().any(|it| it.source.kind() == Kind::Backup && !is_stray(it));
@@ -309,13 +310,17 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
         // The choice of a reported tail ends its report.
         decided.push(fork_from(other, kept, is_given_up || (kept.source.is_reported && other.history == kept.history)));
     }
-    // The clusters of which only clients are left, and those that the other sides have replaced, join too.
-    let inherited = candidates.iter().flat_map(|it| &it.history.forks).map(|fork| (fork.cluster_id, fork.timeline, fork.revision));
-    for (cluster_id, timeline, revision) in clusters.map(|id| (id, 0, 0)).chain(inherited) {
-        let is_known = |forks: &[Fork]| forks.iter().any(|fork| fork.cluster_id == cluster_id && [0, fork.timeline].contains(&timeline));
+    // The clusters of which only clients are left join too. The other sides' claims and choices are inherited, unless the kept side has
+    // its own record of that timeline.
+    let inherited = candidates.iter().flat_map(|it| &it.history.forks).filter(|fork| fork.is_claim());
+    for fork in clusters.map(|id| Fork::replacing(id, 0, Consent::None)).chain(inherited.copied()) {
+        let Fork { cluster_id, timeline, revision, .. } = fork;
+        let is_known = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && [0, it.timeline].contains(&timeline));
         let is_present = participants.iter().any(|it| it.cluster_id == cluster_id);
-        if !is_known(&decided) && (is_present || !is_known(&kept.history.forks)) {
-            decided.push(Fork { surveyed_revision: revision, ..Fork::replacing(cluster_id, timeline, Consent::None) });
+        let is_new = !is_known(&kept.history.forks);
+        if !is_known(&decided) && (is_present || is_new) {
+            let claim = if is_new { fork.inherited() } else { Fork::replacing(cluster_id, timeline, Consent::None) };
+            decided.push(Fork { surveyed_revision: revision, ..claim });
         }
     }
     if kept.has_quorum {

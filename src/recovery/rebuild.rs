@@ -16,13 +16,15 @@ use tokio::time::{sleep, timeout};
 
 use super::arbiter::Arbiter;
 use super::blocking;
-use super::confirm::{Activity, StoreCheck};
-use super::rule::{self, Loss, Meeting, Verdict};
+use super::confirm::StoreCheck;
+use super::lifecycle::{self, Check, Facts, Fate, Peers, Step, Subject};
+use super::rule::{self, Loss};
 use super::server_dir::ServerDir;
 use super::sources::{Location, Offer, Sources};
 use crate::backup::{Progress, RestoreOptions, RestorePoint, Takeover};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
+use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{History, LogEnd, Resolution, Standing};
 use crate::util::environment;
 use crate::util::sync::lock;
@@ -100,7 +102,8 @@ impl Rebuilder {
             return Err(ineligible(reason::BUSY, "the server has a leader again"));
         }
 
-        let order = Some(Order { offer, takeover: Takeover::recovery(resolution, store) });
+        let takeover = Takeover::recovery(resolution, store, offer.source.kind() == Kind::Backup);
+        let order = Some(Order { offer, takeover });
         *state = State { order, is_rebuilding: true, failure: String::new() };
         self.ordered.notify_one();
         Ok(())
@@ -140,14 +143,7 @@ impl Rebuilder {
         let source = order.offer.source.name.clone();
         tracing::warn!(source, "an operator has ordered a recovery: building a new cluster");
 
-        let outcome = async {
-            let staged = self.build(order, staging.clone()).await?;
-            let new = self.check_store(staged).await?;
-            if let Some(server) = server {
-                self.replace_server(server, &new).await?;
-            }
-            check_others(&new, &others.await)
-        };
+        let outcome = async { self.confirm(self.build(order, staging.clone()).await?, server, others).await };
         let Err(error) = outcome.await else {
             environment::count("rebuilt");
             return true;
@@ -192,45 +188,48 @@ impl Rebuilder {
         }
     }
 
-    /// Checks that no replaced cluster has written to the backup store during the work. Returns the staged cluster's history.
-    async fn check_store(&self, staged: ServerDir) -> Result<History> {
+    /// Makes the checks that the lifecycle asks for, until the staged cluster may be installed.
+    async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<Standing>>) -> Result<()> {
         let read = blocking(move || Ok(staged.verdicts().and_then(|file| Some((staged.stored_history(&file)?, file.confirmation?)))));
         let (new, confirmation) = read.await?.ok_or_else(|| Error::Failed("the staged cluster cannot be read".into()))?;
 
         let mut check = StoreCheck::default();
+        let mut facts = Facts::new(Subject::Staged);
         loop {
-            match check.poll(new.cluster_id, &confirmation, self.sources.store.as_ref(), false).await {
-                Activity::Stopped => return Ok(new),
-                Activity::Wait(delay, _) => sleep(delay).await,
-                Activity::Running(evidence) => return Err(Error::Failed(evidence)),
+            match lifecycle::next_step(&facts) {
+                Step::Check(Check::Predecessor) => {
+                    facts.predecessor = Some(check.poll(new.cluster_id, &confirmation, self.sources.store.as_ref(), false).await);
+                }
+                Step::Check(Check::Log) => facts.fate = Some(self.replace_server(server, &new).await),
+                Step::Check(Check::Peers) => {
+                    facts.peers =
+                        Some(Peers { running_predecessor: rule::running_predecessor(&new, &others.as_mut().await), ..Peers::default() });
+                }
+                Step::Wait(delay, _) => {
+                    sleep(delay).await;
+                    facts.predecessor = None;
+                }
+                Step::Install => return Ok(()),
+                Step::Fail(reason) => return Err(Error::Failed(reason)),
+                step => return Err(Error::Failed(format!("a staged cluster cannot take the step {step:?}"))),
             }
         }
     }
 
     /// Applies the rule to this node's own server, as the others do when they meet the new cluster.
-    async fn replace_server(&self, server: &Arbiter, new: &History) -> Result<()> {
-        let Some(own) = server.readable_history().await else { return Ok(()) };
+    async fn replace_server(&self, server: Option<&Arbiter>, new: &History) -> Fate {
+        let Some(server) = server else { return Fate::Replaced };
+        let Some(own) = server.readable_history().await else { return Fate::Replaced };
+
         // The plan has not counted entries that are damaged, or a server that was not offered.
         let is_counted = self.sources.offer(&server.dir.name).is_some() && !self.sources.is_damaged(&server.dir.name);
         match rule::loss(new, &own) {
             Loss::None => {}
-            Loss::Unaccepted if is_counted => return Err(Error::Failed("this server has received writes since the plan was made".into())),
+            Loss::Unaccepted if is_counted => return Fate::Stays,
             loss => drop(server.give_up(new, loss).await),
         }
-        Ok(())
+        Fate::Replaced
     }
-}
-
-/// Checks that no cluster that was taken for lost has a quorum. It may have returned during the work, or be hidden only from the operator.
-fn check_others(new: &History, others: &[Standing]) -> Result<()> {
-    for Standing { cluster_id, name, history, has_quorum, .. } in others {
-        let meeting = Meeting { has_quorum: *has_quorum, are_listed_together: false };
-        if history.as_ref().is_some_and(|other| rule::meet(new, other, meeting) == Verdict::Abandon) {
-            environment::count("abandoned before its installation");
-            return Err(Error::Failed(format!("cluster {cluster_id:x} has a quorum at {name}")));
-        }
-    }
-    Ok(())
 }
 
 fn build(Order { offer, takeover }: &Order, options: RestoreOptions, staging: &dyn Staging) -> Result<Built> {

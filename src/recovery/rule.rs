@@ -1,26 +1,30 @@
-//! The rule for two clusters that meet. It is pure, and depends on the writes that each side holds.
+//! The rule for two clusters that meet. It is pure, and asks three questions.
 //!
-//! | a server of the predecessor has | the server | the successor |
+//! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks), or list each other. Any
+//!    other cluster is a stranger, and has no effect.
+//! 2. **Does one claim the other's place?** Only then does a server ever join another cluster by itself.
+//! 3. **What would be lost, and who has a quorum?** A cluster has one if a majority of its voters runs, with or without a leader.
+//!
+//! | the old or smaller side has | that side | the other side |
 //! |---|---|---|
-//! | no write that the successor lacks | joins | goes on |
-//! | only a tail whose loss an operator has accepted | joins, and reports the tail | goes on |
-//! | anything, but an operator has chosen the successor | joins | goes on |
-//! | any other write | has diverged, and stops its writes | has diverged. It stops too if the predecessor had a quorum |
-//! | a quorum, before the successor has first served | goes on | is abandoned, unless an operator has chosen it |
+//! | no write that its successor lacks | joins | goes on |
+//! | only writes whose loss an operator has accepted | joins, and reports them | goes on |
+//! | other writes, and no quorum | keeps its data, and takes no write | goes on, and reports it |
+//! | other writes, and a quorum | keeps its data, and stops its writes | stops its writes |
 //!
-//! If neither succeeds the other, as after two recoveries or with two clusters in one list, both have diverged. One of them goes on if it
-//! has all writes of the other, or else if it alone had a quorum.
-//!
-//! A successor that is seen only in the backup store cannot be joined. If it has writes, a server of its predecessor has diverged.
+//! For example, cluster A runs on a, b and c. An operator takes a and b for lost, and recovers cluster B from c. If a returns with a write
+//! that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both stop
+//! until the operator keeps one. If B is instead a copy of A's backup with its own list, neither takes notice of the other.
 //!
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
 //! - The two sides' verdicts fit together: at most one joins the other, and at most one keeps taking writes.
-//! - A missing leader decides nothing. A present one only ends a successor that has no write yet.
+//! - A cluster with a quorum stops only for another quorum, or for a successor that has writes. The exception is a cluster that has
+//!   started empty and has no write: it must not serve an empty store in the place of a real one.
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::{History, LogEnd};
+use crate::proto::recovery::{History, LogEnd, Standing};
 
 #[cfg(test)]
 mod tests;
@@ -54,64 +58,96 @@ pub(crate) enum Verdict {
 /// The circumstances of a meeting.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Meeting {
-    /// The other server has a quorum at this moment.
+    /// The other cluster has a quorum at this moment, even if it has stopped its writes.
     pub has_quorum: bool,
-    /// The settings say that both servers belong to one cluster, even if their histories are unrelated.
+    /// Each of the two servers lists the other.
     pub are_listed_together: bool,
+}
+
+impl Meeting {
+    pub fn with(other: &Standing, are_listed_together: bool) -> Meeting {
+        // Only a server that names its voters has counted them.
+        let has_majority = !other.voters.is_empty() && other.history.as_ref().is_some_and(|history| history.has_majority);
+        Meeting { has_quorum: other.has_quorum || has_majority, are_listed_together }
+    }
 }
 
 /// The verdict for the server with the history `own`, which meets a server of another cluster.
 pub(crate) fn meet(own: &History, other: &History, meeting: Meeting) -> Verdict {
-    if !other.has_served() || !(meeting.are_listed_together || compete(own, other)) {
+    if !other.has_served() || !(meeting.are_listed_together || are_related(own, other)) {
         return Verdict::Apart;
     }
 
     if succeeds(other, own) {
-        return match loss(other, own) {
-            Loss::Unaccepted => Verdict::Diverged { stops_writes: true },
-            loss => Verdict::Join(loss),
-        };
+        return meet_successor(own, other);
     }
     if !own.has_served() && !own.forks.is_empty() {
         return if meeting.has_quorum && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
     }
     if succeeds(own, other) {
         return match loss(own, other) {
-            Loss::Unaccepted => Verdict::Diverged { stops_writes: other.had_quorum || has_later_term(own, other) },
+            Loss::Unaccepted => Verdict::Diverged { stops_writes: other.has_majority },
             _ => Verdict::Prevail,
         };
     }
+    meet_without_claim(own, other)
+}
 
+fn meet_successor(own: &History, successor: &History) -> Verdict {
+    // A successor without a quorum and without writes may be the remains of a failed recovery.
+    let counts = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
+    match loss(successor, own) {
+        Loss::Unaccepted if counts => Verdict::Diverged { stops_writes: true },
+        Loss::Unaccepted => Verdict::Apart,
+        _ if own.has_majority && !counts => Verdict::Apart,
+        loss => Verdict::Join(loss),
+    }
+}
+
+/// The verdict between two clusters of one deployment of which neither claims the other, as after two recoveries.
+fn meet_without_claim(own: &History, other: &History) -> Verdict {
     let has_all = loss(own, other) != Loss::Unaccepted;
-    let other_has_all = loss(other, own) != Loss::Unaccepted;
     // A server without entries does not know its cluster's history yet, and a new empty cluster may still dissolve by itself.
     if own.end.is_none() || (has_all && !own.has_served()) {
         return Verdict::Apart;
     }
-    let goes_on = (has_all, own.had_quorum) > (other_has_all, other.had_quorum);
-    if goes_on && has_all { Verdict::Prevail } else { Verdict::Diverged { stops_writes: !goes_on } }
+
+    let is_empty = |history: &History| history.last_write.is_none() && history.forks.is_empty();
+    let stops_writes = match (own.has_majority, other.has_majority) {
+        _ if is_empty(own) != is_empty(other) => is_empty(own),
+        // Neither can write. The first to have a quorum meets the other again.
+        (false, false) => return Verdict::Apart,
+        (true, true) => !(has_all && own.last_write.is_some() && other.last_write.is_none()),
+        (_, other_has_majority) => other_has_majority,
+    };
+    if has_all && !stops_writes { Verdict::Prevail } else { Verdict::Diverged { stops_writes } }
 }
 
 /// The successor from which `own` has diverged, among the `ends` of the timelines that go on in the backup store.
 pub(crate) fn successor_in_store<'a>(own: &History, ends: &'a [History]) -> Option<&'a History> {
-    // This cluster has outlived its successor, as it outlives a rehearsal.
+    // This cluster has saved writes after its successor was made, so that one was a rehearsal, or a warning reports both.
     if ends.iter().any(|end| end.cluster_id == own.cluster_id) {
         return None;
     }
 
     // A server that lags gets the rest of its own timeline from its peers.
     let whole = History { end: Some(LogEnd { term: u64::MAX, index: u64::MAX }), ..own.clone() };
-    ends.iter().find(|end| succeeds(end, own) && forks_from(end, own).next().is_some() && loss(&whole, end) != Loss::None)
+    let is_successor = |end: &&History| succeeds(end, own) && forks_from(end, own).any(Fork::is_claim);
+    ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
 }
 
-/// Whether the two clusters claim the same servers: one takes the place of the other, or both take that of a third.
-fn compete(first: &History, second: &History) -> bool {
-    let claimed = |history: &History| {
-        let replaced = history.forks.iter().map(|fork| fork.cluster_id).filter(|id| !history.separate.contains(id));
-        replaced.chain([history.cluster_id]).collect::<Vec<_>>()
-    };
-    let of_second = claimed(second);
-    claimed(first).iter().any(|id| of_second.contains(id))
+/// Describes a cluster that the `staged` one takes for lost, and that has a quorum. It may have returned during the recovery, or be hidden
+/// only from the operator.
+pub(crate) fn running_predecessor(staged: &History, others: &[Standing]) -> Option<String> {
+    let abandons =
+        |other: &&Standing| other.history.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon);
+    let Standing { cluster_id, name, .. } = others.iter().find(abandons)?;
+    Some(format!("cluster {cluster_id:x} has a quorum at {name}"))
+}
+
+/// Whether the two clusters are of one family: one claims the other, or both claim a third.
+fn are_related(first: &History, second: &History) -> bool {
+    first.family().any(|id| second.family().any(|other| other == id))
 }
 
 /// Whether `later` takes the place of `earlier`. If each has a fork from the other, the operator's last decision counts.
@@ -119,7 +155,7 @@ pub(crate) fn succeeds(later: &History, earlier: &History) -> bool {
     let decision = |of: &History, about: &History| {
         let applies =
             |fork: &&Fork| fork.cluster_id == about.cluster_id && (of.cluster_id != about.cluster_id || fork.timeline == about.timeline);
-        of.forks.iter().filter(applies).map(|fork| fork.decision).max()
+        of.forks.iter().filter(|fork| fork.is_claim()).filter(applies).map(|fork| fork.decision).max()
     };
     decision(later, earlier) > decision(earlier, later)
 }
@@ -179,22 +215,18 @@ fn loss_on_timeline(keeper: &History, other: &History) -> Loss {
     }
 
     let at_fork = |fork: &Fork| {
-        let went_on = other.has_recent_write || (fork.term != 0 && write.term > fork.term);
+        // The consent is for the last writes before a disaster. It does not cover a server that has kept serving, nor leaders whom the
+        // surviving server had never followed.
+        let is_beyond_tail = other.has_recent_write || (!fork.covers_later_terms && fork.term != 0 && write.term > fork.term);
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {
             Loss::None
-        } else if fork.consent() == Consent::Tail && !went_on {
+        } else if fork.consent() == Consent::Tail && !is_beyond_tail {
             Loss::Tail
         } else {
             Loss::Unaccepted
         }
     };
     forks_from(keeper, other).map(at_fork).min().unwrap_or(Loss::Unaccepted)
-}
-
-/// Whether the predecessor has elected a leader after the fork, and that leader has taken a write.
-fn has_later_term(successor: &History, predecessor: &History) -> bool {
-    let fork_term = forks_from(successor, predecessor).map(|fork| fork.term).max().unwrap_or(0);
-    fork_term != 0 && predecessor.last_write.is_some_and(|write| write.term > fork_term)
 }
 
 /// Whether a successor was made on the assumption that `other` no longer runs. That does not concern a cluster which was replaced earlier,

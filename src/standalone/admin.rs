@@ -58,6 +58,9 @@ impl ClusterAdmin {
     /// Asks the listed members, and the further members that those know.
     async fn survey(&self, order: Option<Order>) -> Vec<Answer> {
         let mut answers = self.caller.survey(&self.listed, order.clone()).await;
+        let urls: Vec<String> = self.listed.iter().chain(&self.previous).flat_map(|seat| seat.peer_urls.clone()).collect();
+        decision::dismiss_strangers(&mut answers, &urls);
+
         let mut further = Vec::new();
         let known = answers.iter().flat_map(|answer| answer.running().map_or(&answer.details.listed, |member| &member.seats));
         for seat in known.chain(&self.previous) {
@@ -66,6 +69,7 @@ impl ClusterAdmin {
             }
         }
         answers.extend(self.caller.survey(&further, order).await);
+        decision::dismiss_strangers(&mut answers, &urls);
         answers
     }
 
@@ -177,6 +181,10 @@ fn remaining_steps(member: &Running, listed: &[Seat]) -> usize {
 
 /// Fails if a member has refused the command's token. That member must not be taken for a lost one.
 fn check_token(answers: &[Answer]) -> Result<(), String> {
+    // Beside a process that accepts the token, one that refuses it is a stranger at a reused address.
+    if answers.iter().any(|answer| answer.state.is_ok()) {
+        return Ok(());
+    }
     match answers.iter().find(|answer| answer.state.as_ref().is_err_and(|why| why.contains(OTHER_TOKEN))) {
         Some(answer) => Err(format!("{} refuses the command: {OTHER_TOKEN}", answer.seat.name)),
         None => Ok(()),

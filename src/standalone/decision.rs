@@ -1,6 +1,7 @@
 //! The rules of `initial-cluster-state=auto`, as functions of the other members' answers.
 
 use super::peers::Answer;
+use crate::proto::recovery::{History, Standing};
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Running, Seat};
 use crate::recovery::rule;
@@ -63,6 +64,27 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
     match empty.min() {
         Some((first, reason)) if first < name => Step::Wait(format!("{first} creates the cluster, and reports: {reason}")),
         _ => Step::Bootstrap,
+    }
+}
+
+/// Dismisses the members of other deployments that have the same token, for a caller without data that lists `urls`.
+///
+/// A member belongs to the deployment if it lists one of `urls`, or is of one family with a member that does. If none does, as while a
+/// cluster grows, it has to have the name that the caller lists for it.
+pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
+    let family =
+        |standing: Standing| -> Vec<u64> { standing.history.iter().flat_map(History::family).chain([standing.cluster_id]).collect() };
+    let familiar: Vec<u64> = answers.iter().filter(|answer| answer.lists(urls)).filter_map(Answer::standing).flat_map(family).collect();
+
+    for answer in answers {
+        let Some(standing) = answer.standing().filter(|_| !answer.lists(urls)) else { continue };
+        let belongs = match familiar[..] {
+            [] => standing.name.is_empty() || standing.name == answer.seat.name,
+            _ => family(standing).iter().any(|id| familiar.contains(id)),
+        };
+        if !belongs {
+            answer.dismiss("a member of another cluster, with another initial-cluster, has that address");
+        }
     }
 }
 

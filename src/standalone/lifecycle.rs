@@ -24,6 +24,7 @@ use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Join, Reserve, Response, Seat};
 use crate::recovery::arbiter::Arbiter;
+use crate::recovery::lifecycle::{Facts, Obstacle, Peers, Step as DataStep, Subject};
 use crate::recovery::{blocking, rebuild};
 use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
 use crate::storage::dir::Identity;
@@ -157,7 +158,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         if when_unlocked(|| directory::read(self.config)).await? == Content::Etcd {
             return Ok(BTreeMap::new());
         }
-        let caller = Caller::new(self.machine.listen().await?);
+        let caller = self.port.caller(self.machine.listen().await?);
 
         let mut store = None;
         let mut logged_at = Instant::now();
@@ -207,7 +208,8 @@ impl<M: Machine> Lifecycle<'_, M> {
             Content::Empty | Content::Removed => self.config.validate_bootstrap()?,
         }
 
-        let answers = caller.survey(&self.others(), None).await;
+        let mut answers = caller.survey(&self.others(), None).await;
+        decision::dismiss_strangers(&mut answers, &self.port.peer_urls);
         if answers.iter().any(|answer| answer.running().is_some()) {
             // That cluster may write to the store, so earlier observations of it no longer count.
             *store = None;
@@ -227,74 +229,42 @@ impl<M: Machine> Lifecycle<'_, M> {
         let Identity { cluster_id, member_id, .. } = *identity;
         let arbiter = self.port.open_arbiter(self.config, identity);
         let peer_urls = directory::peer_urls(self.config)?;
-        let wait = if arbiter.is_unconfirmed().await { arbiter.confirm(self.options.backups(), self.options.restores).await } else { None };
-
-        let visitor = Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, peer_urls: &self.port.peer_urls };
-        let answers = visitor.meet(&self.others(), peer_urls.is_empty()).await;
-        let is_copy = meeting::is_copy(self.config, member_id, &peer_urls).await?;
-        let departure = if decision::is_removed(cluster_id, &answers) {
-            Some("it was removed from its cluster".into())
+        let obstacle = if self.port.rebuilder.sources.is_damaged(&arbiter.dir.name) {
+            // Its server would fail, and end the process, which the next recovery needs.
+            Some(Obstacle::Damaged)
         } else {
-            self.leave(&arbiter).await
+            meeting::is_copy(self.config, member_id, &peer_urls).await?.then(|| Obstacle::Moved(peer_urls[0].clone()))
         };
 
-        let has_quorum = answers.iter().filter_map(Answer::standing).any(|peer| peer.cluster_id == cluster_id && peer.has_quorum);
-        let is_damaged = self.port.rebuilder.sources.is_damaged(&arbiter.dir.name);
-        let is_held = wait.is_some() || is_copy || is_damaged || arbiter.stays_abandoned();
-        if departure.is_none() && !is_held && !has_quorum {
-            arbiter.meet_store(self.options.backups()).await;
-        }
+        let peers = async {
+            let answers =
+                Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, port: self.port }.meet(&self.others()).await;
+            let has_leader = answers.iter().filter_map(Answer::standing).any(|peer| peer.cluster_id == cluster_id && peer.has_quorum);
+            Peers { is_removed: decision::is_removed(cluster_id, &answers), has_leader, ..Peers::default() }
+        };
+        let step = arbiter.decide(Facts { obstacle, ..Facts::new(Subject::Member) }, peers).await;
 
         // Another disk may have been mounted meanwhile.
         if directory::read(self.config)? != Content::Member(identity.clone()) {
             return Ok(Attempt::wait("the data directory has changed"));
         }
-        if let Some(reason) = departure {
-            directory::retire(self.config)?;
-            self.publish_content()?;
-            return Ok(Attempt::wait(format!("this member joins again, because {reason}")));
-        }
-
-        let held = match wait {
-            _ if arbiter.stays_abandoned() => Attempt::Wait(
-                format!(
-                    "{}. If that cluster serves, move this member's directory away to join it. If it is lost by now, run \
-                     `quorate cluster recover`. A rehearsal needs an initial-cluster of its own, and no backup store",
-                    arbiter.standing().abandoned
-                ),
-                RUNNING_POLL,
-            ),
-            // Its server would fail, and end the process, which the next recovery needs.
-            _ if is_damaged => Attempt::Wait(
-                "a recovery has found this member's data damaged: run `quorate cluster recover` again for the best source that is left"
-                    .into(),
-                RUNNING_POLL,
-            ),
-            Some((delay, reason)) => Attempt::Wait(reason, delay),
-            None if is_copy => Attempt::Wait(
-                format!(
-                    "this member's data is that of a cluster at other URLs, such as {}, so it does not start. If it is a copy, or has moved, \
-                     run `quorate cluster recover` to make it a cluster of the listed members; otherwise correct initial-cluster",
-                    peer_urls[0]
-                ),
-                RUNNING_POLL,
-            ),
-            None => return Ok(Attempt::Seated(BTreeMap::new())),
+        let held = match step {
+            DataStep::SetAside(reason) => {
+                if !arbiter.standing().abandoned.is_empty() {
+                    // The operator's command may still be waiting for the new cluster.
+                    self.port.rebuilder.finish(Some(reason.clone()));
+                }
+                directory::retire(self.config)?;
+                self.publish_content()?;
+                return Ok(Attempt::wait(format!("this member joins again, because {reason}")));
+            }
+            DataStep::Wait(delay, reason) => Attempt::Wait(reason, delay),
+            DataStep::Fail(reason) => Attempt::Wait(reason, RUNNING_POLL),
+            DataStep::Start => return Ok(Attempt::Seated(BTreeMap::new())),
+            step => return Err(Error::Failed(format!("a member cannot take the step {step:?}"))),
         };
         self.port.enter(Phase::Held);
         Ok(held)
-    }
-
-    /// Returns the reason that the stopped member has to give up its data, if a verdict says so.
-    async fn leave(&self, arbiter: &Arbiter) -> Option<String> {
-        let leaves = arbiter.must_leave() && arbiter.leave().await;
-        let abandoned = arbiter.standing().abandoned;
-        if abandoned.is_empty() || arbiter.stays_abandoned() {
-            return leaves.then(|| "another cluster has replaced its cluster".into());
-        }
-        // The operator's command may still be waiting for the new cluster.
-        self.port.rebuilder.finish(Some(abandoned.clone()));
-        Some(abandoned)
     }
 
     async fn join(&self, caller: &Caller, leader: &Seat) -> Result<Attempt> {
@@ -429,10 +399,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         let departure = match end {
             End::Failed(error) => return Err(error),
             End::Recovery(order) => return self.recover(*order).await,
-            End::Shutdown => None,
-            End::Removed => Some("it was removed from its cluster".into()),
-            End::Stranded => is_blank.then(|| "its bootstrap or its join was interrupted".into()),
-            End::Superseded => self.leave(&arbiter).await,
+            // The next attempt to start applies the verdict to the final log.
+            End::Shutdown | End::Superseded => None,
+            End::Removed => Some("it was removed from its cluster"),
+            End::Stranded => is_blank.then_some("its bootstrap or its join was interrupted"),
         };
         let Some(reason) = departure else { return Ok(()) };
 
@@ -491,13 +461,12 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
 
         let Identity { cluster_id, member_id, .. } = member.identity;
-        let visitor = Visitor { arbiter, connector: member.transport().connector(), member_id, peer_urls: &self.port.peer_urls };
+        let visitor = Visitor { arbiter, connector: member.transport().connector(), member_id, port: self.port };
         let mut logged_at = Instant::now();
         loop {
             sleep(RUNNING_POLL).await;
             let mut peers = seats(member);
             peers.retain(|seat| seat.id != member_id);
-            let is_alone = peers.is_empty();
             let unknown: Vec<_> = self.others().into_iter().filter(|seat| !seat.is_among(&peers)).collect();
             if member.leadership.has_leader() {
                 logged_at = Instant::now();
@@ -507,7 +476,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             }
             peers.extend(unknown);
 
-            let answers = visitor.meet(&peers, is_alone).await;
+            let answers = visitor.meet(&peers).await;
             if decision::is_removed(cluster_id, &answers) {
                 // The removal of a member that has served ends its process, whichever way it learns of it.
                 return if member.leadership.has_had_leader() { End::Failed(Error::Removed) } else { End::Removed };
@@ -528,7 +497,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Replaces the member by the only member of a new cluster. After a failure it stays as it was, and tells the operator.
     async fn recover(&mut self, order: rebuild::Order) -> Result<()> {
         self.port.enter(Phase::Starting);
-        let caller = Caller::new(self.machine.listen().await?);
+        let caller = self.port.caller(self.machine.listen().await?);
         self.show("building a new cluster");
 
         let seats = self.others();

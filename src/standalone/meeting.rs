@@ -1,10 +1,11 @@
 //! Compares a member's cluster with its list: before each start, and then for as long as a listed member is not a connected peer.
 //!
-//! Each call carries the caller's standing, and each response that of the receiver, so both apply the [rule](crate::recovery::rule).
-//! Unrelated clusters count as two sides only if they list each other: a wrong entry in one list must not stop another deployment.
+//! Each call carries the caller's standing, and each response that of the receiver, so both apply the [rule](crate::recovery::rule). A
+//! member with another token counts as silent. One with the same token belongs to the deployment if each lists the other, or by a claim.
 
 use super::directory;
-use super::peers::{Answer, Caller, listed};
+use super::peers::{Answer, listed};
+use super::port::Port;
 use crate::backup;
 use crate::config::Config;
 use crate::error::Result;
@@ -18,31 +19,34 @@ pub(super) struct Visitor<'a> {
     pub arbiter: &'a Arbiter,
     pub connector: &'a ChannelConnector,
     pub member_id: u64,
-    pub peer_urls: &'a [String],
+    pub port: &'a Port,
 }
 
 impl Visitor<'_> {
-    /// Asks the processes at `seats`, and applies the rule to each. A member that `is_alone` takes its list's word for its cluster.
-    pub async fn meet(&self, seats: &[Seat], is_alone: bool) -> Vec<Answer> {
-        let has_history = || self.arbiter.standing().history.is_some();
-        let has_told_history = has_history();
-        let answers = self.visit(seats, is_alone).await;
+    /// Asks the processes at `seats`, and applies the rule to each.
+    pub async fn meet(&self, seats: &[Seat]) -> Vec<Answer> {
+        let has_majority = || self.arbiter.standing().history.map(|history| history.has_majority);
+        let told = has_majority();
+        let answers = self.visit(seats).await;
 
-        // A stopped member reads its history only once it meets another cluster. That cluster needs it before this member serves.
-        if !has_told_history && has_history() { self.visit(seats, is_alone).await } else { answers }
+        // A stopped member reads its history only once it meets another cluster, and counts its peers only once they answer. The other
+        // cluster needs both before this member serves.
+        if told == has_majority() { answers } else { self.visit(seats).await }
     }
 
-    async fn visit(&self, seats: &[Seat], is_alone: bool) -> Vec<Answer> {
+    async fn visit(&self, seats: &[Seat]) -> Vec<Answer> {
         let own = self.arbiter.standing();
         let cluster_id = own.cluster_id;
-        let sender = Request { member_id: self.member_id, standing: Some(own), caller_urls: self.peer_urls.to_vec(), ..Request::default() };
-        let answers = Caller { connector: self.connector.clone(), sender }.survey(seats, None).await;
+        let mut caller = self.port.caller(self.connector.clone());
+        caller.sender =
+            Request { member_id: self.member_id, standing: Some(own), caller_urls: self.port.peer_urls.clone(), ..caller.sender };
+        let answers = caller.survey(seats, None).await;
 
-        // The peers come first, because their verdicts have evidence that this member may lack.
-        let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.standing()?, &answer.details.listed))).collect();
+        // The peers come first, because they count towards the quorum, and their verdicts have evidence that this member may lack.
+        let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.standing()?, answer.lists(&self.port.peer_urls)))).collect();
         met.sort_by_key(|(standing, _)| standing.cluster_id != cluster_id);
-        for (standing, listed) in met {
-            self.arbiter.meet(&standing, is_alone || listed.iter().any(|seat| seat.is_at(self.peer_urls))).await;
+        for (standing, lists_this_member) in met {
+            self.arbiter.meet(&standing, lists_this_member).await;
         }
         answers
     }

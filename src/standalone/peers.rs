@@ -45,6 +45,17 @@ impl Answer {
         })
     }
 
+    /// Whether the process has one of these URLs in its list or its membership, apart from its own.
+    pub fn lists(&self, urls: &[String]) -> bool {
+        let members = self.running().into_iter().flat_map(|member| &member.seats);
+        self.details.listed.iter().chain(members).any(|seat| seat.is_at(urls) && !seat.is_at(&self.seat.peer_urls))
+    }
+
+    /// Makes the process count as an address at which nobody answers.
+    pub fn dismiss(&mut self, reason: &str) {
+        *self = Answer::new(&self.seat, Err(reason.into()));
+    }
+
     pub fn running(&self) -> Option<&Running> {
         if let Ok(State::Running(running)) = &self.state { Some(running) } else { None }
     }
@@ -77,10 +88,16 @@ pub(super) fn listed(config: &Config) -> Vec<Seat> {
     members.into_iter().map(|(name, urls)| Seat { name, peer_urls: urls.iter().map(Url::to_string).collect(), ..Seat::default() }).collect()
 }
 
+/// Whether the tokens of two processes show that they belong to different deployments. The members of one cluster may differ in them.
+pub(super) fn is_stranger(own: Option<&Standing>, theirs: &Standing, token_digests: [u64; 2]) -> bool {
+    let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
+    !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]
+}
+
 /// Makes calls, each on a new connection, so that it reaches the process that has the address now.
 pub(super) struct Caller {
     pub connector: ChannelConnector,
-    /// The fields of a request that describe the caller. They are empty unless it is a member with data.
+    /// The fields of a request that describe the caller. Most are empty unless it is a member with data.
     pub sender: Request,
 }
 
@@ -96,7 +113,12 @@ impl Caller {
     }
 
     pub async fn ask(&self, seat: &Seat, order: Option<Order>) -> Answer {
-        Answer::new(seat, self.call(seat, order, ANSWER_TIMEOUT).await)
+        let mut answer = Answer::new(seat, self.call(seat, order, ANSWER_TIMEOUT).await);
+        let tokens = [self.sender.token_digest, answer.details.token_digest];
+        if answer.standing().is_some_and(|theirs| is_stranger(self.sender.standing.as_ref(), &theirs, tokens)) {
+            answer.dismiss("it has the data of a cluster that was started with another initial-cluster-token");
+        }
+        answer
     }
 
     /// Calls the first URL of a member that accepts a connection.

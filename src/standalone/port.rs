@@ -10,17 +10,18 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::directory;
-use super::peers::{Caller, listed};
+use super::peers::{Caller, is_stranger, listed};
 use crate::api::peer::StandaloneHandler;
 use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
 use crate::member::membership::checked_urls;
+use crate::net::channel::ChannelConnector;
 use crate::proto::recovery::{History, Standing, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Join, Recover, Removed, Request, Response, Running, Seat, Starting};
 use crate::raft::voters::is_voter;
-use crate::recovery::arbiter::Arbiter;
+use crate::recovery::arbiter::{Arbiter, StoreSettings};
 use crate::recovery::plan::{Participant, plan};
 use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::sources::Sources;
@@ -59,6 +60,8 @@ pub(crate) struct Port {
     pub(super) peer_urls: Vec<String>,
     listed: Vec<Seat>,
     token: String,
+    token_digest: u64,
+    store: StoreSettings,
     /// See [`Empty::settings`].
     settings: u64,
     /// Whether the member takes part in verdicts and recoveries.
@@ -92,7 +95,22 @@ impl Port {
 
         let config = config.clone();
         let rebuilder = Rebuilder::new(Sources::new(options.backups().cloned(), Arc::new(move || directory::former_members(&config))));
-        Arc::new(Port { peer_urls, listed: seats, token, settings, is_auto: options.is_auto, shared: Mutex::default(), rebuilder })
+        Arc::new(Port {
+            peer_urls,
+            listed: seats,
+            token_digest: member_ids::member_id(Vec::new(), &token, None).max(1),
+            token,
+            store: StoreSettings { store: options.backups().cloned(), restores: options.restores },
+            settings,
+            is_auto: options.is_auto,
+            shared: Mutex::default(),
+            rebuilder,
+        })
+    }
+
+    /// Makes calls in the name of this process.
+    pub(super) fn caller(&self, connector: ChannelConnector) -> Caller {
+        Caller { connector, sender: Request { token_digest: self.token_digest, ..Request::default() } }
     }
 
     pub fn handler(self: &Arc<Self>) -> StandaloneHandler {
@@ -120,7 +138,8 @@ impl Port {
             return arbiter.clone();
         }
 
-        let arbiter = Arc::new(Arbiter::open(identity.cluster_id, &config.name, directory::server(config), config.effective_data_dir()));
+        let dir = directory::server(config);
+        let arbiter = Arc::new(Arbiter::open(identity.cluster_id, &config.name, dir, config.effective_data_dir(), self.store.clone()));
         self.rebuilder.sources.forget_damage(&arbiter.dir.name);
         lock(&self.shared).arbiter = Some((identity.clone(), arbiter.clone()));
         arbiter
@@ -176,7 +195,8 @@ impl Port {
 
     // ---- For callers
 
-    async fn serve(&self, Request { peer_url, member_id, order, standing, caller_urls, token }: Request) -> Result<Response, String> {
+    async fn serve(&self, request: Request) -> Result<Response, String> {
+        let Request { peer_url, member_id, order, standing, caller_urls, token, token_digest } = request;
         let member = self.member();
         let has_seat_there =
             |member: &Member| seats(member).iter().any(|seat| seat.id == member.identity.member_id && seat.peer_urls.contains(&peer_url));
@@ -191,10 +211,13 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &standing) {
-            // A copy of this cluster in another deployment is a successor too, and may have a wrong entry in its list.
-            let is_listed = self.listed.iter().any(|seat| seat.is_at(&caller_urls));
-            let is_peer = || member.as_deref().is_some_and(|member| seats(member).iter().any(|seat| seat.is_at(&caller_urls)));
-            if is_listed || is_peer() {
+            // The caller lists this member, or it would not call. Its claim alone is not enough: it may stem from a clone in another
+            // deployment, with a wrong entry in its list.
+            let own = arbiter.standing();
+            let members = member.as_deref().map(seats).unwrap_or_default();
+            let is_listed = self.listed.iter().chain(&members).any(|seat| seat.is_at(&caller_urls));
+            let is_claimed = own.history.iter().flat_map(History::family).any(|id| id == theirs.cluster_id && id != own.cluster_id);
+            if (is_listed || is_claimed) && !is_stranger(Some(&own), theirs, [self.token_digest, token_digest]) {
                 arbiter.meet(theirs, is_listed).await;
             }
         }
@@ -233,7 +256,18 @@ impl Port {
 
         let (is_rebuilding, recovery_failure) = self.rebuilder.progress();
         let state = Some(self.state(member_id));
-        Ok(Response { state, added, listed: self.listed.clone(), standing: self.standing(), inventory, is_rebuilding, recovery_failure })
+        let Port { listed, token_digest, .. } = self;
+        let standing = self.standing();
+        Ok(Response {
+            state,
+            added,
+            listed: listed.clone(),
+            standing,
+            inventory,
+            is_rebuilding,
+            recovery_failure,
+            token_digest: *token_digest,
+        })
     }
 
     fn state(&self, caller: u64) -> State {
@@ -353,8 +387,9 @@ pub(super) fn seats(member: &Member) -> Vec<Seat> {
 /// The state of a running member.
 pub(super) fn describe(member: &Member) -> Running {
     let last = member.wal().log_state().last;
+    let cluster_id = member.identity.cluster_id;
     Running {
-        cluster_id: member.identity.cluster_id,
+        cluster_id,
         member_id: member.identity.member_id,
         leader: if member.leadership.has_leader() { member.leadership.leader() } else { 0 },
         seats: seats(member),
@@ -362,7 +397,7 @@ pub(super) fn describe(member: &Member) -> Running {
         last_term: last.map_or(0, |last| last.term),
         last_index: last.map_or(0, |last| last.index),
         is_blank: is_blank(&member.identity, member.wal(), &member.machine),
-        predecessors: member.timeline().predecessors.iter().map(|point| point.cluster_id).collect(),
+        predecessors: member.timeline().known_forks(cluster_id).iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).collect(),
         ..Running::default()
     }
 }

@@ -13,7 +13,8 @@ use crate::backup::retention::Retention;
 use crate::backup::revision::first_revision;
 use crate::backup::store::{SUFFIX, name};
 use crate::config::BUMP_REVISION;
-use crate::proto::internal::Timeline;
+use crate::proto::internal::fork::Consent;
+use crate::proto::internal::{Fork, Timeline};
 
 /// The id that every cluster gets from the same flags.
 const CLUSTER_OF_FLAGS: u64 = 1;
@@ -92,8 +93,9 @@ impl World {
             cluster.timeline = cluster.timeline.named(unique, point(0), cluster.incarnations.clone());
         }
         let predecessors = cluster.timeline.predecessors.clone();
+        let Timeline { forks, peer_urls, .. } = cluster.timeline.clone();
         let lineage =
-            Lineage { point: point(cluster.timeline.id), predecessors, forks: Vec::new(), incarnations: cluster.incarnations.clone() };
+            Lineage { point: point(cluster.timeline.id), predecessors, forks, incarnations: cluster.incarnations.clone(), peer_urls };
         let created = SystemTime::UNIX_EPOCH + Duration::from_secs(clock.into()) + Duration::from_millis(unique);
         let backup = BackupInfo::of_name(&name(created, cluster.revision, SUFFIX), PathBuf::new(), 1).unwrap();
         self.store.push(backup.with_head(Head { cluster_id: cluster.id, lineage: Some(lineage) }));
@@ -246,88 +248,93 @@ fn age_limit_spares_the_new_backup_and_other_timelines() {
     assert_eq!(retention.expired(&store, &store[3], SystemTime::now()), [&store[1], &store[2]]);
 }
 
-fn at_second(second: u64) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(second)
+const RESTORED: u64 = 100;
+const STRANGER: u64 = 200;
+
+impl World {
+    fn rival_of(&self, number: usize) -> Option<RivalBackup<'_>> {
+        let Cluster { id, timeline: Timeline { forks, peer_urls, .. }, .. } = self.clusters[number].clone();
+        rival_of(&Lineage { point: TimelinePoint::at_entry(id, 0, 0, 0), forks, peer_urls, ..Lineage::default() }, &self.store)
+    }
+
+    /// Restores the first backup on the machine with this URL, and backs the result up.
+    fn restore_first(&mut self, consent: Consent, url: &str) {
+        self.restore(0, RESTORED);
+        let timeline = &mut self.clusters[2].timeline;
+        timeline.forks = vec![Fork::at(self.store[0].point(), 1, consent)];
+        timeline.peer_urls = vec![url.into()];
+        self.back_up(2, 1, 12);
+    }
+
+    fn go_on(&mut self) {
+        self.clusters[0].revision += 1;
+        self.back_up(0, 2, 13);
+    }
 }
 
-fn live(id: u64, server_started: u64) -> LiveCluster<'static> {
-    LiveCluster { id, forks: &[], created: None, server_started: at_second(server_started) }
-}
-
-/// Two clusters that have started empty, and share a store.
-fn two_clusters(ids: [u64; 2]) -> World {
+/// Two clusters that have started empty, and share a store. The first runs at the URL "a", and has made a backup.
+fn two_clusters(second_url: &str) -> World {
     let mut world = World::default();
-    for (number, id) in ids.into_iter().enumerate() {
+    for (number, (id, url)) in [(CLUSTER_OF_FLAGS, "a"), (STRANGER, second_url)].into_iter().enumerate() {
         world.run(&Event::Bootstrap { is_upgraded: true, has_peers: true });
         world.clusters[number].id = id;
+        world.clusters[number].timeline.peer_urls = vec![url.into()];
     }
+    world.back_up(0, 0, 10);
     world
 }
 
 #[test]
-fn only_a_related_cluster_with_later_backups_is_a_rival() {
-    const RESTORED: u64 = 100;
-    const STRANGER: u64 = 200;
-    fn rivals(world: &World) -> [Option<RivalBackup<'_>>; 3] {
-        [CLUSTER_OF_FLAGS, RESTORED, STRANGER].map(|id| rival_of(&live(id, 0), &world.store))
-    }
+fn successor_and_a_predecessor_that_goes_on_are_rivals() {
+    let mut world = two_clusters("b");
+    world.restore_first(Consent::Tail, "c");
+    assert_eq!([0, 1, 2].map(|number| world.rival_of(number)), [Some(RivalBackup::Claimed(&world.store[1])), None, None]);
 
-    let mut world = two_clusters([CLUSTER_OF_FLAGS, STRANGER]);
-    world.back_up(0, 0, 10);
-    world.back_up(1, 0, 11);
-    assert_eq!(rivals(&world), [None, None, None]);
-
-    world.restore(0, RESTORED);
-    world.back_up(2, 1, 12);
-    assert_eq!(rivals(&world), [Some(RivalBackup::Related(&world.store[2])), None, None]);
-
-    // The replaced cluster goes on.
-    world.clusters[0].revision += 1;
-    world.back_up(0, 2, 13);
-    assert_eq!(rivals(&world), [Some(RivalBackup::Related(&world.store[2])), Some(RivalBackup::Related(&world.store[3])), None]);
+    world.go_on();
+    assert_eq!(world.rival_of(2), Some(RivalBackup::Claimed(&world.store[2])));
+    assert!(matches!(latest(&world.store), Err(Doubt::Diverged(_))));
 }
 
 #[test]
 fn side_that_was_given_up_is_no_rival_even_before_the_next_backup() {
-    const RESTORED: u64 = 100;
-    let mut world = two_clusters([CLUSTER_OF_FLAGS, 200]);
-    world.back_up(0, 0, 10);
-    world.restore(0, RESTORED);
-    world.back_up(2, 1, 11);
+    let mut world = two_clusters("b");
+    world.restore_first(Consent::Tail, "c");
 
     let successor = world.store[1].point();
     let choice = Fork { cluster_id: RESTORED, timeline: successor.timeline, decision: 1, ..Fork::default() };
-    let rival_after_survey_of = |surveyed_revision| {
-        let forks = [Fork { surveyed_revision, ..choice }];
-        rival_of(&LiveCluster { forks: &forks, ..live(CLUSTER_OF_FLAGS, 0) }, &world.store)
-    };
-    assert_eq!(rival_after_survey_of(successor.revision), None);
-    assert_eq!(rival_after_survey_of(successor.revision - 1), Some(RivalBackup::Related(&world.store[1])));
+    for (surveyed_revision, is_rival) in [(successor.revision, false), (successor.revision - 1, true)] {
+        world.clusters[0].timeline.forks = vec![Fork { surveyed_revision, ..choice }];
+        assert_eq!(world.rival_of(0).is_some(), is_rival);
+    }
 }
 
 #[test]
-fn cluster_that_ran_only_during_an_outage_is_a_rival() {
-    const OTHER: u64 = 200;
-    let mut world = two_clusters([CLUSTER_OF_FLAGS, OTHER]);
-    for (number, clock) in [(0, 10), (1, 20), (1, 30), (0, 40)] {
-        world.back_up(number, clock, clock.into());
+fn unrelated_cluster_is_a_rival_only_on_the_same_machines() {
+    for (url, is_rival) in [("a", true), ("b", false)] {
+        let mut world = two_clusters(url);
+        world.back_up(1, 1, 11);
+        assert_eq!(world.rival_of(0), is_rival.then_some(RivalBackup::Unclaimed(&world.store[1])));
     }
-    assert_eq!(rival_of(&live(CLUSTER_OF_FLAGS, 100), &world.store), Some(RivalBackup::Interim(&world.store[2])));
-    assert_eq!(rival_of(&live(OTHER, 100), &world.store), None);
-
-    // Clusters whose backups alternate are neighbours.
-    world.back_up(1, 50, 50);
-    assert_eq!(rival_of(&live(CLUSTER_OF_FLAGS, 100), &world.store), None);
 }
 
 #[test]
-fn interim_cluster_is_found_without_a_backup_from_before_the_outage() {
-    let mut world = two_clusters([CLUSTER_OF_FLAGS, 200]);
-    for (number, clock) in [(1, 20), (1, 30), (0, 40)] {
-        world.back_up(number, clock, clock.into());
-    }
+fn copy_on_other_machines_does_not_hide_its_original() {
+    let mut world = two_clusters("b");
+    world.restore_first(Consent::Unclaimed, "c");
+    assert_eq!(world.rival_of(0), Some(RivalBackup::Unclaimed(&world.store[1])));
+    assert!(!is_claimed(CLUSTER_OF_FLAGS, &world.store));
+    assert_eq!(open_ends(&world.store), [&world.store[1], &world.store[0]]);
 
-    let rival = |created| rival_of(&LiveCluster { created: Some(at_second(created)), ..live(CLUSTER_OF_FLAGS, 35) }, &world.store);
-    assert_eq!(rival(10), Some(RivalBackup::Interim(&world.store[1])));
-    assert_eq!(rival(25), None, "the other cluster is the older one");
+    // Until the original goes on, the copy may be a real restore on new machines.
+    assert_eq!(latest(&world.store), Ok(&world.store[1]));
+    world.go_on();
+    assert_eq!(latest(&world.store), Ok(&world.store[2]));
+}
+
+#[test]
+fn copy_on_the_same_machines_is_not_passed_over() {
+    let mut world = two_clusters("b");
+    world.restore_first(Consent::Unclaimed, "a");
+    world.go_on();
+    assert!(matches!(latest(&world.store), Err(Doubt::Diverged(_))));
 }

@@ -110,6 +110,7 @@ impl Shipper {
 
         let store = self.maker.store.clone();
         let stop = self.maker.stop.clone();
+        let member = self.member.clone();
         let finish = move || {
             // A base whose key is missing is retained, and so is its log. Only the key tells which segments those are.
             let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
@@ -128,7 +129,8 @@ impl Shipper {
                 store.remove(&segment.name())?;
             }
 
-            Ok(choice::review(catalog, &*store)?.1)
+            let (catalog, warning) = choice::review(catalog, &*store)?;
+            Ok(warning.or_else(|| choice::rival_warning(&member, &catalog)))
         };
         let warning = self.maker.blocking(finish).await?;
         Ok(warning.or_else(|| lock(&self.heartbeat_failure).clone()).or_else(|| self.maker.activity().pruning_failure.clone()))

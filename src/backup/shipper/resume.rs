@@ -12,9 +12,7 @@
 //!   two histories are not mixed, but the earlier one expires in time.
 //! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::{Cursor, Shipper};
 use crate::backup::catalog::{Catalog, Chain, StoredLog, StoredSegment, folder, reservation_name};
@@ -24,14 +22,10 @@ use crate::backup::segment::{TimelineKey, fingerprint};
 use crate::backup::store::{BackupInfo, BackupStore, is_archived, is_missing};
 use crate::backup::{format, lineage};
 use crate::error::{Error, Result};
-use crate::proto::internal::TimelinePoint;
-use crate::telemetry::metrics::backups::StoreProblem;
+use crate::proto::internal::fork::Consent;
+use crate::proto::internal::{Fork, TimelinePoint};
 use crate::util::environment;
 use crate::util::sync::lock;
-
-/// How long a cluster that was replaced by a restore waits before it writes to the store. Its members usually learn of their successor
-/// meanwhile. If they wrote, the store would have two timelines that go on, and the next restore would need an operator.
-const REPLACED_DELAY: Duration = Duration::from_secs(30);
 
 /// The stored part of the member's own timeline.
 pub(super) struct Stored {
@@ -58,15 +52,11 @@ impl Shipper {
 
         self.check_chain().await?;
         let stored = self.read_stored(timeline).await?;
-        if is_replaced(&stored.catalog, timeline) {
-            tracing::warn!("the backup store has a cluster that was restored from this one; shipping the log begins in {REPLACED_DELAY:?}");
-            // The successor may be out of reach, and have later writes. The first maintenance replaces this report.
-            let problem = "the backup store has different timelines, because another cluster was restored from this one; \
-                           `quorate node recover` or `quorate cluster recover` shows whether that has later writes";
-            self.member.counters().backups.set_problem(StoreProblem::Other, Some(problem.into()));
-
-            let deadline = Instant::now() + REPLACED_DELAY;
-            while Instant::now() < deadline && self.maker.is_on_duty() && timeline == self.timeline() {
+        if lineage::is_claimed(timeline.0, &stored.catalog.backups) {
+            // A successor with writes stops this cluster. An upload before that verdict would leave the store without a latest state.
+            let controls = self.member.controls();
+            controls.request_store_check();
+            while controls.is_store_check_pending() && self.maker.is_on_duty() {
                 sleep(self.poll_interval()).await;
             }
         }
@@ -83,7 +73,7 @@ impl Shipper {
             );
             *lock(&self.cursor) = None;
             *lock(&self.chain) = None;
-            self.member.fork_timeline(Vec::new()).await?;
+            self.member.fork_timeline(vec![Fork::replacing(timeline.0, timeline.1, Consent::None)]).await?;
             environment::count("timelines forked by the shipper");
             return Ok(None);
         }
@@ -182,11 +172,6 @@ fn if_usable<T>(read: Result<T>) -> Result<Option<T>> {
         Err(error) if is_missing(&error) || is_archived(&error) => Ok(None),
         read => read.map(Some),
     }
-}
-
-/// Whether another timeline has taken the place of all that the store has of this one.
-fn is_replaced(catalog: &Catalog, timeline: TimelineKey) -> bool {
-    !catalog.backups_of(timeline).is_empty() && lineage::latest(&catalog.states()).is_ok_and(|latest| latest.point().key() != timeline)
 }
 
 #[cfg(test)]

@@ -159,6 +159,11 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
         }
         // A snapshot in etcd's format does not name its cluster.
         let cluster = if restored.from_cluster_id == 0 { String::new() } else { format!(" of cluster {:x}", restored.from_cluster_id) };
+        if restored.is_successor {
+            text += "the new cluster claims the place of the old one: nodes and `auto` members of that set their data aside, and join it\n";
+        } else if restored.from_cluster_id != 0 {
+            text += "the new cluster is a copy, which no server of the old one joins; to replace the old cluster, restore with --rejoin\n";
+        }
         let _ = writeln!(
             text,
             "warning: writes{cluster} after revision {}, at {}, are not restored; systems that depend on them may be inconsistent",

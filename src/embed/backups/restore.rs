@@ -8,7 +8,7 @@
 //! ```text
 //! the cluster is lost; all nodes are stopped
 //! one node:    restore(file, its config)       the directory's former content is in old-20261123T050000Z/
-//! the others:  their directories are removed
+//! the others:  with `--rejoin` they stay as they are; otherwise their directories are moved away
 //! it starts, and serves as the only server; then the others start, find it by JOIN, and are its clients
 //! ```
 //!
@@ -35,7 +35,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use crate::backup::{Destination, Owner, RestoreOptions, Restored, StoreOptions, Takeover, restore_as};
+use crate::backup::{Destination, Owner, Previous, RestoreOptions, Restored, StoreOptions, Takeover, restore_as};
 use crate::embed::bootstrap::node_dir::ETCD_MARKER;
 use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeInfo, NodeState, Role};
 use crate::embed::bootstrap::{node_dir, record_file, state_file};
@@ -114,7 +114,9 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         let working = begin_staging(data_dir)?;
         // The server's files and its log get the owner of this directory.
         owner.give(&working);
-        let takeover = Takeover::manual(&member, former_cluster(data_dir), options.rejoin);
+        let known = record_file::read(data_dir).ok().flatten().unwrap_or_default().forks;
+        let previous = former_cluster(data_dir).map(|cluster_id| Previous::read(&member, cluster_id, &known));
+        let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
         let mut restored = stage(file.as_ref(), &config, options, RecordFile::default(), &takeover)?;
         owner.give(&working);
         restored.server.aside = install_staged(data_dir)?;
@@ -187,8 +189,8 @@ pub(in crate::embed) fn stage(
     if options.rejoin {
         // The source's cluster comes last, where release 0.1.4 looks for it.
         let forks = staged_server(data_dir).verdicts().and_then(|file| file.timeline).unwrap_or_default().forks;
-        // A cluster that was restored without `--rejoin` gains no claim on its parent by a later recovery.
-        let claimed = forks.iter().rev().filter(|fork| takeover.is_manual() || fork.decision > 0);
+        // A copy that release 0.1.5 has made gains no claim on its parent by a later recovery.
+        let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
         for cluster_id in claimed.map(|fork| fork.cluster_id).chain(lost_clusters(data_dir, &server)?) {
             adopts.retain(|id| *id != cluster_id);
             adopts.push(cluster_id);

@@ -1,6 +1,7 @@
 //! The state that a node's tasks share, created anew each time the node starts in a role.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -31,6 +32,7 @@ use crate::member::{Member, wall_clock_ms};
 use crate::net::tls::{Subject, Trust};
 use crate::proto::node::{Report, ServerTarget};
 use crate::proto::recovery::Standing;
+use crate::recovery::lifecycle::{self, Facts, Step};
 use crate::telemetry::status::StatusSource;
 use crate::util::log_limiter::LogLimiter;
 
@@ -315,7 +317,9 @@ impl NodeContext {
 
         let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.standing.is_some());
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
-            Some(server) => Standing { has_quorum: false, ..server.report.standing.unwrap_or_default() },
+            Some(server) => {
+                Standing { has_quorum: false, is_running: false, voters: BTreeMap::new(), ..server.report.standing.unwrap_or_default() }
+            }
             None => {
                 Standing { cluster_id: self.known().and_then(|known| raft_cluster_id(&known.decision)).unwrap_or(0), ..Standing::default() }
             }
@@ -330,7 +334,7 @@ impl NodeContext {
     /// Checks a [`Departure::Superseded`] against the final log of this node's server, which must be closed. Returns whether it stands.
     pub async fn confirm_superseded(&self) -> bool {
         let Some(arbiter) = self.recovery.arbiter() else { return true };
-        let leaves = arbiter.leave().await;
+        let leaves = matches!(arbiter.decide(Facts::after_meeting(lifecycle::Subject::Node), pending()).await, Step::SetAside(_));
         if !leaves {
             self.departure.send_if_modified(|current| current.take_if(|it| matches!(it, Departure::Superseded(_))).is_some());
         }

@@ -12,7 +12,7 @@ use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::config::EmbedConfig;
 use crate::error::Result;
 use crate::member::membership::promotion::{ineligible, reason};
-use crate::recovery::arbiter::Arbiter;
+use crate::recovery::arbiter::{Arbiter, StoreSettings};
 use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::server_dir::ServerDir;
 use crate::recovery::sources::Sources;
@@ -53,7 +53,8 @@ impl RecoveryState {
     pub fn open_arbiter(&self, cluster_id: u64) {
         let config = &self.config;
         let dir = ServerDir { name: SERVER.into(), path: config.data_dir.join(SERVER), wal_dir: config.log_dir(self.node) };
-        self.arbiter.get_or_init(|| Arbiter::open(cluster_id, &config.hostname, dir, config.data_dir.clone()));
+        let settings = StoreSettings { store: config.backup.clone(), restores: config.auto_restore };
+        self.arbiter.get_or_init(|| Arbiter::open(cluster_id, &config.hostname, dir, config.data_dir.clone(), settings));
     }
 
     /// `None` on a client.

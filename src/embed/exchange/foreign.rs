@@ -17,7 +17,7 @@ use crate::recovery::rule::{self, Meeting, Verdict};
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &Standing, is_server: bool) -> Verdict {
     // A client relays a history that may be outdated. It counts only as the news of a successor.
     let own = node.standing();
-    let is_successor = theirs.history.iter().flat_map(|history| &history.forks).any(|fork| fork.cluster_id == own.cluster_id);
+    let is_successor = theirs.history.iter().flat_map(History::family).any(|id| id == own.cluster_id);
     if !is_server && !is_successor {
         return Verdict::Apart;
     }

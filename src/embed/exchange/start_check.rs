@@ -4,7 +4,7 @@
 //! asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes too. The wait is short,
 //! and silence lets the server start: a restart needs no network.
 //!
-//! Unless it has seen its cluster's quorum, a server that restarts also looks for a successor in the backup store.
+//! The [lifecycle](crate::recovery::lifecycle) orders these checks, and adds those of the backup store.
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};
@@ -23,7 +23,10 @@ use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
+use crate::proto::node::Report;
 use crate::proto::recovery::Standing;
+use crate::recovery::confirm::Activity;
+use crate::recovery::lifecycle::{Facts, Peers, Step, Subject};
 
 /// How long a server waits for the other nodes before it starts, and how often it asks them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -52,8 +55,12 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         wait = wait.max(CHECK_TIMEOUT.min(config.bootstrap_delay).min(config.start_timeout / 2));
     }
 
-    let mut has_quorum = false;
-    if is_sole || !wait.is_zero() {
+    let is_server = node.role() == Role::Server;
+    let peers = async {
+        if !is_sole && wait.is_zero() {
+            return if is_restart && is_server { meet_others(node, &known).await } else { Peers::default() };
+        }
+
         let mut departure = node.departure.subscribe();
         let listen = sleep(if is_sole { wait } else { Duration::ZERO });
         tokio::select! {
@@ -63,13 +70,13 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         }
         // The driver handles its inputs in order, so a newer view is in effect once it has responded.
         let _ = node.driver.request(NodeRequest::Hello).await;
-    } else if is_restart && node.role() == Role::Server {
-        has_quorum = meet_others(node, &known).await;
-    }
+        Peers { is_removed: node.departure.borrow().is_some() && !node.is_superseded(), ..Peers::default() }
+    };
 
-    let may_be_replaced = is_restart && node.role() == Role::Server && !has_quorum && node.departure.borrow().is_none();
-    if may_be_replaced && let Some(arbiter) = node.recovery.arbiter() {
-        arbiter.meet_store(config.backup.as_ref()).await;
+    // The node acts on the step through its departure, and through the failure of an abandoned server.
+    match node.recovery.arbiter().filter(|_| is_restart && is_server) {
+        Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
+        None => drop(peers.await),
     }
 
     // A copy keeps reporting that it is checking, so that no other copy yields to it.
@@ -96,8 +103,8 @@ pub(in crate::embed) async fn standings(node: &NodeContext) -> Vec<Standing> {
     ask_around(node, urls).collect::<Vec<_>>().await.iter().filter_map(Identified::standing).collect()
 }
 
-/// Applies the rule to the nodes that answer. Returns true as soon as a server of this cluster has a quorum, as in a rolling restart.
-async fn meet_others(node: &NodeContext, known: &ClusterView) -> bool {
+/// Applies the rule to the nodes that answer. Returns as soon as a server of this cluster has a quorum, as in a rolling restart.
+async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
     let is_ours = |found: &Identified| found.view.decision.cluster == known.decision.cluster;
     let mut answers = Vec::new();
     let collect = async {
@@ -123,25 +130,23 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> bool {
             apply_rule(node, known, found.view.decision.cluster, &standing, report.member != 0).await;
         }
     }
-    has_quorum
+    Peers { has_leader: has_quorum, ..Peers::default() }
 }
 
 /// Holds back a restored cluster that has never served, until neither the backup store nor a node shows that its predecessor runs. If one
 /// does, the cluster is abandoned. `show` gets the reason for a wait.
 ///
 /// Call this before the peer port opens, because any answer there ends a predecessor of release 0.1.4 or earlier.
-pub(in crate::embed) async fn confirm_successor(node: &NodeContext, config: &EmbedConfig, show: impl Fn(String)) {
+pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
     let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return };
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
-        let wait = arbiter.confirm(config.backup.as_ref(), config.auto_restore).await;
-        meet_others(node, &known).await;
-        let Some((delay, reason)) = wait else { return };
+        // The check after the join looks for a successor in the store.
+        let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
+        let Step::Wait(delay, reason) = arbiter.decide(facts, meet_others(node, &known)).await else { return };
 
-        if node.departure.borrow().is_none() {
-            tracing::warn!("{reason}");
-            show(reason);
-            sleep(delay).await;
-        }
+        tracing::warn!("{reason}");
+        show(reason);
+        sleep(delay).await;
     }
 }
 
@@ -151,7 +156,13 @@ pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
     let Some(awaited) = from_id(&node.record.file().successor) else { return pending().await };
     loop {
         sleep(SUCCESSOR_WAIT).await;
-        let found: Vec<Identified> = ask_around(node, node.join_urls().into_iter().collect()).collect().await;
+        let mut found: Vec<Identified> = ask_around(node, node.join_urls().into_iter().collect()).collect().await;
+
+        // A cluster with another list that replaces none is a stranger at a reused address.
+        let join_digest = node.report().join_digest;
+        let claims = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
+        found.retain(|it| it.report.as_ref().is_none_or(|report| report.join_digest == join_digest || claims(report)));
+
         let best =
             found.iter().max_by_key(|it| (it.view.decision.cluster == awaited, it.report.as_ref().and_then(|report| report.has_quorum)));
         if let Some(other) = best.map(|it| it.view.decision.cluster).filter(|cluster| *cluster != awaited) {

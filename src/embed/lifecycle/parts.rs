@@ -384,7 +384,7 @@ impl NodeParts {
         let server = self.server.as_ref();
         let leads = server.map(|server| {
             let member = server.member().clone();
-            Arc::new(move || member.leadership.is_leader()) as RunsSchedule
+            Arc::new(move || member.leadership.is_leader() && !member.controls().is_fenced()) as RunsSchedule
         });
         let client = server.map_or_else(|| outputs.store(), |server| Ok(server.client()))?;
         let cluster = self.node.known().and_then(|known| raft_cluster_id(&known.decision));

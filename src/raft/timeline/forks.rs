@@ -1,11 +1,16 @@
-//! A timeline's record of the timelines that it continues or replaces, by which [`recovery`](crate::recovery) decides between clusters.
+//! The model of ancestry: a timeline's record of the timelines that it continues or replaces.
+//!
+//! A fork says how much of an earlier timeline the later one contains, and whether it *claims* that timeline's place. A successor claims
+//! its parent and inherits the parent's claims; a copy claims nothing. A cluster and the clusters that it claims are its *family*. Servers
+//! and backups of different families have no effect on each other.
 //!
 //! # Invariants
-//! - The fork of an ancestor never moves: it is the last entry of that ancestor which the timeline contains.
+//! - The fork of an ancestor never moves: it is the last entry of that ancestor which the timeline is known to contain.
 //! - The parent is the first ancestor in the list.
 //!
 //! # Caveats
 //! - Release 0.1.4 records no forks, and drops those that it passes on. They are then derived from the predecessors, without terms.
+//! - Releases up to 0.1.5 record no intent in a fork, so their restores count as claims, unless a node's record says otherwise.
 
 use super::PREDECESSORS_MAX;
 use crate::proto::internal::fork::Consent;
@@ -23,6 +28,18 @@ impl Fork {
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
     }
 
+    /// This claim, for a timeline that replaces the claimant without containing its writes. A choice against the earlier timeline stands.
+    /// The consent to a tail does not, because more than that tail may be missing now.
+    pub(crate) fn inherited(&self) -> Fork {
+        let consent = if self.consent() == Consent::Tail { Consent::None } else { self.consent() };
+        Fork::replacing(self.cluster_id, self.timeline, consent)
+    }
+
+    /// Whether the later timeline takes the place of the earlier one.
+    pub(crate) fn is_claim(&self) -> bool {
+        self.consent() != Consent::Unclaimed
+    }
+
     /// Combines two forks from one timeline.
     fn merged(self, other: Fork) -> Fork {
         let further = std::cmp::max_by_key(other, self, |fork| (fork.is_ancestor, fork.term, fork.index));
@@ -30,6 +47,7 @@ impl Fork {
             consent: self.consent.max(other.consent),
             decision: self.decision.max(other.decision),
             surveyed_revision: self.surveyed_revision.max(other.surveyed_revision),
+            covers_later_terms: self.covers_later_terms || other.covers_later_terms,
             ..further
         }
     }
@@ -46,6 +64,18 @@ pub(crate) fn merged(forks: &[&[Fork]]) -> Vec<Fork> {
         }
     }
     merged
+}
+
+/// The ids of a cluster with these forks, and of the clusters that it claims.
+pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u64> {
+    forks.iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).chain([cluster_id])
+}
+
+/// Withdraws the claims on the clusters for which `is_meant` holds.
+pub(crate) fn disclaim(forks: &mut [Fork], is_meant: impl Fn(&Fork) -> bool) {
+    for fork in forks.iter_mut().filter(|fork| is_meant(fork)) {
+        fork.set_consent(Consent::Unclaimed);
+    }
 }
 
 impl Timeline {

@@ -20,11 +20,12 @@ fn participant(id: usize, replica: &Replica, (kind, is_in_majority): (Kind, bool
 
 /// The cluster that results from a choice.
 fn result(choice: &Choice, kept: &Replica) -> History {
-    match choice.action {
+    let history = match choice.action {
         Action::None => kept.history.clone(),
         Action::Keep => History { forks: forks::merged(&[&choice.resolution.forks, &kept.history.forks]), ..kept.history.clone() },
         Action::Rebuild => kept.restore(4, Consent::Tail, &choice.resolution.forks).history,
-    }
+    };
+    History { has_majority: true, ..history }
 }
 
 /// Checks the plans for one survey, without a name and with each side's. Returns whether a name is needed.
@@ -117,13 +118,21 @@ fn terms_of_an_abandoned_timeline_do_not_outrank_the_survivor() {
 fn rival_that_is_out_of_reach_needs_a_choice_and_cannot_be_kept() {
     let old = Replica::bootstrap(1);
     let mut server = participant(0, &old.restore(2, Consent::None, &[]), FORMS[1]);
-    server.rivals.push(Rival { name: "gone".into(), history: Some(old.append(2, true).history), stops_writes: true });
+    server.rivals.push(Rival { name: "gone".into(), history: Some(old.append(2, true).history), stops_writes: true, ..Rival::default() });
     let found = [server];
 
     assert!(plan(&found, None).unwrap().choice.is_none());
     assert!(matches!(plan(&found, Some("absent-1")), Err(Refusal::Name(why)) if why.contains("start gone")));
     assert!(matches!(plan(&found, Some("n7")), Err(Refusal::Name(why)) if why.ends_with("these can be kept: n0")));
     assert_eq!(plan(&found, Some("n0")).unwrap().choice.unwrap().action, Action::Keep);
+}
+
+#[test]
+fn backups_of_a_copy_are_no_side() {
+    let original = Replica::bootstrap(1).append(2, true);
+    let copy = original.restore(2, Consent::Unclaimed, &[]).append(2, true);
+    let found = [participant(0, &original, FORMS[0]), participant(1, &copy, FORMS[2])];
+    assert_eq!(plan(&found, None).unwrap().choice.unwrap().side.head.history, original.history);
 }
 
 #[test]

@@ -8,8 +8,8 @@ fn for_all_pairs(mut check: impl FnMut(&Replica, &Replica)) {
         for mut old in earlier.iter().flatten().cloned() {
             for mut new in newest.iter().cloned() {
                 for evidence in 0..8 {
-                    old.history.had_quorum = evidence & 1 != 0;
-                    new.history.had_quorum = evidence & 2 != 0;
+                    old.history.has_majority = evidence & 1 != 0;
+                    new.history.has_majority = evidence & 2 != 0;
                     old.history.has_recent_write = evidence & 4 != 0;
                     check(&old, &new);
                 }
@@ -31,19 +31,26 @@ fn verdicts_on_all_small_trees_keep_the_invariants() {
     let mut seen = Vec::new();
     for_all_pairs(|old, new| {
         let verdicts = [verdict(old, new), verdict(new, old)];
-        assert!(!verdicts.into_iter().all(takes_writes), "two writers: {old:?} {new:?}");
+        let can_write = |replica: &Replica, verdict| replica.history.has_majority && takes_writes(verdict);
+        assert!(!can_write(old, verdicts[0]) || !can_write(new, verdicts[1]), "two writers: {old:?} {new:?}");
         assert_eq!(meet(&old.history, &new.history, Meeting { has_quorum: true, ..Meeting::default() }), verdicts[0], "a leader decides");
 
         let Some(consent) = new.consent_about(old) else {
-            // Neither succeeds the other, so nothing is given up, and missing writes are reported.
+            // Neither claims the other, so nothing is given up, only a quorum stops a side, and missing writes are reported.
             for (verdict, own, other) in [(verdicts[0], old, new), (verdicts[1], new, old)] {
-                assert!(
-                    matches!(verdict, Verdict::Diverged { .. }) || (verdict == Verdict::Prevail && own.has_all_of(other)),
-                    "{old:?} {new:?}"
-                );
+                match verdict {
+                    Verdict::Apart => assert!(!own.history.has_majority && !other.history.has_majority, "{old:?} {new:?}"),
+                    Verdict::Prevail => assert!(own.has_all_of(other), "{old:?} {new:?}"),
+                    Verdict::Diverged { stops_writes } => assert!(!stops_writes || other.history.has_majority, "{old:?} {new:?}"),
+                    Verdict::Join(_) | Verdict::Abandon => panic!("{verdict:?}: {old:?} {new:?}"),
+                }
             }
             return;
         };
+        if !new.history.has_majority && new.history.last_write.is_none() && consent != Consent::All {
+            assert!(!old.history.has_majority || verdicts[0] == Verdict::Apart, "a quorum yields to remains: {old:?} {new:?}");
+            return;
+        }
 
         let fork = forks_from(&new.history, &old.history).next().unwrap();
         let is_later_term = old.history.last_write.is_some_and(|write| write.term > fork.term);
@@ -51,7 +58,7 @@ fn verdicts_on_all_small_trees_keep_the_invariants() {
             _ if new.has_all_of(old) => [Verdict::Join(Loss::None), Verdict::Prevail],
             Consent::All => [Verdict::Join(Loss::Chosen), Verdict::Prevail],
             Consent::Tail if !is_later_term && !old.history.has_recent_write => [Verdict::Join(Loss::Tail), Verdict::Prevail],
-            _ => [true, old.history.had_quorum || is_later_term].map(|stops_writes| Verdict::Diverged { stops_writes }),
+            _ => [true, old.history.has_majority].map(|stops_writes| Verdict::Diverged { stops_writes }),
         };
         assert_eq!(verdicts, expected, "{old:?} {new:?}");
         if !seen.contains(&verdicts) {
@@ -90,22 +97,47 @@ fn successor_that_has_not_served_displaces_nothing_and_yields_to_its_parent() {
 }
 
 #[test]
-fn restore_without_rejoin_claims_no_server() {
-    let production = Replica::bootstrap(1);
-    let mut rehearsal = production.restore(2, Consent::None, &[]);
-    rehearsal.history.separate = vec![1];
+fn copy_has_no_effect_on_its_original_running_or_in_the_store() {
+    let production = Replica::bootstrap(1).append(2, true);
+    let mut copy = production.restore(2, Consent::Unclaimed, &[]).append(2, true);
+    copy.history.has_majority = true;
 
-    for other in [production.append(2, true), production.restore(3, Consent::Tail, &[])] {
-        assert_eq!(verdict(&other, &rehearsal), Verdict::Apart);
-        assert_eq!(verdict(&rehearsal, &other), Verdict::Apart);
+    for other in [production.clone(), production.append(2, true), production.restore(3, Consent::Tail, &[])] {
+        assert_eq!(verdict(&other, &copy), Verdict::Apart);
+        assert_eq!(verdict(&copy, &other), Verdict::Apart);
+        assert_eq!(successor_in_store(&other.history, &[copy.history.clone()]), None);
     }
+}
+
+#[test]
+fn consent_for_a_backup_covers_the_writes_after_an_election() {
+    let saved = Replica::bootstrap(1).append(2, true);
+    let old = saved.append(3, false).append(3, true);
+    let mut recovered = saved.restore(2, Consent::Tail, &[]).append(2, true);
+    assert_eq!(verdict(&old, &recovered), Verdict::Diverged { stops_writes: true });
+    assert_eq!(verdict(&recovered, &old), Verdict::Diverged { stops_writes: false });
+
+    recovered.history.forks[0].covers_later_terms = true;
+    assert_eq!(verdict(&old, &recovered), Verdict::Join(Loss::Tail));
+    assert_eq!(verdict(&recovered, &old), Verdict::Prevail);
+}
+
+#[test]
+fn one_stale_server_does_not_stop_a_majority_whichever_starts_first() {
+    let listed = Meeting { are_listed_together: true, ..Meeting::default() };
+    let [mut real, stale] = [1, 2].map(|id| Replica::bootstrap(id).append(2, true).history);
+    assert_eq!(meet(&real, &stale, listed), Verdict::Apart);
+
+    real.has_majority = true;
+    assert_eq!(meet(&real, &stale, listed), Verdict::Diverged { stops_writes: false });
+    assert_eq!(meet(&stale, &real, listed), Verdict::Diverged { stops_writes: true });
 }
 
 #[test]
 fn empty_cluster_in_the_same_list_stops_and_the_real_one_goes_on() {
     let real = Replica::bootstrap(1).append(2, true);
     let mut empty = Replica::bootstrap(2);
-    empty.history.had_quorum = true;
+    empty.history.has_majority = true;
     assert_eq!(verdict(&empty, &real), Verdict::Apart);
 
     let listed = Meeting { are_listed_together: true, ..Meeting::default() };

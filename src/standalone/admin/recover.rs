@@ -243,12 +243,11 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
 
     // A removed member joins any cluster, so it only shows which data is related.
     let is_member = matches!(answer.state, Ok(State::Running(_) | State::Starting(_)));
-    let forks = standing.history.iter().flat_map(|history| &history.forks);
     Participant {
         id: id_of(&answer.seat),
         name: answer.seat.name.clone(),
         cluster_id: if is_member { cluster_id } else { 0 },
-        former_clusters: forks.map(|fork| fork.cluster_id).chain([cluster_id]).collect(),
+        former_clusters: standing.history.iter().flat_map(|history| history.family()).chain([cluster_id]).collect(),
         has_never_served: is_blank || !standing.abandoned.is_empty(),
         is_in_majority,
         suitability: u8::from(is_member) + u8::from(answer.details.inventory.is_some()) * 2,

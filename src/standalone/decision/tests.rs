@@ -115,3 +115,33 @@ fn majority_or_leader_shows_a_quorum() {
     assert!(evidence(runs(Running { leader: 1, ..member(2) }), silent()).unwrap().contains("has a leader"));
     assert_eq!(evidence(runs(member(2)), runs(Running { cluster_id: 0xc2, ..member(3) })), None);
 }
+
+#[test]
+fn member_with_a_list_of_its_own_is_a_stranger_unless_it_is_of_the_family() {
+    use crate::proto::internal::Fork;
+    use crate::proto::internal::fork::Consent;
+    use crate::proto::standalone::Response;
+
+    let seat = |name: &str| Seat { name: name.into(), peer_urls: vec![format!("http://{name}")], ..Seat::default() };
+    let answer = |at: &str, name: &str, list: &[&str], cluster_id, forks| {
+        let history = Some(History { cluster_id, forks, ..History::default() });
+        let standing = Some(Standing { cluster_id, name: name.into(), history, ..Standing::default() });
+        let listed = list.iter().map(|name| seat(name)).collect();
+        Answer::new(&seat(at), Ok(Response { state: Some(State::Running(Running::default())), listed, standing, ..Response::default() }))
+    };
+    let is_first_dismissed = |mut answers: Vec<Answer>| {
+        dismiss_strangers(&mut answers, &seat("a").peer_urls);
+        assert!(answers[1..].iter().all(|answer| answer.state.is_ok()));
+        answers[0].state.is_err()
+    };
+
+    let peer = answer("c", "c", &["a", "b", "c"], CLUSTER, Vec::new());
+    for (consent, is_stranger) in [(Consent::Unclaimed, true), (Consent::All, false)] {
+        let restored = answer("b", "b", &["b"], 2, vec![Fork::replacing(CLUSTER, 0, consent)]);
+        assert_eq!(is_first_dismissed(vec![restored, peer.clone()]), is_stranger);
+    }
+
+    // A cluster of one that grows does not list its new members yet.
+    assert!(!is_first_dismissed(vec![answer("b", "b", &["b"], 2, Vec::new())]));
+    assert!(is_first_dismissed(vec![answer("b", "billing", &["b"], 2, Vec::new())]));
+}

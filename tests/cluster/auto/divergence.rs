@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::time::Duration;
 
 use harness::disk::files_below;
 use harness::{Cluster, Kind, Member, TIMEOUT, binary, eventually, run, until};
@@ -223,6 +224,78 @@ async fn empty_cluster_in_the_same_list_does_not_stay_ready() {
     until_ready(&cluster[1..]).await;
 
     recover(&cluster, &[]).await.unwrap();
+    assert_united(&cluster).await;
+}
+
+/// Starts a member as a cluster of its own, under another name.
+async fn start_as_stranger(member: &mut Member, flags: &[&str]) {
+    let own = format!("--initial-cluster=staging={}", member.peer_url());
+    member.spawn_with(&[&["--name=staging", &own], flags].concat());
+    put(member, "of the stranger").await;
+}
+
+/// Checks that a member keeps its value, and takes writes, over several of its polls.
+async fn assert_undisturbed(member: &Member, value: &'static str) {
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    until_held(std::slice::from_ref(member), value).await;
+    until_metric(member, "quorate_diverged 0").await;
+    put(member, value).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn copy_at_a_listed_address_has_no_effect() {
+    let mut cluster = cluster(3);
+    start_with_key(&mut cluster).await;
+    put(&cluster[0], "of production").await;
+    let backup = run(Command::new(binary()).args(["backup", "save", "--endpoints", &cluster[0].url()]).arg(cluster.path("backups")));
+
+    // The machine is retired with its directory, which does not make the restore a rollback.
+    cluster[2].kill();
+    let own = format!("--initial-cluster=staging={}", cluster[2].peer_url());
+    let output =
+        run(Command::new(binary()).args(["restore", backup.trim(), "--name=staging", &own, "--data-dir"]).arg(cluster[2].data_dir()));
+    assert!(output.contains("is a copy"), "{output}");
+
+    start_as_stranger(&mut cluster[2], &[]).await;
+    assert_undisturbed(&cluster[0], "of production").await;
+    assert!(!has_data_aside(&cluster[0]));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn stranger_at_a_lost_address_stops_neither_writes_nor_the_recovery() {
+    let mut cluster = cluster(3);
+    start_with_key(&mut cluster).await;
+    put(&cluster[0], "kept").await;
+    cluster[1..].iter_mut().for_each(wipe);
+    start_as_stranger(&mut cluster[1], &[]).await;
+    start_as_stranger(&mut cluster[2], &["--initial-cluster-token=another"]).await;
+
+    eventually("the recovery", TIMEOUT, async || recover(&cluster, &[]).await).await;
+    assert_undisturbed(&cluster[0], "kept").await;
+    until_held(&cluster[1..], "of the stranger").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn stale_disk_does_not_stop_a_majority_that_starts_with_it() {
+    let mut cluster = cluster(3);
+    start_with_key(&mut cluster).await;
+    put(&cluster[2], "of the trial").await;
+    cluster.iter_mut().for_each(Member::kill);
+    fs::rename(cluster[2].data_dir(), cluster[2].data_dir().with_extension("late")).unwrap();
+    cluster[..2].iter().for_each(|member| fs::remove_dir_all(member.data_dir()).unwrap());
+    start_with_key(&mut cluster).await;
+
+    cluster[..2].iter_mut().for_each(Member::kill);
+    restart_with_late_disks(&mut cluster[2..]);
+    cluster[..2].iter_mut().for_each(Member::spawn);
+    assert_fenced(&cluster[2..]).await;
+    put(&cluster[0], "kept").await;
+
+    wipe(&mut cluster[2]);
+    cluster[2].spawn();
     assert_united(&cluster).await;
 }
 

@@ -345,6 +345,56 @@ async fn later_terms_of_an_abandoned_timeline_do_not_outrank_the_survivor() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn saved_write_that_a_reverted_machine_lacks_is_reported_and_offered() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = plain_fleet(binary(), 1, 1, store.path());
+    fleet.start(&[0]);
+    save(&fleet, "shared").await;
+    fleet.kill(&[0]);
+    let image = fleet.take_image(0);
+    fleet.start(&[0]);
+    until_saved(&fleet, put(&fleet, "reverted").await).await;
+
+    fleet.kill(&[0]);
+    fleet.install(0, &image);
+    fleet.start(&[0]);
+    save(&fleet, "kept").await;
+    until_warned(&fleet, &[0], "backup-store").await;
+
+    assert_refused(&fleet, 0, "choose a side with --keep");
+    recover(&fleet, 0, &["--keep", "n0"]).unwrap();
+    let check = || outcome(fleet.node_command(0).args(["backup", "check"]).arg(store.path()));
+    harness::until("the store has a latest state", async || check().0 == 0).await;
+    assert_value(&fleet, "kept").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn second_rollback_on_a_client_remembers_the_first() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 3, 3);
+    let [original, first, second] = SERVERS;
+    fleet.start(&SERVERS);
+    until_settled(&fleet, &SERVERS).await;
+    put(&fleet, "good").await;
+    let backup = back_up(&fleet, store.path());
+    put(&fleet, "mistake").await;
+    until_held(&fleet, &SERVERS, "mistake").await;
+
+    for (server, client) in [(first, second), (second, first)] {
+        fleet.kill(&SERVERS);
+        run(fleet.node_command(server).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+        fleet.start(&[server, client]);
+        assert_united(&fleet, &[server, client], "good").await;
+    }
+
+    fleet.start(&[original]);
+    assert_united(&fleet, &SERVERS, "good").await;
+    assert!(!has_warning(&fleet.health(original).await, "writes-set-aside"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn cut_off_server_is_not_recovered_while_the_store_shows_its_majority() {
     let store = tempfile::tempdir().unwrap();

@@ -1,0 +1,173 @@
+//! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
+//!
+//! The caller begins with the [`Facts`] that it has, and gathers another whenever [`next_step`] asks for a [`Check`]. So the order of the
+//! checks, on which safety depends, is written only here:
+//!
+//! | order | check | reason |
+//! |---|---|---|
+//! | 1 | [`Predecessor`](Check::Predecessor) | It may take long, and the answers of the peers must be fresh. |
+//! | 2 | [`Peers`](Check::Peers) | Old servers that start together could elect a leader, and accept writes. |
+//! | 3 | [`Log`](Check::Log) | Data is given up only on a verdict about the whole log of the stopped server. |
+//! | 4 | [`Store`](Check::Store) | The successor's servers may be down. A rolling restart skips it, and does not depend on the store. |
+//!
+//! A staged cluster checks the log of the server that it replaces before the peers, because saving that server's data takes long.
+//!
+//! # Invariants
+//! - A server never starts or is installed before all checks that apply to it.
+//! - A server that may not start still meets its peers, and so leaves once a successor tells it to.
+
+use std::time::Duration;
+
+use super::confirm::Activity;
+
+#[cfg(test)]
+mod tests;
+
+/// The owner of the directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Subject {
+    /// A member with `initial-cluster-state=auto`.
+    Member,
+    /// The server of an embedded node.
+    Node,
+    /// The new cluster of a recovery, in either mode.
+    Staged,
+}
+
+/// A defect of a directory that only an operator can mend.
+#[derive(Debug)]
+pub(crate) enum Obstacle {
+    /// A recovery has found damage.
+    Damaged,
+    /// The data is that of a cluster at other URLs, such as this one.
+    Moved(String),
+}
+
+/// The answers of the other servers.
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    /// A peer says that this server was removed.
+    pub is_removed: bool,
+    /// A peer of this cluster has a leader.
+    pub has_leader: bool,
+    /// For a staged cluster: the evidence that a cluster which was taken for lost has a quorum.
+    pub running_predecessor: Option<String>,
+}
+
+/// The verdict on the whole log of a stopped server. For a staged cluster, that is the server which it replaces.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Stays,
+    /// A successor has all of its writes that count.
+    Replaced,
+    /// Its restored cluster must never serve. `has_met_predecessor` says that it knows the running cluster to join.
+    Abandoned {
+        reason: String,
+        is_manual: bool,
+        has_met_predecessor: bool,
+    },
+}
+
+/// The knowledge about a directory. A check that has not been made is `None`.
+#[derive(Debug)]
+pub(crate) struct Facts {
+    pub subject: Subject,
+    pub obstacle: Option<Obstacle>,
+    pub predecessor: Option<Activity>,
+    pub peers: Option<Peers>,
+    pub fate: Option<Fate>,
+    pub has_read_store: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Check {
+    /// For a restored cluster that has never served: whether the cluster that it replaces moves in the backup store.
+    Predecessor,
+    /// Apply the rule to each server that answers.
+    Peers,
+    /// Repeat a verdict to leave on the final log.
+    Log,
+    /// Look for a successor in the backup store. One with writes stops the writes of this server, which starts in any case.
+    Store,
+}
+
+/// Each text is a reason for the operator.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Check(Check),
+    /// Decide again after this delay.
+    Wait(Duration, String),
+    Start,
+    /// Keep the data beside the directory, and join the running cluster as a new server.
+    SetAside(String),
+    /// Put the staged cluster in the place of the current server.
+    Install,
+    /// Neither start nor install. The process stays up, to report the reason and to take part in a recovery.
+    Fail(String),
+}
+
+impl Facts {
+    pub fn new(subject: Subject) -> Facts {
+        Facts { subject, obstacle: None, predecessor: None, peers: None, fate: None, has_read_store: false }
+    }
+
+    /// The facts about a server that was stopped because a meeting told it to leave. Only its log is left to check.
+    pub fn after_meeting(subject: Subject) -> Facts {
+        Facts { predecessor: Some(Activity::Stopped), peers: Some(Peers::default()), has_read_store: true, ..Facts::new(subject) }
+    }
+}
+
+pub(crate) fn next_step(facts: &Facts) -> Step {
+    let Some(predecessor) = &facts.predecessor else { return Step::Check(Check::Predecessor) };
+    if facts.subject == Subject::Staged {
+        return next_step_of_staged(facts, predecessor);
+    }
+
+    let Some(peers) = &facts.peers else { return Step::Check(Check::Peers) };
+    if peers.is_removed {
+        return Step::SetAside("it was removed from its cluster".into());
+    }
+
+    match &facts.fate {
+        None => return Step::Check(Check::Log),
+        Some(Fate::Stays) => {}
+        Some(Fate::Replaced) => return Step::SetAside("another cluster has replaced its cluster".into()),
+        // A member finds the running cluster through its list. A node has to be told which one to join.
+        Some(Fate::Abandoned { reason, is_manual: false, has_met_predecessor })
+            if *has_met_predecessor || facts.subject == Subject::Member =>
+        {
+            return Step::SetAside(reason.clone());
+        }
+        Some(Fate::Abandoned { reason, .. }) => {
+            return Step::Fail(format!(
+                "{reason}. This machine has the restored data, and the former cluster is still in use. To join that, move this member's \
+                 directory away. If it is lost by now, run `quorate cluster recover`"
+            ));
+        }
+    }
+
+    match (&facts.obstacle, predecessor) {
+        (Some(Obstacle::Damaged), _) => Step::Fail(
+            "a recovery has found this member's data damaged: run `quorate cluster recover` again for the best source that is left".into(),
+        ),
+        (_, Activity::Wait(delay, reason)) => Step::Wait(*delay, reason.clone()),
+        (_, Activity::Running(evidence)) => Step::Fail(evidence.clone()),
+        (Some(Obstacle::Moved(url)), _) => Step::Fail(format!(
+            "this member's data is that of a cluster at other URLs, such as {url}, so it does not start. If it is a copy, or has moved, run \
+             `quorate cluster recover` to make it a cluster of the listed members; otherwise correct initial-cluster"
+        )),
+        (None, Activity::Stopped) if peers.has_leader || facts.has_read_store => Step::Start,
+        (None, Activity::Stopped) => Step::Check(Check::Store),
+    }
+}
+
+fn next_step_of_staged(facts: &Facts, predecessor: &Activity) -> Step {
+    match (predecessor, &facts.fate, &facts.peers) {
+        (Activity::Running(evidence), ..) => Step::Fail(evidence.clone()),
+        (Activity::Wait(delay, reason), ..) => Step::Wait(*delay, reason.clone()),
+        (_, None, _) => Step::Check(Check::Log),
+        (_, Some(Fate::Stays), _) => Step::Fail("this server has received writes since the plan was made".into()),
+        (.., None) => Step::Check(Check::Peers),
+        (.., Some(peers)) => peers.running_predecessor.clone().map_or(Step::Install, Step::Fail),
+    }
+}

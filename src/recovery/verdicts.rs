@@ -1,0 +1,235 @@
+//! One server's verdicts on the clusters that it has met: applies the [rule](super::rule), and keeps the results. It does no I/O; the
+//! [arbiter](super::arbiter) supplies the log, and stores the file.
+//!
+//! # Invariants
+//! - A rival is dropped only by an operator's decision in the server's own timeline, or once a new member has joined from the address of
+//!   each of the rival's servers. Its silence changes nothing.
+//! - The unreadable part of a log counts as having writes.
+
+use std::collections::BTreeMap;
+
+use super::lifecycle::Fate;
+use super::rule::{self, Loss, Meeting, Verdict};
+use crate::proto::Divergence;
+use crate::proto::recovery::confirmation::Cause;
+use crate::proto::recovery::{History, LogEnd, Rival, Standing, VerdictFile};
+use crate::util::environment;
+
+#[cfg(test)]
+mod tests;
+
+/// Maximum stored rivals. Beyond it the last one is replaced, and its effect on the writes is kept.
+const RIVALS_MAX: usize = 16;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Verdicts {
+    pub file: VerdictFile,
+    /// The history as the log shows it.
+    pub log: Option<History>,
+    /// Whether the log may have entries beyond the readable ones.
+    pub is_cut_short: bool,
+    /// The end of the log when the server first started in this process.
+    pub index_at_start: Option<u64>,
+    /// Whether the server runs or is about to, and whether a majority of the voters does.
+    pub is_running: bool,
+    pub has_majority: bool,
+    /// For a node: the clusters whose nodes its cluster takes over, according to its record.
+    pub adopted: Option<Vec<u64>>,
+}
+
+impl Verdicts {
+    /// The history, with the facts that are not in the log.
+    pub fn history(&self) -> Option<History> {
+        let mut history = self.log.clone()?;
+        if let Some(adopted) = &self.adopted {
+            history.apply_adopted(adopted);
+        }
+
+        let is_recent = |write: LogEnd| self.index_at_start.is_some_and(|start| write.index > start);
+        history.has_recent_write = self.file.has_recent_write || history.last_write.is_some_and(is_recent);
+
+        // Old servers that return one by one learn of the verdict from each other, and take no write. Their successor can go on.
+        let has_stopped_in_time = !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&history));
+        history.has_majority = self.has_majority && !has_stopped_in_time;
+
+        if self.is_cut_short {
+            let end = LogEnd { index: u64::MAX, ..history.end.unwrap_or_default() };
+            history.last_write = Some(end);
+            history.committed = end.index;
+            history.end.get_or_insert(end);
+        }
+        Some(history)
+    }
+
+    /// The server's description of itself, without its name and its leader.
+    pub fn standing(&self) -> Standing {
+        Standing {
+            cluster_id: self.file.cluster_id,
+            history: self.history().map(History::with_separate),
+            rivals: self.file.rivals.clone(),
+            abandoned: self.file.abandoned.clone(),
+            member_id: self.file.member_id,
+            is_running: self.is_running,
+            voters: self.file.voters.clone(),
+            ..Standing::default()
+        }
+    }
+
+    /// Applies the rule to a server of another cluster, and records a divergence.
+    pub fn judge(&mut self, other: &Standing, meeting: Meeting) -> Verdict {
+        let (Some(own), Some(theirs)) = (self.history(), &other.history) else { return Verdict::Apart };
+        let verdict = rule::meet(&own, theirs, meeting);
+        if let Verdict::Diverged { stops_writes } = verdict {
+            let servers = self.servers_of(other, theirs.has_majority);
+            self.add_rival(&Rival { name: other.name.clone(), history: other.history.clone(), stops_writes, servers }, &own);
+        }
+        verdict
+    }
+
+    /// The addresses at which a rival may have servers, each with this cluster's voter there. A rival without a majority is not assumed
+    /// to be at the addresses of this cluster's voters, unless it was met there.
+    fn servers_of(&self, rival: &Standing, has_majority: bool) -> BTreeMap<String, u64> {
+        // Without its voters, this server could not tell a new member from an old one.
+        if self.file.voters.is_empty() {
+            return BTreeMap::new();
+        }
+
+        let own_voter = |url: &String| self.file.voters.get(url).copied().unwrap_or(0);
+        let may_be_at = |(url, id): &(&String, &u64)| {
+            **id == rival.member_id || own_voter(url) == 0 || (has_majority && own_voter(url) != self.file.member_id)
+        };
+        rival.voters.iter().filter(may_be_at).map(|(url, _)| (url.clone(), own_voter(url))).collect()
+    }
+
+    /// Records a successor with writes among the `ends` of the timelines in the backup store.
+    pub fn judge_store(&mut self, ends: &[History]) {
+        if let Some(own) = self.history()
+            && let Some(successor) = rule::successor_in_store(&own, ends)
+            && self.file.rivals.iter().all(|rival| rival.cluster_id() != successor.cluster_id || !rival.stops_writes)
+        {
+            environment::count("finds its successor in the store");
+            let rival = Rival { name: "the backup store".into(), history: Some(successor.clone()), stops_writes: true, ..Rival::default() };
+            // This cluster has not met the successor's servers, and so has no reason to stop them.
+            self.add_rival(&rival, &History { has_majority: false, ..own });
+        }
+    }
+
+    /// Takes over the verdicts of another server of this cluster, so that the whole cluster stops together.
+    pub fn adopt(&mut self, peer: &Standing) {
+        let own = self.history().unwrap_or_default();
+        for rival in &peer.rivals {
+            // The peer may not have applied the end of the verdict yet.
+            if !rival.is_settled(&own, &self.file.voters) {
+                self.add_rival(rival, peer.history.as_ref().unwrap_or(&own));
+            }
+        }
+    }
+
+    /// Stores a rival, with the evidence of the server that has met it.
+    fn add_rival(&mut self, rival: &Rival, witness: &History) {
+        let last_write = |rival: &Rival| rival.history.as_ref().and_then(|history| history.last_write).map(LogEnd::rank);
+        self.file.has_recent_write |= witness.has_recent_write;
+        self.file.had_majority |= rival.stops_writes && witness.has_majority;
+
+        let rivals = &mut self.file.rivals;
+        let known = rivals.iter().position(|known| known.cluster_id() == rival.cluster_id());
+        let Some(at) = known.or((rivals.len() >= RIVALS_MAX).then_some(RIVALS_MAX - 1)) else {
+            environment::count(if rival.stops_writes { "diverged, and stops its writes" } else { "diverged, and goes on" });
+            tracing::error!(
+                other = %format_args!("{:x}", rival.cluster_id()), at = rival.name, stops_writes = rival.stops_writes,
+                "this cluster has diverged from another: all data stays in place, and `quorate status` names the remedy"
+            );
+            return rivals.push(rival.clone());
+        };
+
+        let earlier = rivals[at].clone();
+        if known.is_none() || last_write(rival) > last_write(&earlier) {
+            rivals[at] = rival.clone();
+        }
+        rivals[at].stops_writes = earlier.stops_writes || rival.stops_writes;
+        rivals[at].servers = rival.servers.clone().into_iter().chain(earlier.servers).collect();
+    }
+
+    /// Drops the verdicts that the log has made obsolete.
+    pub fn drop_settled(&mut self) {
+        let Some(own) = self.history() else { return };
+        let VerdictFile { rivals, voters, .. } = &mut self.file;
+        rivals.retain(|rival| !rival.is_settled(&own, voters));
+        if rivals.is_empty() {
+            self.file.has_recent_write = false;
+            self.file.had_majority = false;
+        }
+
+        // An earlier release may have served the cluster, without asking.
+        if self.log.as_ref().is_some_and(History::has_served) {
+            self.file.confirmation = None;
+            self.file.abandoned.clear();
+        }
+    }
+
+    pub fn abandon(&mut self, evidence: &str) {
+        if self.file.abandoned.is_empty() {
+            environment::count("abandoned");
+            self.file.abandoned = format!("the restored cluster is abandoned, because {evidence}");
+            tracing::error!("{}", self.file.abandoned);
+        }
+    }
+
+    /// The fate of the stopped server. `has_left` says whether its final log has confirmed a verdict to join or to abandon.
+    pub fn fate(&self, has_left: bool) -> Fate {
+        match self.file.abandoned.clone() {
+            _ if has_left && self.file.has_yielded => Fate::Replaced,
+            reason if !reason.is_empty() => Fate::Abandoned { reason, is_manual: self.stays_abandoned(), has_met_predecessor: has_left },
+            _ => Fate::Stays,
+        }
+    }
+
+    /// Whether this server was restored by hand, and the restore was abandoned. It does not join the running cluster: it may be a spare
+    /// machine, and another rehearsal in its directory would then count as a rollback.
+    pub fn stays_abandoned(&self) -> bool {
+        let is_manual = self.file.confirmation.as_ref().is_some_and(|confirmation| confirmation.cause() == Cause::ManualRestore);
+        is_manual && !self.file.abandoned.is_empty()
+    }
+}
+
+impl Rival {
+    pub(crate) fn cluster_id(&self) -> u64 {
+        self.history.as_ref().map_or(0, |history| history.cluster_id)
+    }
+
+    fn succeeds(&self, own: &History) -> bool {
+        self.history.as_ref().is_some_and(|theirs| rule::succeeds(theirs, own))
+    }
+
+    /// Whether the rival's servers would now join the cluster with the history `own` and these voters, or all have.
+    fn is_settled(&self, own: &History, voters: &BTreeMap<String, u64>) -> bool {
+        let would_join = self.history.as_ref().is_none_or(|it| rule::succeeds(own, it) && rule::loss(own, it) != Loss::Unaccepted);
+        let has_new_member = |(url, earlier): (&String, &u64)| voters.get(url).is_some_and(|current| current != earlier);
+        would_join || (!self.servers.is_empty() && self.servers.iter().all(has_new_member))
+    }
+}
+
+impl Standing {
+    /// The effect of the rivals on the cluster, if it has any.
+    pub(crate) fn divergence(&self) -> Option<Divergence> {
+        let rival = self.rivals.iter().max_by_key(|rival| rival.stops_writes)?;
+        let side = match self.history.as_ref().zip(rival.history.as_ref()) {
+            Some((own, theirs)) if rule::succeeds(theirs, own) => {
+                "That cluster was restored or recovered to replace this one, the old side"
+            }
+            Some((own, theirs)) if rule::succeeds(own, theirs) => {
+                "This cluster, the new side, was restored or recovered to replace that one"
+            }
+            _ => "Both clusters belong to this deployment, and neither was meant to replace the other",
+        };
+        let effect = if rival.stops_writes {
+            "This side keeps its data, and takes no writes until an operator has chosen a side"
+        } else {
+            "This side goes on. The other side has writes that it lacks, but no quorum, and keeps its data"
+        };
+
+        let reason =
+            format!("cluster {:x} has diverged from cluster {:x} at {}. {side}. {effect}", self.cluster_id, rival.cluster_id(), rival.name);
+        Some(Divergence { reason, stops_writes: rival.stops_writes })
+    }
+}

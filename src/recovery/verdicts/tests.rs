@@ -1,0 +1,102 @@
+use super::*;
+use crate::proto::internal::Fork;
+use crate::proto::internal::fork::Consent;
+use crate::recovery::model::Replica;
+
+const LISTED: Meeting = Meeting { has_quorum: false, are_listed_together: true };
+
+/// The server at `url` of a cluster with voters at a, b and c. Their ids are `first_id` and the next two.
+fn server(replica: &Replica, url: &str, first_id: u64, has_majority: bool) -> Verdicts {
+    let voters: BTreeMap<String, u64> = ["a", "b", "c"].map(String::from).into_iter().zip(first_id..).collect();
+    let file = VerdictFile { cluster_id: replica.history.cluster_id, member_id: voters[url], voters, ..VerdictFile::default() };
+    Verdicts { file, log: Some(replica.history.clone()), is_running: true, has_majority, ..Verdicts::default() }
+}
+
+fn effect(verdicts: &mut Verdicts) -> Option<bool> {
+    verdicts.drop_settled();
+    verdicts.standing().divergence().map(|divergence| divergence.stops_writes)
+}
+
+fn with_write(cluster_id: u64) -> Replica {
+    Replica::bootstrap(cluster_id).append(2, true)
+}
+
+#[test]
+fn report_of_a_stale_server_ends_once_a_new_member_has_joined_in_its_place() {
+    let mut real = server(&with_write(1), "a", 10, true);
+    real.judge(&server(&with_write(2), "c", 20, false).standing(), LISTED);
+    assert_eq!(effect(&mut real), Some(false));
+
+    real.file.voters.insert("c".into(), 13);
+    assert_eq!(effect(&mut real), None);
+}
+
+#[test]
+fn stop_ends_only_once_all_servers_of_the_other_quorum_have_joined() {
+    let mut own = server(&with_write(1), "a", 10, true);
+    own.judge(&server(&with_write(2), "c", 20, true).standing(), LISTED);
+    let lagging_peer = own.standing();
+
+    own.file.voters.insert("c".into(), 13);
+    assert_eq!(effect(&mut own), Some(true));
+    own.file.voters.insert("b".into(), 14);
+    assert_eq!(effect(&mut own), None);
+
+    own.adopt(&lagging_peer);
+    assert!(own.file.rivals.is_empty());
+}
+
+#[test]
+fn old_servers_that_return_one_by_one_do_not_stop_their_successor() {
+    let saved = with_write(1);
+    let old = saved.append(2, true);
+    let mut successor = server(&saved.restore(2, Consent::None, &[]).append(2, true), "c", 20, true);
+
+    let mut first = server(&old, "a", 10, false);
+    first.judge(&successor.standing(), LISTED);
+    let mut second = server(&old, "b", 10, true);
+    second.adopt(&first.standing());
+    successor.judge(&second.standing(), LISTED);
+    assert_eq!([effect(&mut second), effect(&mut successor)], [Some(true), Some(false)]);
+
+    // A quorum that has not heard of the verdict may have taken writes.
+    successor.judge(&server(&old, "b", 10, true).standing(), LISTED);
+    assert_eq!(effect(&mut successor), Some(true));
+}
+
+#[test]
+fn reason_tells_the_reader_which_side_this_is() {
+    let saved = with_write(1);
+    let mut old = server(&saved.append(2, true), "a", 10, true);
+    let mut new = server(&saved.restore(2, Consent::None, &[]), "c", 20, true);
+    old.judge(&new.standing(), LISTED);
+    new.judge(&old.standing(), LISTED);
+
+    assert!(old.standing().divergence().unwrap().reason.contains("this one, the old side"));
+    assert!(new.standing().divergence().unwrap().reason.contains("This cluster, the new side"));
+}
+
+#[test]
+fn verdict_that_release_0_1_5_has_stored_is_settled_by_a_choice() {
+    let rival = Rival { name: "c".into(), history: Some(with_write(2).history), stops_writes: true, ..Rival::default() };
+    let mut own = server(&with_write(1), "a", 10, true);
+    own.file.rivals.push(rival);
+    assert_eq!(effect(&mut own), Some(true));
+
+    own.log.as_mut().unwrap().forks.push(Fork { decision: 1, ..Fork::replacing(2, 0, Consent::All) });
+    assert_eq!(effect(&mut own), None);
+}
+
+#[test]
+fn copy_is_a_stranger_to_release_0_1_5_and_from_it() {
+    let original = with_write(1);
+    let copy = server(&original.restore(2, Consent::Unclaimed, &[]), "a", 20, true);
+    assert_eq!(copy.standing().history.unwrap().separate, [1]);
+
+    let mut released = server(&original.restore(2, Consent::None, &[]), "a", 20, true);
+    released.adopted = Some(Vec::new());
+    assert_eq!(rule::meet(&original.history, &released.history().unwrap(), Meeting::default()), Verdict::Apart);
+
+    let received = History { separate: vec![1], ..original.restore(2, Consent::None, &[]).history }.without_separate();
+    assert_eq!(rule::meet(&original.history, &received, Meeting::default()), Verdict::Apart);
+}
