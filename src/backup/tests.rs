@@ -120,6 +120,20 @@ fn error_in_a_store_that_keeps_changing_is_no_verdict() {
 }
 
 #[test]
+fn error_that_no_change_explains_keeps_its_kind_in_the_last_attempt() {
+    let fixture = Fixture::new();
+    let mut index = Fixture::END;
+    let read = |_| {
+        index += 1;
+        fixture.add_base(index);
+        if index < Fixture::END + 3 { Ok(()) } else { Err(Error::Stopped) }
+    };
+
+    let outcome = Catalog::read_ends(&*fixture.store).unwrap().conclude(&*fixture.store, read, |()| true);
+    assert!(matches!(outcome, Err(Error::Stopped)), "{outcome:?}");
+}
+
+#[test]
 fn every_reader_reports_a_lost_segment() {
     let fixture = Fixture::new();
     fixture.store.remove(&fixture.segment(5)).unwrap();

@@ -38,9 +38,14 @@ const INDEX_END: u64 = 10_u64.pow(16);
 /// The search for the segment that holds an entry looks back this many times as far in each step.
 const LOOK_BACK_FACTOR: u64 = 8;
 
-/// How often a reader starts on a store whose backups keep changing. The last attempt's result stands, and its error says
-/// that it is unconfirmed.
+/// How often a reader starts on a store whose backups keep changing. The last attempt's result stands. An error that needs
+/// confirmation then says that it has none.
 const ATTEMPTS_MAX: usize = 3;
+
+/// Whether an absent or unfinished object could have caused an error.
+fn needs_confirmation(error: &Error) -> bool {
+    is_missing(error) || matches!(error, Error::Config(_) | Error::Corrupt { .. } | Error::Format { .. })
+}
 
 impl Catalog {
     /// Lists the backups, and the end of each log. The store may be written meanwhile.
@@ -84,7 +89,7 @@ impl Catalog {
     }
 
     /// Passes this listing to `read`. If that finds fault with the store, and a second listing has other backups, starts over with the new
-    /// ends. A fault is an error that an absent or unfinished object could cause, or a result for which `is_fault` holds.
+    /// ends. A fault is an error that [needs confirmation](needs_confirmation), or a result for which `is_fault` holds.
     pub fn conclude<T>(
         mut self,
         store: &dyn BackupStore,
@@ -94,11 +99,7 @@ impl Catalog {
         for _ in 1..ATTEMPTS_MAX {
             let backups = self.backups.clone();
             let outcome = read(self).map_err(as_damage);
-            let needs_confirmation = match &outcome {
-                Ok(found) => is_fault(found),
-                Err(error) => is_missing(error) || matches!(error, Error::Config(_) | Error::Corrupt { .. } | Error::Format { .. }),
-            };
-            if !needs_confirmation {
+            if !outcome.as_ref().map_or_else(needs_confirmation, &is_fault) {
                 return outcome;
             }
 
@@ -109,9 +110,11 @@ impl Catalog {
             }
         }
 
-        read(self).map_err(|error| {
-            let error = as_damage(error);
-            Error::Failed(format!("the backups kept changing while they were read, so try again; the last attempt failed with: {error}"))
+        read(self).map_err(|error| match as_damage(error) {
+            error if needs_confirmation(&error) => Error::Failed(format!(
+                "the backups kept changing while they were read, so try again; the last attempt failed with: {error}"
+            )),
+            error => error,
         })
     }
 
