@@ -18,8 +18,7 @@
 //! - A revision is reported as saved only if the store has a base and an unbroken log up to it. A lost chain is noticed within a
 //!   heartbeat, and a single lost segment by the next round of maintenance.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::Notify;
@@ -33,7 +32,6 @@ use super::store::{BackupKind, is_missing};
 use crate::config::BackupLocation;
 use crate::error::{Error, Result};
 use crate::member::Member;
-use crate::proto::internal::TimelinePoint;
 use crate::storage::wal::LogEntry;
 use crate::telemetry::metrics::backups::{Shipping, StoreProblem};
 use crate::telemetry::status::unix_ms;
@@ -76,28 +74,44 @@ struct Cursor {
     saved_before: Option<SystemTime>,
 }
 
+/// The state that the loops share.
+#[derive(Default)]
+struct State {
+    /// `None` while another member is responsible.
+    cursor: Option<Cursor>,
+    /// `None` unless the store is believed to have a whole chain up to the cursor.
+    chain: Option<presence::ChainEnds>,
+    /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
+    /// until the shipper has [resumed](resume).
+    is_resumed: bool,
+    is_disputed: bool,
+    /// The listing from which the shipper has resumed, which serves the first round of maintenance too.
+    resumed_from: Option<(Cursor, resume::Stored)>,
+    /// The last listing, until the supervisor takes it, with the number of backups that this member had made before.
+    listed: Option<(u64, Catalog)>,
+    heartbeat_failure: Option<String>,
+    growth: maintenance::Growth,
+}
+
+impl State {
+    fn is_restorable(&self) -> bool {
+        self.chain.is_some() && !self.is_disputed
+    }
+
+    fn forget_position(&mut self) {
+        self.cursor = None;
+        self.chain = None;
+    }
+}
+
 pub(super) struct Shipper {
     maker: Arc<BackupMaker>,
     member: Arc<Member>,
     interval: Duration,
-    /// `None` while another member is responsible.
-    cursor: Mutex<Option<Cursor>>,
-    /// `None` unless the store is believed to have a whole chain up to the cursor.
-    chain: Mutex<Option<presence::ChainEnds>>,
-    /// The end of the stored chain, if a new base is about to replace it.
-    superseded: Mutex<Option<Cursor>>,
-    is_disputed: AtomicBool,
-    /// The listing from which the shipper has resumed, which serves the first round of maintenance too.
-    resumed_from: Mutex<Option<(Cursor, resume::Stored)>>,
-    /// The last listing, until the supervisor takes it, with the number of backups that this member had made before.
-    pub listed: Mutex<Option<(u64, Catalog)>>,
-    /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
-    /// until the shipper has [resumed](resume).
-    is_resumed: AtomicBool,
-    heartbeat_failure: Mutex<Option<String>>,
+    /// No other lock is taken while this one is held.
+    state: Mutex<State>,
     /// Held while entries are uploaded.
     uploading: tokio::sync::Mutex<()>,
-    growth: Mutex<maintenance::Growth>,
     maintenance_due: Notify,
     heartbeat_due: Notify,
 }
@@ -114,16 +128,8 @@ impl Shipper {
             maker,
             member,
             interval,
-            cursor: Mutex::default(),
-            chain: Mutex::default(),
-            superseded: Mutex::default(),
-            is_disputed: AtomicBool::new(false),
-            resumed_from: Mutex::default(),
-            listed: Mutex::default(),
-            is_resumed: AtomicBool::new(false),
-            heartbeat_failure: Mutex::default(),
+            state: Mutex::default(),
             uploading: Default::default(),
-            growth: Mutex::default(),
             maintenance_due: Notify::new(),
             heartbeat_due: Notify::new(),
         })
@@ -148,8 +154,7 @@ impl Shipper {
         let mut backoff = Backoff::new(self.poll_interval(), heartbeat::period(self.interval));
         loop {
             if !self.maker.is_on_duty() {
-                *lock(&self.cursor) = None;
-                *lock(&self.chain) = None;
+                self.state().forget_position();
                 sleep(self.poll_interval()).await;
                 continue;
             }
@@ -173,9 +178,9 @@ impl Shipper {
     /// over.
     async fn ship_while_on_duty(&self, backoff: &mut Backoff) -> Result<()> {
         let term = self.member.leadership.term();
-        let Some(cursor) = self.resume().await? else { return Ok(()) };
+        let Some((cursor, mut superseded)) = self.resume().await? else { return Ok(()) };
         self.advance(cursor);
-        self.is_resumed.store(true, Ordering::Relaxed);
+        self.state().is_resumed = true;
         self.heartbeat_due.notify_one();
 
         let mut is_first = true;
@@ -192,7 +197,7 @@ impl Shipper {
                     sleep(self.poll_interval()).await;
                 } else {
                     next_base = Instant::now() + BASE_SPACING;
-                    self.start_chain().await?;
+                    self.start_chain(superseded.take()).await?;
                 }
                 continue;
             }
@@ -214,29 +219,21 @@ impl Shipper {
         Ok(())
     }
 
-    /// Makes a base, and continues after it.
-    async fn start_chain(&self) -> Result<()> {
+    /// Makes a base, and continues after it. `superseded` is the end of a stored chain that it replaces.
+    async fn start_chain(&self, superseded: Option<Cursor>) -> Result<()> {
         let base = self.maker.back_up(BackupKind::Base).await?;
         let point = base.point();
-        self.complete_superseded_chain(point).await?;
+
+        // The latest state does not depend on the entries between the two chains, but their revisions could otherwise not be restored.
+        let mut end = superseded.filter(|cursor| cursor.timeline == point.key() && self.is_log_current());
+        while let Some(cursor) = end.filter(|cursor| cursor.index < point.index) {
+            end = self.upload_segment(cursor, point.index, point.revision).await?;
+        }
 
         self.set_chain(base.name, None);
-        *lock(&self.resumed_from) = None;
+        self.state().resumed_from = None;
         self.advance(Cursor { timeline: point.key(), index: point.index, revision: point.revision, ..Cursor::default() });
         self.maintenance_due.notify_one();
-        Ok(())
-    }
-
-    /// Ships the entries between a superseded chain and the new `base`, as far as the log has them. The latest state does not depend on
-    /// them, but their revisions could otherwise not be restored.
-    async fn complete_superseded_chain(&self, base: TimelinePoint) -> Result<()> {
-        let superseded = lock(&self.superseded).take();
-        let Some(mut cursor) = superseded.filter(|cursor| cursor.timeline == base.key() && self.is_log_current()) else { return Ok(()) };
-        while cursor.index < base.index
-            && let Some(next) = self.upload_segment(cursor, base.index, base.revision).await?
-        {
-            cursor = next;
-        }
         Ok(())
     }
 
@@ -267,7 +264,7 @@ impl Shipper {
         // The last entry may have been only half applied in the previous round.
         self.advance(Cursor { revision: revision.max(cursor.revision), saved_before: None, ..cursor });
         let has_more = self.committed().0 > end;
-        if self.is_restorable() {
+        if self.state().is_restorable() {
             self.report(|state| state.unsaved_since = has_more.then_some(began));
         }
         Ok(true)
@@ -286,7 +283,7 @@ impl Shipper {
 
         let created_unix_s = unix_ms(environment::now()) / 1000;
         let bytes = self.put(Segment { timeline: cursor.timeline, revision: cursor.revision, created_unix_s, previous, entries }).await?;
-        if lock(&self.growth).add(bytes) {
+        if self.state().growth.add(bytes) {
             self.maintenance_due.notify_one();
         }
         Ok(Some(cursor))
@@ -317,7 +314,7 @@ impl Shipper {
         };
 
         let (name, size) = self.maker.blocking(put).await?;
-        if let Some(ends) = &mut *lock(&self.chain) {
+        if let Some(ends) = &mut self.state().chain {
             ends.last = Some(name);
         }
         Ok(size)
@@ -345,7 +342,7 @@ impl Shipper {
             // An idle cluster has no other request that would show a store that has failed or vanished.
             let failure = written.err().map(|error| format!("{error}; without its heartbeat, the cluster looks lost to a self-restore"));
             let has_failed = failure.is_some();
-            let had_failed = std::mem::replace(&mut *lock(&self.heartbeat_failure), failure).is_some();
+            let had_failed = std::mem::replace(&mut self.state().heartbeat_failure, failure).is_some();
             if has_failed && !had_failed {
                 self.start_over();
                 self.maintenance_due.notify_one();
@@ -365,7 +362,7 @@ impl Shipper {
 
             if self.maker.is_on_duty() {
                 let saved = self.cursor().map_or(0, |cursor| cursor.index);
-                let is_restorable = self.is_restorable();
+                let is_restorable = self.state().is_restorable();
                 let mut shipping = backups.shipping();
                 let state = shipping.get_or_insert_with(|| Shipping::new(self.interval));
                 if end > saved || !is_restorable {
@@ -399,13 +396,22 @@ impl Shipper {
         exposed.is_some_and(|id| self.member.wal().log_id(id.index).is_some_and(|own| own.term == *id.leader_id))
     }
 
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Takes the last [listing](State::listed).
+    pub fn take_listing(&self) -> Option<(u64, Catalog)> {
+        self.state().listed.take()
+    }
+
     fn is_resumed(&self) -> bool {
-        self.is_resumed.load(Ordering::Relaxed)
+        self.state().is_resumed
     }
 
     /// Makes the shipper read the store again before it writes.
     fn start_over(&self) {
-        self.is_resumed.store(false, Ordering::Relaxed);
+        self.state().is_resumed = false;
     }
 
     fn timeline(&self) -> TimelineKey {
@@ -413,11 +419,11 @@ impl Shipper {
     }
 
     fn cursor(&self) -> Option<Cursor> {
-        *lock(&self.cursor)
+        self.state().cursor
     }
 
     fn advance(&self, cursor: Cursor) {
-        *lock(&self.cursor) = Some(cursor);
+        self.state().cursor = Some(cursor);
         // The last shipped entry stays too, so that it can be compared with the store after a restart.
         self.member.machine.transfers.retain_for_backup(Some(cursor.index));
         self.report_saved();

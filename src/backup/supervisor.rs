@@ -26,7 +26,6 @@ use crate::telemetry::metrics::Counters;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::telemetry::status::unix_ms;
 use crate::util::environment;
-use crate::util::sync::lock;
 
 /// How often the leadership is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -114,8 +113,7 @@ impl Supervisor {
                 listed = None;
                 backups.stand_down();
             } else if let Some(shipper) = &self.shipper {
-                let stored = lock(&shipper.listed).take();
-                if let Some((made, catalog)) = stored {
+                if let Some((made, catalog)) = shipper.take_listing() {
                     // A backup that has been made since is newer than all in the listing.
                     if made == backups.made.get() {
                         self.see(&catalog.backups, None);

@@ -14,7 +14,6 @@ use crate::error::{Error, Result};
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::backoff::Backoff;
 use crate::util::environment;
-use crate::util::sync::lock;
 
 /// A chain ends once its log is larger than both its base and this, or has this many segments. That bounds the time of a restore.
 const CHAIN_BYTES_MIN: u64 = 256 << 20;
@@ -75,7 +74,7 @@ impl Shipper {
 
     /// Returns a problem of the store that needs an operator, if there is one.
     async fn run_round(&self, cursor: Cursor) -> Result<Option<String>> {
-        let resumed_from = lock(&self.resumed_from).take();
+        let resumed_from = self.state().resumed_from.take();
         let (Cursor { timeline, index, .. }, stored) = match resumed_from {
             Some(listing) => listing,
             None => (cursor, self.read_stored(cursor.timeline).await?),
@@ -87,7 +86,7 @@ impl Shipper {
             self.start_over();
         }
         if !self.is_resumed() {
-            return Ok(lock(&self.heartbeat_failure).clone());
+            return Ok(self.state().heartbeat_failure.clone());
         }
 
         let has_key = self.maker.store.keys().encrypts();
@@ -102,7 +101,7 @@ impl Shipper {
             if self.is_resumed() {
                 // Segments were uploaded while the base was made.
                 let is_ahead = self.cursor().is_some_and(|cursor| cursor.index > base.point().index);
-                let last = lock(&self.chain).as_ref().and_then(|ends| ends.last.clone()).filter(|_| is_ahead);
+                let last = self.state().chain.as_ref().and_then(|ends| ends.last.clone()).filter(|_| is_ahead);
                 self.set_chain(base.name, last);
             }
             catalog = self.read_stored(timeline).await?.catalog;
@@ -133,7 +132,7 @@ impl Shipper {
             Ok(warning.or_else(|| choice::rival_warning(&member, &catalog)))
         };
         let warning = self.maker.blocking(finish).await?;
-        Ok(warning.or_else(|| lock(&self.heartbeat_failure).clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
+        Ok(warning.or_else(|| self.state().heartbeat_failure.clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
     }
 }
 

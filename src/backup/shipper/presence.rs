@@ -7,7 +7,6 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use tokio::time::sleep;
 
@@ -21,7 +20,6 @@ use crate::member::Member;
 use crate::storage::files::write_whole;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::environment;
-use crate::util::sync::lock;
 
 /// The file in a member's directory with the path of the directory in which it has seen the shipped log. After a restart, a store that
 /// is missing there is on a share that is not mounted, and must not be created on the local disk.
@@ -69,7 +67,7 @@ impl Shipper {
 
     /// Returns false if the chain has turned out to be lost.
     pub(super) async fn check_chain(&self) -> Result<bool> {
-        let Some(ChainEnds { base, last, checked }) = lock(&self.chain).clone() else { return Ok(true) };
+        let Some(ChainEnds { base, last, checked }) = self.state().chain.clone() else { return Ok(true) };
         let mut names: Vec<String> = [Some(base.clone()), checked, last.clone()].into_iter().flatten().collect();
         names.dedup();
 
@@ -78,7 +76,7 @@ impl Shipper {
         let missing = environment::blocking(find).await.map_err(join_error)?.transpose()?;
 
         // Another chain may have begun meanwhile.
-        let is_current = lock(&self.chain).as_mut().filter(|ends| ends.base == base).map(|ends| ends.checked = last).is_some();
+        let is_current = self.state().chain.as_mut().filter(|ends| ends.base == base).map(|ends| ends.checked = last).is_some();
         match missing {
             Some(name) if is_current => {
                 self.lose_chain(&self.maker.store.path(&name).display().to_string());
@@ -90,14 +88,14 @@ impl Shipper {
 
     /// Records that the store has a whole chain from `base` to the segment `last`.
     pub(super) fn set_chain(&self, base: String, last: Option<String>) {
-        *lock(&self.chain) = Some(ChainEnds { base, last, checked: None });
+        self.state().chain = Some(ChainEnds { base, last, checked: None });
         self.member.counters().backups.set_problem(StoreProblem::ChainLost, None);
     }
 
     /// Stops reporting writes as saved, until the shipper has found the chain again, or has begun another.
     pub(super) fn lose_chain(&self, missing: &str) {
         environment::count("lost chains");
-        *lock(&self.chain) = None;
+        self.state().chain = None;
         self.start_over();
         self.report_saved();
 
@@ -110,22 +108,19 @@ impl Shipper {
 
     /// The name of the base that the shipped log continues.
     pub fn base(&self) -> Option<String> {
-        lock(&self.chain).as_ref().map(|ends| ends.base.clone())
+        self.state().chain.as_ref().map(|ends| ends.base.clone())
     }
 
     /// Sets whether too many of the other servers could not restore the chain for it to count as saved.
     pub fn set_disputed(&self, is_disputed: bool) {
-        self.is_disputed.store(is_disputed, Ordering::Relaxed);
+        self.state().is_disputed = is_disputed;
         self.report_saved();
     }
 
-    pub(super) fn is_restorable(&self) -> bool {
-        lock(&self.chain).is_some() && !self.is_disputed.load(Ordering::Relaxed)
-    }
-
     pub(super) fn report_saved(&self) {
-        let is_restorable = self.is_restorable();
-        let revision = self.cursor().map_or(0, |cursor| cursor.revision);
-        self.report(|state| state.saved_revision = if is_restorable { revision } else { 0 });
+        let state = self.state();
+        let revision = state.cursor.filter(|_| state.is_restorable()).map_or(0, |cursor| cursor.revision);
+        drop(state);
+        self.report(|shipping| shipping.saved_revision = revision);
     }
 }

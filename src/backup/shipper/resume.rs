@@ -25,7 +25,6 @@ use crate::error::{Error, Result};
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
 use crate::util::environment;
-use crate::util::sync::lock;
 
 /// The stored part of the member's own timeline.
 pub(super) struct Stored {
@@ -41,8 +40,8 @@ pub(super) struct Stored {
 }
 
 impl Shipper {
-    /// Returns `None` if the caller has to start over.
-    pub(super) async fn resume(&self) -> Result<Option<Cursor>> {
+    /// Returns the cursor, and the end of the stored chain if a new base is to replace it; `None` if the caller has to start over.
+    pub(super) async fn resume(&self) -> Result<Option<(Cursor, Option<Cursor>)>> {
         self.member.reads.barrier().await?;
         self.member.name_timeline().await;
         let timeline = self.timeline();
@@ -71,8 +70,7 @@ impl Shipper {
                 "the backup store has writes of this cluster that the cluster lacks, so its data was rolled back or copied. They are kept, \
                  and the cluster begins a new timeline"
             );
-            *lock(&self.cursor) = None;
-            *lock(&self.chain) = None;
+            self.state().forget_position();
             self.member.fork_timeline(vec![Fork::replacing(timeline.0, timeline.1, Consent::None)]).await?;
             environment::count("timelines forked by the shipper");
             return Ok(None);
@@ -97,21 +95,21 @@ impl Shipper {
             Cursor { timeline, index: end.index, revision: end.revision, fingerprint, shipped_before, saved_before }
         };
         let cursor = cursor_at(stored.chain.as_ref().map(|chain| chain.end).unwrap_or_default());
-        *lock(&self.superseded) = stored.superseded_end.map(cursor_at);
+        let superseded = stored.superseded_end.map(cursor_at);
 
         match &stored.chain {
             Some(chain) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
-            None => *lock(&self.chain) = None,
+            None => self.state().chain = None,
         }
-        *lock(&self.resumed_from) = stored.chain.is_some().then_some((cursor, stored));
-        Ok(Some(cursor))
+        self.state().resumed_from = stored.chain.is_some().then_some((cursor, stored));
+        Ok(Some((cursor, superseded)))
     }
 
     /// Lists the member's own chain, and passes the backups on to the supervisor.
     pub(super) async fn read_stored(&self, timeline: TimelineKey) -> Result<Stored> {
         let made = self.member.counters().backups.made.get();
         let stored = self.maker.read_store(move |store| read(store, timeline)).await?;
-        *lock(&self.listed) = Some((made, stored.catalog.clone()));
+        self.state().listed = Some((made, stored.catalog.clone()));
         Ok(stored)
     }
 
