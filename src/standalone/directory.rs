@@ -127,8 +127,7 @@ fn replace(config: &Config, write: impl FnOnce(&mut DataDir) -> Result<()>) -> R
 /// Puts the member that a recovery has staged in the place of the current one.
 pub(super) fn install_staged(config: &Config) -> Result<()> {
     let path = config.effective_data_dir();
-    fs::rename(path.join(RECOVERING), path.join(RECOVERED)).map_err(|err| Error::io("rename", path.join(RECOVERING), err))?;
-    files::sync_dir(&path)?;
+    files::rename_within(&path.join(RECOVERING), &path.join(RECOVERED))?;
     install_recovered(config)
 }
 
@@ -160,7 +159,7 @@ pub(super) fn install_recovered(config: &Config) -> Result<()> {
 
     // The rename keeps a partial removal from being taken for a staged member.
     files::remove_tree(&path.join(RECOVERING))?;
-    fs::rename(path.join(RECOVERED), path.join(RECOVERING)).map_err(|err| Error::io("rename", path.join(RECOVERED), err))?;
+    files::rename_within(&path.join(RECOVERED), &path.join(RECOVERING))?;
     files::remove_tree(&path.join(RECOVERING))
 }
 
@@ -223,4 +222,106 @@ pub(super) fn end_first_start(config: &Config) -> Result<()> {
     let path = member.join(FIRST_START);
     files::if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err))?;
     files::sync_dir(&member)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::{RestoreOptions, restore};
+    use crate::state::snapshot;
+
+    /// Restores an empty backup of a cluster into a data directory. Returns the new cluster's id.
+    fn restore_from(cluster_id: u64, home: &Path, options: &RestoreOptions) -> u64 {
+        let file = home.join(format!("{cluster_id:x}.backup"));
+        let header = snapshot::Header { cluster_id, revision: 1, ..snapshot::Header::default() };
+        snapshot::write(&header, [], &mut fs::File::create(&file).unwrap(), &file).unwrap();
+        restore(&file, options).unwrap().cluster_id
+    }
+
+    /// A member, and the staged member of its cluster's successor.
+    struct Recovery {
+        home: tempfile::TempDir,
+        config: Config,
+        old: u64,
+        new: u64,
+    }
+
+    impl Recovery {
+        fn stage(has_wal_dir: bool) -> Recovery {
+            let home = tempfile::tempdir().unwrap();
+            let data_dir = home.path().join("data");
+            let wal_dir = has_wal_dir.then(|| home.path().join("log"));
+            let old = restore_from(7, home.path(), &RestoreOptions { wal_dir: wal_dir.clone(), ..RestoreOptions::new(&data_dir) });
+            let new = restore_from(old, home.path(), &RestoreOptions::new(data_dir.join(RECOVERING)));
+            Recovery { home, config: Config { data_dir: Some(data_dir), wal_dir, ..Config::default() }, old, new }
+        }
+
+        fn at(&self, name: &str) -> PathBuf {
+            self.config.effective_data_dir().join(name)
+        }
+
+        fn confirm(&self) {
+            fs::rename(self.at(RECOVERING), self.at(RECOVERED)).unwrap();
+        }
+
+        /// Installs the member, and leaves its staged copy under this name.
+        fn install_and_leave(&self, name: &str) {
+            let copy = self.home.path().join("copy");
+            files::copy_dir(&self.at(RECOVERING), &copy).unwrap();
+            install_staged(&self.config).unwrap();
+            fs::rename(copy, self.at(name)).unwrap();
+        }
+
+        /// The cluster of the member that a start finds.
+        fn start(&self) -> u64 {
+            match read(&self.config).unwrap() {
+                Content::Member(identity) => identity.cluster_id,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn staged_member_is_not_installed_before_it_is_confirmed() {
+        let recovery = Recovery::stage(false);
+        assert_eq!(recovery.start(), recovery.old);
+    }
+
+    #[test]
+    fn confirmed_member_is_installed_after_a_crash_at_any_step() {
+        // Each leaves the files as a crash after one more step does.
+        let crashes: [fn(&Recovery); 6] = [
+            Recovery::confirm,
+            |it| {
+                it.confirm();
+                retire(&it.config).unwrap();
+            },
+            |it| {
+                it.confirm();
+                retire(&it.config).unwrap();
+                if let Some(wal) = &it.config.wal_dir {
+                    log_dir::set_log_aside(wal, &free_names(wal).1).unwrap();
+                }
+                fs::create_dir_all(it.at("restoring/member/state")).unwrap();
+            },
+            |it| it.install_and_leave(RECOVERED),
+            |it| it.install_and_leave(RECOVERING),
+            |it| {
+                it.install_and_leave(RECOVERING);
+                files::remove_tree(&it.at("recovering/member/state")).unwrap();
+            },
+        ];
+
+        for has_wal_dir in [false, true] {
+            for (step, crash) in crashes.iter().enumerate() {
+                let recovery = Recovery::stage(has_wal_dir);
+                crash(&recovery);
+                assert_eq!(recovery.start(), recovery.new, "step {step}, wal-dir: {has_wal_dir}");
+                assert!(!recovery.at(RECOVERED).exists(), "step {step}, wal-dir: {has_wal_dir}");
+
+                let former: Vec<_> = former_members(&recovery.config).unwrap().iter().map(ServerDir::cluster_id).collect();
+                assert_eq!(former, [Some(recovery.old)], "step {step}, wal-dir: {has_wal_dir}");
+            }
+        }
+    }
 }

@@ -138,6 +138,12 @@ pub(crate) fn sync_dir(path: &Path) -> Result<()> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(|err| Error::io("sync the directory", path, err))
 }
 
+/// Durably gives a file or a directory another name in the same directory.
+pub(crate) fn rename_within(from: &Path, to: &Path) -> Result<()> {
+    fs::rename(from, to).map_err(|err| Error::io("rename", from, err))?;
+    sync_dir(parent_of(to))
+}
+
 /// Syncs a file, or a directory and everything in it.
 pub(crate) fn sync_tree(path: &Path) -> Result<()> {
     if path.is_dir() {

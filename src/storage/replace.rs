@@ -8,7 +8,8 @@
 //! ```
 //!
 //! If `member` cannot be renamed, its [contents] are exchanged instead. If it is a mount point or a link, the directories above are inside
-//! it, so that the data stays on its disk.
+//! it, so that the data stays on its disk. A node's directory has several [`Parts`], which are replaced in [steps]; so is `member` on a
+//! file system without an atomic exchange.
 //!
 //! # Invariants
 //! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
@@ -32,6 +33,9 @@ use crate::system;
 use crate::util::environment;
 
 mod contents;
+mod steps;
+
+pub(crate) use steps::Parts;
 
 pub(crate) const MEMBER: &str = "member";
 
@@ -162,28 +166,19 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let parent = working.parent().unwrap_or(data_dir);
     let (changing, old) = free_names(parent);
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
-    let begin_contents = || contents::begin(&changing).map_err(ExchangeError::Unchanged);
-    let exchanged = match if parent == member { begin_contents() } else { exchange(&changing.join(MEMBER), &member) } {
-        Err(ExchangeError::Unchanged(err)) if err.kind() == io::ErrorKind::CrossesDevices => begin_contents(),
+    let exchanged = match if parent == member { contents::begin(&changing) } else { exchange(&changing.join(MEMBER), &member) } {
+        Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::CrossesDevices => contents::begin(&changing),
         exchanged => exchanged,
     };
     match exchanged {
         Ok(()) if contents::is_unfinished(&changing) => contents::finish(&changing, &member)
             .map_err(|err| Error::Failed(format!("moving the new member into place failed, and the next start continues it: {err}")))?,
         Ok(()) => {}
-        Err(ExchangeError::Unchanged(err)) => {
+        Err(halfway @ Error::Failed(_)) => return Err(halfway),
+        Err(err) => {
             // Rename the directory back, because the caller removes it under its original name.
             let _ = fs::rename(&changing, working);
-            return Err(Error::io("exchange the restored member with", &member, err));
-        }
-        Err(ExchangeError::Halfway { old, new, error }) => {
-            let old = old.display();
-            let new = new.display();
-            let member = member.display();
-            let what = format!(
-                "renaming failed halfway: {error}. The previous member is in {old}, the restored one in {new}; rename one to {member}"
-            );
-            return Err(Error::Failed(what));
+            return Err(err);
         }
     }
     name_previous(changing, old).map(Some)
@@ -207,45 +202,30 @@ fn name_previous(changing: PathBuf, old: PathBuf) -> Result<PathBuf> {
     Ok(aside)
 }
 
-/// Why two directories were not exchanged.
-#[derive(Debug)]
-enum ExchangeError {
-    /// The previous member is still in place.
-    Unchanged(io::Error),
-    /// The exchange stopped halfway, so the `member` directory is missing.
-    Halfway { old: PathBuf, new: PathBuf, error: io::Error },
-}
-
 /// Exchanges the names of two directories.
-fn exchange(restored: &Path, member: &Path) -> std::result::Result<(), ExchangeError> {
+///
+/// # Errors
+/// `Io` if the previous member is still in place; `Failed` if the exchange has stopped halfway, so that `member` is missing.
+fn exchange(restored: &Path, member: &Path) -> Result<()> {
     match system::exchange(restored, member) {
-        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => exchange_in_steps(restored, member, |from, to| fs::rename(from, to)),
-        other => other.map_err(|err| ExchangeError::Unchanged(err.into())),
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => exchange_in_steps(restored, member, steps::RENAME),
+        other => other.map_err(|err| Error::io("exchange the restored member with", member, err.into())),
     }
 }
 
 /// Like [`exchange`], for file systems without an atomic exchange. A crash between steps leaves `member` missing: the operator must then
-/// rename one of the two directories, or restore again. A failed step is rolled back.
-fn exchange_in_steps(
-    restored: &Path,
-    member: &Path,
-    rename: impl Fn(&Path, &Path) -> io::Result<()>,
-) -> std::result::Result<(), ExchangeError> {
+/// rename one of the two directories, or restore again.
+fn exchange_in_steps(restored: &Path, member: &Path, rename: steps::Rename<'_>) -> Result<()> {
     let temporary = restored.with_file_name("restored");
-    rename(restored, &temporary).map_err(ExchangeError::Unchanged)?;
-    let moved = rename(member, restored);
-    let Err(error) = moved.and_then(|()| {
-        let placed = rename(&temporary, member);
-        placed.inspect_err(|_| drop(rename(restored, member)))
-    }) else {
-        return Ok(());
-    };
-    if !member.exists() {
-        return Err(ExchangeError::Halfway { old: restored.to_owned(), new: temporary, error });
-    }
-    // The caller removes the restored member either way.
-    let _ = rename(&temporary, restored);
-    Err(ExchangeError::Unchanged(error))
+    rename(restored, &temporary).map_err(|err| Error::io("rename", restored, err))?;
+
+    let moves = [(member.to_owned(), restored.to_owned()), (temporary.clone(), member.to_owned())];
+    steps::rename_all(&moves, rename).inspect_err(|_| {
+        // The caller removes the restored member either way.
+        if !restored.exists() {
+            let _ = rename(&temporary, restored);
+        }
+    })
 }
 
 /// Returns two unused, timestamped names for a member that is moved aside: one for use during the exchange, and one as the final name.
@@ -268,7 +248,7 @@ mod tests {
     use super::*;
 
     /// Exchanges two directories of one file each. `failing` lists the renames that fail, counted from 1.
-    fn in_steps(failing: &[usize]) -> (tempfile::TempDir, std::result::Result<(), ExchangeError>) {
+    fn in_steps(failing: &[usize]) -> (tempfile::TempDir, Result<()>) {
         let dir = tempfile::tempdir().unwrap();
         let made = dir.path().join("changing/member");
         let member = dir.path().join("member");
@@ -277,7 +257,7 @@ mod tests {
             fs::write(path.join("text"), text).unwrap();
         }
         let count = Cell::new(0);
-        let done = exchange_in_steps(&made, &member, |from, to| {
+        let done = exchange_in_steps(&made, &member, &|from, to| {
             count.set(count.get() + 1);
             if failing.contains(&count.get()) { Err(io::Error::other("it fails")) } else { fs::rename(from, to) }
         });
@@ -308,12 +288,13 @@ mod tests {
         assert_eq!(text(&dir.path().join("changing/member")).as_deref(), Some("old"));
         for failing in [&[1][..], &[2], &[3], &[2, 3], &[3, 5]] {
             let (dir, done) = in_steps(failing);
-            assert!(matches!(done, Err(ExchangeError::Unchanged(_))), "{failing:?}: {done:?}");
+            assert!(matches!(done, Err(Error::Io { .. })), "{failing:?}: {done:?}");
             assert_eq!(text(&dir.path().join("member")).as_deref(), Some("old"), "{failing:?}");
         }
         let (dir, done) = in_steps(&[3, 4]);
-        let Err(ExchangeError::Halfway { old, new, .. }) = done else { panic!("{done:?}") };
-        assert_eq!((text(&old).as_deref(), text(&new).as_deref()), (Some("old"), Some("new")));
+        let old = dir.path().join("changing/member");
+        assert!(matches!(&done, Err(Error::Failed(what)) if what.contains(&format!("Rename {} back", old.display()))), "{done:?}");
+        assert_eq!((text(&old).as_deref(), text(&old.with_file_name("restored")).as_deref()), (Some("old"), Some("new")));
         assert!(!dir.path().join("member").exists());
     }
 }

@@ -44,20 +44,17 @@ use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, RecordFile, RestoreSource};
 use crate::recovery::server_dir::ServerDir;
-use crate::storage::files::{if_existing, lock_dir, make_dir, remove_tree, sync_dir};
-use crate::storage::replace::free_names;
+use crate::storage::files::lock_dir;
+use crate::storage::replace::{Parts, RESTORING};
 use crate::telemetry::status::unix_ms;
 use crate::util::environment;
-
-/// The staging directory for the new content.
-const RESTORING: &str = "restoring";
 
 /// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by
 /// themselves.
 const ADOPTED_MAX: usize = 64;
 
-/// The content of a node's directory, in the order in which it is moved aside; the new content is moved into place in reverse order.
-const PARTS: [&str; 5] = [state_file::FILE, node_dir::SERVER, record_file::FILE, node_dir::KEY, ETCD_MARKER];
+/// The content of a node's directory.
+const PARTS: Parts = Parts { marker: state_file::FILE, data: node_dir::SERVER, optional: &[record_file::FILE, node_dir::KEY, ETCD_MARKER] };
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,13 +138,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
 /// # Errors
 /// `Io`.
 pub(in crate::embed) fn begin_staging(data_dir: &Path) -> Result<PathBuf> {
-    let working = data_dir.join(RESTORING);
-    // The state file marks the content as complete, so it must not outlast the rest.
-    let state = working.join(state_file::FILE);
-    if_existing(fs::remove_file(&state)).map_err(|err| Error::io("remove", &state, err))?;
-    remove_tree(&working)?;
-    make_dir(&working)?;
-    Ok(working)
+    PARTS.begin(data_dir)
 }
 
 /// Stages a new node, whose server has the content of a backup. Its cluster takes over the `inherited` record.
@@ -216,19 +207,12 @@ pub(in crate::embed) fn staged_server(data_dir: &Path) -> ServerDir {
 /// # Errors
 /// `Io` if the directory is unchanged; otherwise `Failed`.
 pub(in crate::embed) fn install_staged(data_dir: &Path) -> Result<Option<PathBuf>> {
-    let working = data_dir.join(RESTORING);
-    let old: Vec<&str> = PARTS.into_iter().filter(|part| data_dir.join(part).exists()).collect();
-    // The state file and the data are required, so their rename fails if they are missing. The other parts are optional.
-    let is_due = |part: &&str| [state_file::FILE, node_dir::SERVER].contains(part) || working.join(part).exists();
-    let new: Vec<&str> = PARTS.into_iter().filter(is_due).collect();
-    swap(data_dir, &old, &new)
+    PARTS.install(data_dir)
 }
 
 /// Removes the staging directory. Anything that cannot be removed now is removed by the next restore.
 pub(in crate::embed) fn discard_staged(data_dir: &Path) {
-    let working = data_dir.join(RESTORING);
-    let _ = fs::remove_file(working.join(state_file::FILE));
-    let _ = fs::remove_dir_all(working);
+    let _ = PARTS.discard(data_dir);
 }
 
 /// A cluster that a node has staged without an operator. It takes effect only if the bootstrap chooses it.
@@ -254,8 +238,7 @@ pub(in crate::embed) fn candidate(data_dir: &Path) -> Result<Option<Candidate>> 
 /// # Errors
 /// `Locked`; otherwise as [`install_staged`].
 pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
-    let working = data_dir.join(RESTORING);
-    if !working.exists() {
+    if !data_dir.join(RESTORING).exists() {
         return Ok(());
     }
     let _lock = lock_dir(data_dir)?;
@@ -269,14 +252,10 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
             // A proposer is the first to accept its proposal. Other nodes may still choose it after this one has accepted another.
             (NodeState::Unbound(unbound), Some(_)) if unbound.accepted.is_some() => {}
             // A candidate that cannot be removed is an error, because the node would keep starting over.
-            (_, Some(_)) => begin_staging(data_dir).map(|_| discard_staged(data_dir))?,
+            (_, Some(_)) => PARTS.discard(data_dir)?,
             (_, None) => discard_staged(data_dir),
         }
-    } else if working.join(state_file::FILE).exists() {
-        // A part that is no longer staged is already the new one.
-        let new: Vec<&str> = PARTS.into_iter().filter(|part| working.join(part).exists()).collect();
-        let old: Vec<&str> = new.iter().copied().filter(|part| data_dir.join(part).exists()).collect();
-        swap(data_dir, &old, &new)?;
+    } else if PARTS.finish_interrupted(data_dir)? {
         tracing::warn!(path = %data_dir.display(), "completed an interrupted restore");
     }
     Ok(())
@@ -297,54 +276,6 @@ fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
         return Err(Error::Config(format!("--rejoin is set, but a snapshot in etcd's format does not name the lost cluster; {hint}")));
     }
     Ok(lost)
-}
-
-/// Moves the `old` parts aside and the `new` ones into place, and removes the staging directory. Both lists are in the order of [`PARTS`].
-/// Returns the directory that now holds the old parts.
-fn swap(data_dir: &Path, old: &[&str], new: &[&str]) -> Result<Option<PathBuf>> {
-    let working = data_dir.join(RESTORING);
-    let aside = if old.is_empty() { None } else { Some(free_names(data_dir).1) };
-    if let Some(aside) = &aside {
-        fs::create_dir(aside).map_err(|err| Error::io("create directory", aside, err))?;
-    }
-
-    let away = aside.iter().flat_map(|aside| old.iter().map(|part| (data_dir.join(part), aside.join(part))));
-    let into = new.iter().rev().map(|part| (working.join(part), data_dir.join(part)));
-    let mut done: Vec<(PathBuf, PathBuf)> = Vec::new();
-    for (from, to) in away.chain(into) {
-        // Each step is on disk before the next, so that a power cut leaves the directory in the state after a complete step.
-        let moved = fs::rename(&from, &to).map_err(|err| Error::io("rename", &from, err));
-        let moved = moved
-            .inspect(|()| done.push((from, to)))
-            .and_then(|()| aside.iter().map(PathBuf::as_path).chain([data_dir]).try_for_each(sync_dir));
-        if let Err(err) = moved {
-            roll_back(&done, data_dir, &err)?;
-            if let Some(aside) = &aside {
-                // The rollback has emptied this directory.
-                let _ = fs::remove_dir(aside);
-            }
-            return Err(err);
-        }
-    }
-
-    discard_staged(data_dir);
-    Ok(aside)
-}
-
-/// Undoes the completed renames in reverse order.
-///
-/// # Errors
-/// `Failed`, with the location of the files, if the rollback fails too.
-fn roll_back(done: &[(PathBuf, PathBuf)], data_dir: &Path, why: &Error) -> Result<()> {
-    for (from, to) in done.iter().rev() {
-        if let Err(err) = fs::rename(to, from) {
-            let from = from.display();
-            let to = to.display();
-            let what = format!("the restore has failed: {why}; and it could not be undone: {err}. Rename {to} back to {from}");
-            return Err(Error::Failed(what));
-        }
-    }
-    sync_dir(data_dir)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use super::state_file;
 use crate::error::{Error, Result};
 use crate::recovery::server_dir::ServerDir;
 use crate::storage::dir::identity_in;
-use crate::storage::files::{list_with_prefix, make_dir, remove_tree, sync_dir};
+use crate::storage::files::{list_with_prefix, make_dir, remove_tree, rename_within, sync_dir};
 use crate::storage::kind::NODE_SERVER;
 use crate::storage::replace::OLD;
 use crate::util::environment;
@@ -57,8 +57,7 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
     let name = |time: &NaiveDateTime| format!("{ASIDE}{}", time.format(TIME_FORMAT));
 
     for root in roots().filter(|root| root.join(STAGING).exists()) {
-        fs::rename(root.join(STAGING), root.join(name(&time))).map_err(|err| Error::io("rename", root.join(STAGING), err))?;
-        sync_dir(root)?;
+        rename_within(&root.join(STAGING), &root.join(name(&time)))?;
     }
 
     let cluster_of = |time: &NaiveDateTime| replacing_cluster(&dir.join(name(time)), server);

@@ -23,8 +23,8 @@ const INCOMING: &str = "incoming";
 const INSTALLING: &str = "installing";
 
 /// Commits to exchanging the member in `changing`, which must be complete and synced.
-pub(super) fn begin(changing: &Path) -> io::Result<()> {
-    fs::rename(changing.join(MEMBER), changing.join(INCOMING))
+pub(super) fn begin(changing: &Path) -> Result<()> {
+    fs::rename(changing.join(MEMBER), changing.join(INCOMING)).map_err(|err| Error::io("rename", changing.join(MEMBER), err))
 }
 
 pub(super) fn is_unfinished(changing: &Path) -> bool {
@@ -41,8 +41,7 @@ pub(super) fn finish(changing: &Path, member: &Path) -> Result<()> {
     changing.ancestors().take(2).try_for_each(files::sync_dir)?;
     if incoming.exists() {
         move_entries(member, &changing.join(MEMBER))?;
-        fs::rename(&incoming, &installing).map_err(|err| Error::io("rename", &incoming, err))?;
-        files::sync_dir(changing)?;
+        files::rename_within(&incoming, &installing)?;
     }
     move_entries(&installing, member)?;
     files::remove_tree(&installing)
