@@ -63,6 +63,7 @@
 //! | `catalog`, `listing` | the backups and logs that a store has; their verification |
 //! | `choice`, `replay` | chooses a backup and its log for a restore; applies that log |
 //! | `reader`, `ends` | reads a store that may hang; its part in a recovery |
+//! | `watch` | tells whether the clusters that write to a store have stopped |
 //! | `survey` | decides whether members without data restore their cluster by themselves |
 //! | `restorable` | reads a backup or etcd's data for a restore |
 //! | `restore`, `revision` | turns a backup into the data directory of a member of a new cluster; chooses its first revision |
@@ -144,12 +145,14 @@ mod survey;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 pub use crate::config::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub use crate::util::progress::Progress;
 pub use check::{ImportCheck, check_import};
 pub(crate) use ends::StoreContent;
 pub use export::{Exported, export};
+pub(crate) use format::header;
 pub(crate) use inspect::cluster_in;
 pub use inspect::{Contents, Inspection, inspect};
 pub use keys::create_key_file;
@@ -166,6 +169,7 @@ pub use store::{BackupInfo, LastTry, Soundness};
 pub(crate) use supervisor::NodeSite;
 pub(crate) use survey::{Finding, RestorePoint, StoreSurvey};
 pub(crate) use takeover::{Previous, Takeover};
+pub(crate) use watch::{Activity, Watch};
 
 use expectation::Expectation;
 use maker::{BackupMaker, Source, join_error};

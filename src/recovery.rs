@@ -20,6 +20,7 @@
 //! | [`arbiter`] | connects those three to a server, its disk and the backup store |
 //! | [`sources`] | a node's answer to a survey |
 //! | [`plan`] | the sides, and the choice among them; pure |
+//! | [`driver`], [`stall`] | the operator's command: checks the plan again, gives the order, and follows it |
 //! | [`rebuild`] | the chosen node's work |
 //! | [`confirm`] | checks in the backup store that the replaced clusters have stopped |
 //! | [`report`] | the plan, as the operator sees it |
@@ -47,6 +48,7 @@
 pub(crate) mod arbiter;
 mod compat;
 pub(crate) mod confirm;
+pub(crate) mod driver;
 #[cfg(test)]
 mod exploration;
 pub(crate) mod lifecycle;
@@ -58,6 +60,7 @@ pub(crate) mod report;
 pub(crate) mod rule;
 pub(crate) mod server_dir;
 pub(crate) mod sources;
+pub(crate) mod stall;
 mod verdicts;
 
 use crate::error::{Error, Result};

@@ -42,8 +42,7 @@ pub(super) struct Head {
 ///
 /// # Errors
 /// The same errors as [`verify`].
-#[cfg(feature = "object-store")]
-pub(super) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
+pub(crate) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
     let decoder = Decoder::new(BufReader::new(source), path)?;
     Ok((decoder.header().cluster_id, decoder.header().revision))
 }

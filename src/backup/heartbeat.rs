@@ -5,8 +5,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::proto::recovery::Pulse;
-
 /// The longest time between two heartbeats. An idle cluster makes few other requests to its store.
 pub(super) const PERIOD_MAX: Duration = Duration::from_secs(20);
 
@@ -62,22 +60,5 @@ impl Heartbeat {
             revision: fields["revision"].as_i64()?,
             unsaved_ms: fields["unsavedMs"].as_u64().unwrap_or(0),
         })
-    }
-}
-
-impl Pulse {
-    fn is_of_timeline(&self, other: &Pulse) -> bool {
-        (self.cluster_id, self.timeline) == (other.cluster_id, other.timeline)
-    }
-
-    /// Whether one of these pulses is of the same timeline.
-    pub(crate) fn is_among(&self, pulses: &[Pulse]) -> bool {
-        pulses.iter().any(|other| self.is_of_timeline(other))
-    }
-
-    /// Whether the timeline has moved since the `earlier` pulses. A new leader's clock may be behind, but its first entry raises the index.
-    pub(crate) fn is_beyond(&self, earlier: &[Pulse]) -> bool {
-        let last = earlier.iter().filter(|other| self.is_of_timeline(other)).map(|other| (other.index, other.beat_ms)).max();
-        last.is_some_and(|last| (self.index, self.beat_ms) > last)
     }
 }

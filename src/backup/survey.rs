@@ -9,23 +9,24 @@
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants
-//! - No clock is compared with another. A cluster counts as gone only after its store was seen unchanged for more than two heartbeats.
+//! - A cluster counts as gone only after its store was [seen unchanged](super::watch) for more than two heartbeats.
 //!
 //! # Caveats
 //! - A cluster without continuous backups has no heartbeat, and neither has one that cannot reach its store. Both look gone.
 
 use std::path::PathBuf;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::catalog::{Catalog, Chain};
 use super::choice::{self, Refusal};
+use super::format;
 use super::keys::as_damage;
 use super::reader::{OpenStore, StoreReader};
 use super::store::{BackupStore, is_missing};
-use super::{format, heartbeat};
+use super::watch::Watch;
 use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
@@ -101,21 +102,13 @@ pub(crate) enum Finding {
 pub(crate) struct StoreSurvey {
     open: OpenStore,
     reader: StoreReader<(Catalog, Finding)>,
-    /// The ends of the logs at the last read, and the state that could be restored then.
-    last: Option<(Catalog, RestorePoint)>,
-    observation: Option<Observation>,
+    /// The ends of the logs and their finding, if the last read has succeeded.
+    last: Option<(Catalog, Finding)>,
+    watch: Watch,
     /// The last reason to wait, and until when it is repeated without reading the store.
     waiting: Option<(String, Instant)>,
-    has_moved: bool,
     /// The id of a cluster that has run while the caller was empty, or 0. The caller stores it, and sets it again after a restart.
     pub seen_running: u64,
-}
-
-/// The content of the store since it last changed.
-struct Observation {
-    catalog: Catalog,
-    since: Instant,
-    has_changed: bool,
 }
 
 impl StoreSurvey {
@@ -125,15 +118,7 @@ impl StoreSurvey {
     /// `Config`.
     pub fn new(config: &BackupConfig) -> Result<StoreSurvey> {
         let open = OpenStore::new(config)?;
-        Ok(StoreSurvey {
-            open,
-            reader: StoreReader::default(),
-            last: None,
-            observation: None,
-            waiting: None,
-            has_moved: false,
-            seen_running: 0,
-        })
+        Ok(StoreSurvey { open, reader: StoreReader::default(), last: None, watch: Watch::new(&[]), waiting: None, seen_running: 0 })
     }
 
     /// Reads the store again, if that is due, and waits for as long as it makes progress.
@@ -153,39 +138,31 @@ impl StoreSurvey {
         };
 
         match outcome {
-            Ok((ends, finding)) => {
-                self.last = if let Finding::Restore(point) = &finding { Some((ends.clone(), point.clone())) } else { None };
-                self.observe(ends, finding, began)
-            }
+            Ok((ends, finding)) => self.observe(ends, finding, began.elapsed()),
             Err(error) => {
                 // A running cluster may have been unable to write its heartbeat too.
-                self.observation = None;
+                self.last = None;
+                self.watch.restart(&[]);
                 let remedy = if is_missing(&error) { "; mount it, or create it if this is a new cluster" } else { "" };
                 Finding::Wait(format!("the backup store is not usable: {error}{remedy}"))
             }
         }
     }
 
-    /// Withholds a finding until the store has been quiet for long enough. The read of `catalog` began at `began`.
-    fn observe(&mut self, catalog: Catalog, finding: Finding, began: Instant) -> Finding {
-        let needed = catalog.logs.values().map(|log| heartbeat::quiet_time(log.heartbeat)).max().unwrap_or_default();
-        let pulses = catalog.pulses();
-        let earlier = self.observation.as_ref().map(|earlier| earlier.catalog.pulses()).unwrap_or_default();
-        // One change may be the last upload of the lost leader.
-        if let Some(moved) = pulses.iter().find(|pulse| pulse.is_beyond(&earlier))
-            && std::mem::replace(&mut self.has_moved, true)
-        {
-            self.seen_running = moved.cluster_id;
+    /// Withholds a finding until the store has been quiet for long enough.
+    fn observe(&mut self, ends: Catalog, finding: Finding, read_time: Duration) -> Finding {
+        let pulses = ends.pulses();
+        self.seen_running = self.watch.record(&pulses).unwrap_or(self.seen_running);
+        if self.last.as_ref().is_some_and(|(earlier, _)| *earlier == ends) {
+            // While a store hangs, it takes no heartbeat either.
+            self.watch.discount(read_time);
+        } else {
+            self.watch.restart(&pulses);
         }
+        self.last = Some((ends, finding.clone()));
+
         let is_anothers = pulses.iter().any(|pulse| pulse.cluster_id == self.seen_running);
-
-        let observation = match self.observation.take() {
-            // The time of the read does not count: while a store hangs, it takes no heartbeat either.
-            Some(earlier) if earlier.catalog == catalog => Observation { since: earlier.since + began.elapsed(), ..earlier },
-            earlier => Observation { catalog, since: Instant::now(), has_changed: earlier.is_some() },
-        };
-        let Observation { since, has_changed, .. } = *self.observation.insert(observation);
-
+        let needed = self.watch.duration();
         let store = self.open.store.path("");
         let reason = match finding {
             Finding::Wait(reason) => reason,
@@ -196,10 +173,7 @@ impl StoreSurvey {
                 self.seen_running,
                 store.display()
             ),
-            finding if since.elapsed() >= needed => return finding,
-            _ if has_changed => {
-                format!("the backup store {} has changed within the last {needed:?}, so its cluster may still run", store.display())
-            }
+            finding if self.watch.remaining().is_zero() => return finding,
             _ => format!("watching the backup store {} for {needed:?}, to make sure that its cluster no longer runs", store.display()),
         };
         self.waiting = Some((reason.clone(), Instant::now() + needed / READS_PER_OBSERVATION));
@@ -208,7 +182,7 @@ impl StoreSurvey {
 }
 
 /// Returns the ends of the logs, and their finding. The chain to restore is listed only if they differ from the `last` ones.
-pub(super) fn examine(store: &dyn BackupStore, last: Option<&(Catalog, RestorePoint)>) -> Result<(Catalog, Finding)> {
+pub(super) fn examine(store: &dyn BackupStore, last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
         // A reservation may be the caller's own, and is no sign of a running cluster.
         let mut ends = Catalog { reserved: 0, ..ends };
@@ -217,7 +191,7 @@ pub(super) fn examine(store: &dyn BackupStore, last: Option<&(Catalog, RestorePo
         ends.logs.retain(|(cluster_id, _), _| !bystanders.contains(cluster_id));
 
         let finding = match last {
-            Some((earlier, point)) if *earlier == ends => Finding::Restore(point.clone()),
+            Some((earlier, finding @ Finding::Restore(_))) if *earlier == ends => finding.clone(),
             _ => finding_of(ends.clone(), store)?,
         };
         Ok((ends, finding))
@@ -235,4 +209,60 @@ fn finding_of(mut catalog: Catalog, store: &dyn BackupStore) -> Result<Finding> 
         Err(Refusal::Empty) => Finding::Empty,
         Err(refusal) => Finding::Wait(refusal.explain_in_one_line(store)),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::backup::catalog::StoredLog;
+    use crate::backup::heartbeat::{self, Heartbeat};
+
+    const CLUSTER: u64 = 7;
+
+    fn survey() -> StoreSurvey {
+        StoreSurvey::new(&BackupConfig::new("unread")).unwrap()
+    }
+
+    fn quiet_time() -> Duration {
+        heartbeat::quiet_time(None)
+    }
+
+    /// Whether the survey passes a finding on, after a read that has found this heartbeat.
+    fn passes(survey: &mut StoreSurvey, at_ms: u64, read_time: Duration) -> bool {
+        let heartbeat = Some(Heartbeat { at_ms, period: heartbeat::PERIOD_MAX, ..Heartbeat::default() });
+        let ends = Catalog { logs: [((CLUSTER, 1), StoredLog { heartbeat, ..StoredLog::default() })].into(), ..Catalog::default() };
+        survey.observe(ends, Finding::Empty, read_time) == Finding::Empty
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn finding_is_withheld_for_the_quiet_time_after_the_last_upload() {
+        let mut survey = survey();
+        assert!(!passes(&mut survey, 1, Duration::ZERO));
+        sleep(quiet_time()).await;
+        assert!(!passes(&mut survey, 2, Duration::ZERO));
+        sleep(quiet_time()).await;
+        assert!(passes(&mut survey, 2, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_of_a_slow_read_is_not_quiet_time() {
+        let mut survey = survey();
+        assert!(!passes(&mut survey, 1, Duration::ZERO));
+        sleep(quiet_time()).await;
+        assert!(!passes(&mut survey, 1, quiet_time() / 2));
+        sleep(quiet_time() / 2).await;
+        assert!(passes(&mut survey, 1, Duration::ZERO));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cluster_that_was_seen_running_is_never_restored() {
+        let mut survey = survey();
+        for at_ms in [1, 2, 3, 3, 3] {
+            assert!(!passes(&mut survey, at_ms, Duration::ZERO));
+            sleep(quiet_time()).await;
+        }
+        assert_eq!(survey.seen_running, CLUSTER);
+    }
 }

@@ -15,7 +15,7 @@
 //! | [`survey`] | a node's answer to a survey |
 //! | [`answers`] | the plan's input and the progress, from all answers; pure |
 //! | [`rebuild`] | the chosen node's work |
-//! | `admin/recover` | the operator's side |
+//! | `admin/recover` | the operator's side: the plan, and the transport of the [driver](crate::recovery::driver) |
 //! | [`self_restore`] | the same work without an operator, when no node of the cluster is left |
 //!
 //! # Invariants

@@ -3,15 +3,13 @@
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
-use super::confirm::Watch;
 use super::plan::{Action, Candidate, Plan, Side};
 use super::rule::{self, Loss};
 use super::server_dir::GIVEN_UP;
-use crate::proto::Divergence;
+use crate::backup::Watch;
+use crate::error::Error;
 use crate::proto::recovery::source::Kind;
-
-/// How long the chosen side may still report a divergence, before the command fails.
-pub(crate) const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
+use crate::proto::recovery::{History, Source};
 
 /// The data from which a cluster is rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,9 +51,12 @@ pub struct RecoverySide {
     pub index: u64,
     /// Whether it has writes that another side lacks.
     pub has_own_writes: bool,
-    /// Its revisions since it has parted from the other sides, as far as they are known. A server without a quorum may have later ones
-    /// that it has not applied.
+    /// Its revisions since it has parted from the other sides, as far as they are known. Each revision is one write.
     pub own_revisions: Option<RangeInclusive<i64>>,
+    /// Whether it may have further own writes: in a log that it has not applied, or from an earlier cluster.
+    pub may_have_more_writes: bool,
+    /// A time after its last write, by the clock of its leader. Only its backups record one.
+    pub written_before: Option<SystemTime>,
     /// Whether a majority of its servers answers. Such a side is kept without a new cluster.
     pub has_quorum: bool,
     /// Whether the plan keeps it.
@@ -79,10 +80,11 @@ impl Outline {
     /// The name prefix of the backup files that the servers of the other sides leave in their data directories.
     pub const GIVEN_UP: &str = GIVEN_UP;
 
-    pub(crate) fn new(plan: Option<&Plan>, mut missing: Vec<String>, mut warnings: Vec<String>) -> Outline {
+    /// `sources` are all those from which the plan was made.
+    pub(crate) fn new(plan: Option<&Plan>, sources: &[&Source], mut missing: Vec<String>, mut warnings: Vec<String>) -> Outline {
         missing.sort();
         warnings.extend(plan.iter().flat_map(|plan| plan.gaps.clone()));
-        let sides = plan.iter().flat_map(|plan| plan.sides.iter().map(|side| describe(side, plan))).collect();
+        let sides = plan.iter().flat_map(|plan| plan.sides.iter().map(|side| describe(side, plan, sources))).collect();
         Outline { sides, missing, warnings, watch: plan.map(|plan| plan.watch().duration()).unwrap_or_default() }
     }
 
@@ -93,12 +95,6 @@ impl Outline {
 }
 
 impl Plan {
-    /// The reason that a plan without a choice cannot be carried out.
-    pub const NEEDS_CHOICE: &str = "no side has all writes, so nothing was changed: choose one with --keep NAME";
-
-    /// The reason that a plan is not carried out if it is no longer [within](Self::is_within) the confirmed one.
-    pub const CHANGED: &str = "the sides or their best sources have changed since the plan was made; run the command again";
-
     /// Begins to watch the clusters that the plan takes for stopped.
     pub fn watch(&self) -> Watch {
         Watch::new(self.choice.as_ref().map_or(&[], |choice| &choice.resolution.pulses))
@@ -110,25 +106,37 @@ impl Plan {
     }
 }
 
-/// The refusal of a recovery whose lost cluster turns out to run.
-pub(crate) fn still_running(evidence: &str) -> String {
-    format!(
-        "{evidence}. Its servers are cut off, not lost, so nothing was changed: mend the network, or stop them and run the command again"
-    )
+/// Words the error of a recovery for the operator.
+pub fn explain(error: Error) -> String {
+    match error {
+        Error::Ineligible { what, .. } => format!("cannot recover: {what}"),
+        Error::Failed(what) => what,
+        Error::Unavailable(what) => {
+            format!("cannot recover: no node of a cluster answers ({what}). Start the nodes that are left, and run the command again")
+        }
+        error => error.to_string(),
+    }
 }
 
-/// The failure of a recovery whose cluster has met writes that the plan has not seen.
-pub(crate) fn diverged_again(divergence: &Divergence) -> String {
-    format!("the plan was carried out, but further writes have turned up: {}. Run the command again to see the sides", divergence.reason)
-}
-
-fn describe(side: &Side, plan: &Plan) -> RecoverySide {
-    let own = &side.head.history;
+fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
+    let Candidate { history: own, source: head, .. } = &side.head;
     let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.history);
 
-    // The side's own revisions begin after the last fork between it and another side, or else with its cluster.
+    // The side's own revisions begin after the last fork between it and another side, or else with its cluster. Sides on one timeline
+    // have no record of where they have parted.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
+    let revision = own.revision.max(head.revision);
+    let is_counted = revision > shared && !others().any(|other| other.shares_timeline(own));
+
+    let has_all_applied = match head.kind() {
+        Kind::Server => side.head.has_quorum() || own.last_write.is_none_or(|write| write.index <= own.committed),
+        Kind::SetAside => true,
+        Kind::Backup => false,
+    };
+    let inherited = History { last_write: None, ..own.clone() };
+    let has_all_writes = |saved: &History| saved.shares_timeline(own) && rule::loss(saved, own) == Loss::None;
+    let backups = sources.iter().filter(|source| source.kind() == Kind::Backup && source.history.as_ref().is_some_and(has_all_writes));
 
     let end = own.end.unwrap_or_default();
     RecoverySide {
@@ -136,23 +144,94 @@ fn describe(side: &Side, plan: &Plan) -> RecoverySide {
         cluster_id: own.cluster_id,
         servers: side.servers.clone(),
         node: side.head.holder_name.clone(),
-        source: side.head.holder.map(|_| source(&side.head)),
+        source: side.head.holder.map(|_| source(head)),
         term: end.term,
         index: end.index,
         has_own_writes: others().any(|other| rule::loss(other, own) != Loss::None),
-        own_revisions: (own.revision > shared).then(|| shared + 1..=own.revision),
+        own_revisions: is_counted.then(|| shared + 1..=revision),
+        may_have_more_writes: !has_all_applied || others().any(|other| rule::loss(other, &inherited) != Loss::None),
+        written_before: backups.map(|backup| created(backup)).min(),
         has_quorum: side.head.has_quorum(),
         is_chosen: plan.choice.as_ref().is_some_and(|choice| choice.side.name == side.name),
     }
 }
 
-fn source(Candidate { source, .. }: &Candidate) -> RecoverySource {
+fn source(source: &Source) -> RecoverySource {
     match source.kind() {
         Kind::Server => RecoverySource::Server,
         Kind::SetAside => RecoverySource::SetAside(source.name.clone()),
-        Kind::Backup => {
-            let created = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(source.created_ms)).unwrap_or(SystemTime::UNIX_EPOCH);
-            RecoverySource::Backup { name: source.name.clone(), revision: source.revision, created }
-        }
+        Kind::Backup => RecoverySource::Backup { name: source.name.clone(), revision: source.revision, created: created(source) },
+    }
+}
+
+fn created(backup: &Source) -> SystemTime {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(backup.created_ms)).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::internal::fork::Consent;
+    use crate::proto::internal::{Fork, TimelinePoint};
+    use crate::proto::recovery::LogEnd;
+    use crate::recovery::plan;
+
+    /// A server of a cluster that has begun at `first_revision`, and has had one write in each entry since entry 1.
+    fn server(cluster_id: u64, first_revision: i64, writes: u64) -> Source {
+        let index = 1 + writes;
+        let end = Some(LogEnd { term: 1, index });
+        let revision = first_revision + writes as i64;
+        let known = History { cluster_id, timeline: cluster_id, first_revision, revision, ..History::default() };
+        Source { end, history: Some(History { end, last_write: end, committed: index, ..known }), ..Source::default() }
+    }
+
+    /// A server of the cluster that was recovered from cluster 1 after its second write.
+    fn successor(writes: u64) -> Source {
+        let mut source = server(2, 1000, writes);
+        source.history.as_mut().unwrap().forks = vec![Fork::at(TimelinePoint::at_entry(1, 1, 3, 3), 1, Consent::Tail)];
+        source
+    }
+
+    /// Describes the sides of cluster 1 and of its successor. Each source is at a participant of its own.
+    fn sides(sources: &[&Source]) -> [RecoverySide; 2] {
+        let participant = |(id, source): (u128, &&Source)| plan::Participant {
+            id,
+            name: format!("n{id}"),
+            cluster_id: source.history.as_ref().unwrap().cluster_id,
+            sources: vec![(*source).clone()],
+            ..Default::default()
+        };
+        let plan = plan::plan(&(1..).zip(sources).map(participant).collect::<Vec<_>>(), None).unwrap();
+        let sides = Outline::new(Some(&plan), sources, Vec::new(), Vec::new()).sides;
+        [1, 2].map(|cluster_id| sides.iter().find(|side| side.cluster_id == cluster_id).unwrap().clone())
+    }
+
+    /// A server of cluster 1 that has gone on after the recovery.
+    fn survivor(writes: u64) -> Source {
+        let mut source = server(1, 1, writes);
+        source.history.as_mut().unwrap().has_recent_write = true;
+        source
+    }
+
+    #[test]
+    fn own_writes_are_counted_from_the_fork() {
+        let [old, new] = sides(&[&survivor(5), &successor(1)]);
+        assert_eq!((old.own_revisions, old.may_have_more_writes), (Some(4..=6), false));
+        assert_eq!((new.own_revisions, new.may_have_more_writes), (Some(1001..=1001), false));
+    }
+
+    #[test]
+    fn count_is_a_lower_bound_if_a_write_may_not_be_applied() {
+        let mut lagging = survivor(5);
+        lagging.history.as_mut().unwrap().committed -= 1;
+        assert!(sides(&[&lagging, &successor(1)])[0].may_have_more_writes);
+    }
+
+    #[test]
+    fn only_a_backup_with_all_writes_of_a_side_dates_them() {
+        let backup = |writes| Source { kind: Kind::Backup.into(), created_ms: 5000, ..server(1, 1, writes) };
+        let times = |writes| sides(&[&survivor(5), &successor(1), &backup(writes)]).map(|side| side.written_before);
+        assert_eq!(times(5), [Some(SystemTime::UNIX_EPOCH + Duration::from_secs(5)), None]);
+        assert_eq!(times(4), [None, None]);
     }
 }

@@ -65,19 +65,24 @@ impl ServerDir {
         backup::inspect(&InspectOptions { wal_dir: self.wal_dir.clone(), save: Some(file.to_owned()), ..InspectOptions::new(&self.path) })
     }
 
+    /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. Its log does not tell that.
+    pub(super) fn given_up_revision(&self, history: &History) -> Option<i64> {
+        // The data directory is at most two levels up.
+        let mut files = self.path.ancestors().take(3).map(|dir| given_up_file(history, dir));
+        files.find_map(|file| backup::header(std::fs::File::open(&file).ok()?, &file).ok()).map(|(_, revision)| revision)
+    }
+
     /// Saves a side that is given up as a backup in `data_dir`. Returns the file and its revision. A failure is only logged, because the
     /// server's files are kept too.
     pub(super) fn save_given_up(&self, history: &History, data_dir: &Path) -> Option<(PathBuf, i64)> {
-        let end = history.end.unwrap_or_default();
-        let file = data_dir.join(format!("{GIVEN_UP}{:x}-{:x}-t{}-i{}.backup", history.cluster_id, history.timeline, end.term, end.index));
+        let file = given_up_file(history, data_dir);
         let save = || {
             // The name identifies the content, so an existing file is that of an interrupted attempt.
             let partial = file.with_extension("partial");
             files::if_existing(std::fs::remove_file(&partial)).map_err(|err| Error::io("remove", &partial, err))?;
             let found = self.save(&partial)?;
             let contents = found.recoverable.ok_or_else(|| Error::Failed(found.damage.join("; ")))?;
-            std::fs::rename(&partial, &file).map_err(|err| Error::io("rename", &partial, err))?;
-            files::sync_dir(data_dir).map(|()| contents.revision)
+            files::rename_within(&partial, &file).map(|()| contents.revision)
         };
 
         match save() {
@@ -91,4 +96,9 @@ impl ServerDir {
             }
         }
     }
+}
+
+fn given_up_file(history: &History, data_dir: &Path) -> PathBuf {
+    let end = history.end.unwrap_or_default();
+    data_dir.join(format!("{GIVEN_UP}{:x}-{:x}-t{}-i{}.backup", history.cluster_id, history.timeline, end.term, end.index))
 }

@@ -187,7 +187,9 @@ impl Sources {
 fn read_copy(dir: ServerDir) -> Option<Offer> {
     let file = dir.verdicts().filter(|file| file.abandoned.is_empty())?;
     let history = dir.stored_history(&file).filter(History::has_served)?;
+    let revision = dir.given_up_revision(&history).unwrap_or(0);
     let mut offer = Offer::of_directory(Kind::SetAside, dir, history);
+    offer.source.revision = revision;
     offer.source.is_reported = !file.lost_writes.is_empty();
     Some(offer)
 }

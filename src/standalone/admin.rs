@@ -16,15 +16,17 @@ use crate::net::tls::Tls;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Request, Running, Seat, Shrink};
+use crate::recovery::stall::StallTimer;
 
 mod recover;
-mod stall;
 
 pub use self::recover::RecoveryPlan;
-use self::stall::StallTimer;
-pub use crate::recovery::report::Outline;
+pub use crate::recovery::report::{Outline, explain};
 
 const POLL: Duration = Duration::from_millis(200);
+
+/// How long a command waits without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a shrink tries to reach a member, if it is allowed to find none.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,7 +104,7 @@ impl ClusterAdmin {
     async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Seat>) -> Result<String, String> {
         let order = |remove| Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove }));
         let began = Instant::now();
-        let mut stall = StallTimer::start();
+        let mut stall = StallTimer::start(STALL_TIMEOUT);
         let mut obstacle: Option<String> = None;
         let mut has_found_unlisted = false;
         loop {
@@ -205,7 +207,6 @@ fn failures(answers: &[Answer]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::stall::STALL_TIMEOUT;
     use super::*;
 
     /// Whether a shrink to the first member stalls. Each state has the number of members, the leader, and whether the membership is
@@ -214,7 +215,7 @@ mod tests {
         let seats = |count| (1..=count).map(|id| Seat { id, peer_urls: vec![format!("http://m{id}")], ..Seat::default() }).collect();
         let listed: Vec<Seat> = seats(1);
 
-        let mut stall = StallTimer::start();
+        let mut stall = StallTimer::start(STALL_TIMEOUT);
         for &(members, leader, is_membership_committed) in states {
             let member = Running { seats: seats(members), leader, is_membership_committed, ..Running::default() };
             stall.record(remaining_steps(&member, &listed));

@@ -2,9 +2,8 @@
 
 use std::io::Write as _;
 
-use quorate::Error;
 use quorate::embed::admin::{Admin, RecoverySide, RecoverySource};
-use quorate::standalone::admin::{ClusterAdmin, Outline};
+use quorate::standalone::admin::{ClusterAdmin, Outline, explain};
 
 use super::backups::time;
 use super::output::{as_columns, printable, table};
@@ -34,7 +33,7 @@ pub async fn nodes(admin: &Admin, keep: Option<&str>, is_confirmed: bool) -> Res
         Some(side) => admin.plan_recovery_keeping(side).await,
         None => admin.plan_recovery().await,
     };
-    let plan = plan.map_err(describe_error)?;
+    let plan = plan.map_err(explain)?;
     let outline = plan.outline();
 
     if outline.sides.is_empty() {
@@ -49,21 +48,13 @@ pub async fn nodes(admin: &Admin, keep: Option<&str>, is_confirmed: bool) -> Res
         announce_watch(outline);
     }
 
-    let recovered = admin.recover(&plan).await.map_err(describe_error)?;
+    let recovered = admin.recover(&plan).await.map_err(explain)?;
     let servers = if recovered.servers == 1 { "1 server".into() } else { format!("{} servers", recovered.servers) };
-    let mut text = format!("recovered: the cluster accepts writes, and has {servers}");
-    if let Some(pending) = recovered.pending {
-        text += &format!("\nit completes the rest by itself, and `quorate node wait` waits for that: {}", printable(&pending));
-    }
-    Ok(text)
-}
-
-fn describe_error(error: Error) -> String {
-    match error {
-        Error::Ineligible { what, .. } => format!("cannot recover: {what}"),
-        Error::Failed(what) => what,
-        error => error.to_string(),
-    }
+    let next = match recovered.pending {
+        Some(pending) => format!("it completes the rest by itself, and `quorate node wait` waits for that: {}", printable(&pending)),
+        None => "nothing is left to do; check with `quorate status`".into(),
+    };
+    Ok(format!("recovered: the cluster accepts writes, and has {servers}\n{next}"))
 }
 
 fn print(text: &str) {
@@ -76,7 +67,10 @@ fn show(outline: &Outline, mode: Mode, keeps_credentials: bool) -> Result<&Recov
     let heading = match outline.chosen() {
         _ if has_sides => {
             let rows = outline.sides.iter().map(|side| side_row(side, mode));
-            format!("There are several sides.\n{}", table(["NAME", "CLUSTER", "SERVERS", "OWN REVISIONS", "NEWEST DATA"], rows))
+            format!(
+                "There are several sides.\n{}",
+                table(["NAME", "CLUSTER", "SERVERS", "OWN WRITES", "WRITTEN BEFORE", "NEWEST DATA"], rows)
+            )
         }
         Some(chosen) if chosen.has_quorum => "One cluster has a quorum, and all writes that were found.".into(),
         _ => "The cluster has no quorum.".into(),
@@ -107,17 +101,25 @@ fn show(outline: &Outline, mode: Mode, keeps_credentials: bool) -> Result<&Recov
 
     let lines: Vec<_> = lines.into_iter().map(|(label, text)| (label, printable(&text))).collect();
     print(&format!("{heading}\n{}", as_columns(&lines)));
-    outline.chosen().ok_or_else(|| "nothing was changed: choose a side with --keep NAME".into())
+    outline.chosen().ok_or_else(|| {
+        let command = if mode == Mode::Nodes { "node" } else { "cluster" };
+        format!(
+            "nothing was changed: choose a side with --keep NAME. The other sides' own writes are then saved to files, and leave the \
+             cluster: `quorate {command} recover --keep NAME --yes`"
+        )
+    })
 }
 
-fn side_row(side: &RecoverySide, mode: Mode) -> [String; 5] {
-    let revisions = match &side.own_revisions {
-        _ if !side.has_own_writes => "none".into(),
-        Some(own) => format!("{} to {}", own.start(), own.end()),
-        None => format!("up to log entry {}", side.index),
+fn side_row(side: &RecoverySide, mode: Mode) -> [String; 6] {
+    let writes = match side.own_revisions.as_ref().map(|own| own.end() - own.start() + 1) {
+        _ if !side.has_own_writes => "0".into(),
+        Some(count) if side.may_have_more_writes => format!("at least {count}"),
+        Some(count) => count.to_string(),
+        None => "unknown".into(),
     };
+    let written = if side.has_own_writes { side.written_before.map_or("unknown".into(), time) } else { "-".into() };
     let quorum = if side.has_quorum { " (a quorum)" } else { "" };
-    [side.name.clone(), format!("{:x}", side.cluster_id), side.servers.join(", ") + quorum, revisions, source(side, mode)]
+    [side.name.clone(), format!("{:x}", side.cluster_id), side.servers.join(", ") + quorum, writes, written, source(side, mode)]
 }
 
 fn source(side: &RecoverySide, mode: Mode) -> String {
@@ -170,7 +172,7 @@ fn ask(advice: &str) -> Result<(), String> {
     let mut answer = String::new();
     match std::io::stdin().read_line(&mut answer) {
         Ok(_) if answer.trim().eq_ignore_ascii_case("yes") => Ok(()),
-        Ok(1..) => Err("nothing was changed".into()),
+        Ok(1..) => Err("the answer was not yes, so nothing was changed; run the command again to recover".into()),
         Ok(0) | Err(_) => {
             Err("there is no answer on standard input, so nothing was changed; add --yes to recover without the question".into())
         }

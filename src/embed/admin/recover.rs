@@ -1,4 +1,4 @@
-//! The operator's side of a [recovery](crate::embed::recovery): surveys the nodes, gives the order, and follows its progress.
+//! The operator's side of a [recovery](crate::embed::recovery): the plan, and the [driver]'s way to the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,27 +7,22 @@ use tokio::time::{Instant, sleep};
 
 use super::census::{ANSWER_AGE_MAX, Census};
 use super::{Admin, LOOKUP_TIMEOUT, POLL_INTERVAL};
+use crate::backup::Watch;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
 use crate::embed::bootstrap::wire;
-use crate::embed::cluster::refusal::{AMBIGUOUS, CHANGED, HAS_QUORUM, UNREACHABLE};
-use crate::embed::recovery::answers::{self, Answer, Decision, NodePlan, Progress};
+use crate::embed::cluster::refusal::UNREACHABLE;
+use crate::embed::recovery::answers::{self, Answer, Decision, NodePlan};
 use crate::error::{Error, Result};
-use crate::member::membership::promotion::{ineligible, reason};
+use crate::member::membership::promotion::ineligible;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Invitation, RecoveryOrder};
 use crate::proto::recovery::SurveyRequest;
-use crate::recovery::confirm::{Activity, Watch};
-use crate::recovery::plan::{Action, Plan};
-use crate::recovery::report::{Outline, RecoverySide, RecoverySource, VERDICT_TIMEOUT, diverged_again, still_running};
+use crate::recovery::driver::{self, Observation, Transport};
+use crate::recovery::plan::{Action, Choice, Plan};
+use crate::recovery::report::{Outline, RecoverySide, RecoverySource};
 
 /// Maximum URLs in one invitation. The rest follow in the next.
 const INVITED_MAX: usize = 256;
-
-/// How long a recovery may go without visible progress. It outlasts a pledge to another node.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// How long the nodes of a recovered cluster may take to let their hosts write. They need a few good probes of it.
-const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a node may take from leaving its old cluster to joining the new one.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -109,10 +104,10 @@ impl Subject {
             Some(standing) if self.has_joined(node) => &standing.abandoned,
             _ if census.answers().any(|other| self.has_joined(other)) => return None,
             _ if node.who.node != builder => "the former cluster has returned, and the node has joined it again",
-            _ if survey.failure.is_empty() => "it was restarted during the recovery, and has changed nothing; run the command again",
+            _ if survey.failure.is_empty() => "it was restarted during the recovery, and has changed nothing",
             _ => &survey.failure,
         };
-        Some(Error::Failed(format!("the recovery has failed at node {name}: {failure}")))
+        Some(driver::failed_at(&format!("node {name}"), failure))
     }
 }
 
@@ -193,8 +188,9 @@ impl Admin {
         let missing = planned.iter().flat_map(|planned| planned.missing.clone()).collect();
         let plan = planned.as_ref().map(|planned| &planned.plan);
         let watch = plan.map(Plan::watch);
+        let sources: Vec<_> = census.answers().flat_map(Answer::sources).collect();
         Ok(RecoveryPlan {
-            outline: Outline::new(plan, missing, census.warnings()),
+            outline: Outline::new(plan, &sources, missing, census.warnings()),
             planned: planned.zip(watch),
             keep: keep.map(str::to_owned),
             subject,
@@ -225,167 +221,18 @@ impl Admin {
     /// shows that the cluster runs, and `Changed` if the plan is no longer the best one. `Failed` if the
     /// chosen node fails, and `OutcomeUnknown` if it stops answering.
     pub async fn recover(&self, plan: &RecoveryPlan) -> Result<Recovered> {
-        let mut subject = plan.subject.clone();
-        if let Some((planned, watch)) = &plan.planned {
-            let mut watch = watch.clone();
-            let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
-            loop {
-                match Box::pin(self.order_recovery(&mut subject, plan, planned, &mut watch)).await {
-                    Ok(None) => break,
-                    Ok(Some(delay)) => {
-                        sleep(delay).await;
-                        deadline = Instant::now() + PROGRESS_TIMEOUT;
-                    }
-                    Err(err) if may_pass(&err) && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                    Err(err) => return Err(err),
-                }
-            }
+        Box::pin(self.carry_out(plan)).await
+    }
+
+    async fn carry_out(&self, plan: &RecoveryPlan) -> Result<Recovered> {
+        let mut nodes = Nodes { admin: self, plan, subject: plan.subject.clone() };
+        let progress = if let Some((confirmed, watch)) = &plan.planned {
+            driver::recover(&mut nodes, &confirmed.plan, watch.clone()).await?
         } else {
-            Box::pin(self.add_rejoining_nodes(&mut subject, plan)).await;
-        }
-        Box::pin(self.follow_recovery(&subject)).await
-    }
-
-    /// Waits for the plan's unbound nodes, and adds those that join the new cluster to `subject`. A command that takes over a recovery
-    /// finds them between two clusters, and would otherwise report that there are too few nodes.
-    async fn add_rejoining_nodes(&self, subject: &mut Subject, plan: &RecoveryPlan) {
-        // A node closes its port for a moment when it changes its role, so the silent ones are asked once more.
-        let mut awaited: Vec<String> = plan.unbound.iter().chain(&plan.silent).cloned().collect();
-        let mut unbound = plan.unbound.clone();
-
-        let deadline = Instant::now() + REJOIN_TIMEOUT;
-        while !awaited.is_empty() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-            let census = self.survey(awaited, &BTreeSet::new(), &SurveyRequest::default()).await;
-            for (url, node) in census.answers.values() {
-                if subject.has_joined(node) {
-                    subject.nodes.insert(url.clone(), node.who.clone());
-                }
-            }
-
-            unbound.extend(census.unbound.iter().cloned());
-            awaited = census.unbound.into_iter().chain(census.failures.into_keys()).filter(|url| unbound.contains(url)).collect();
-        }
-    }
-
-    /// Checks that the plan still holds, because the operator may have taken long to confirm it, and gives the order. Returns a delay
-    /// instead if the backup store has to be watched for longer. Updates `subject` with the nodes that answer, and with the work of another
-    /// operator. It can be repeated.
-    async fn order_recovery(
-        &self,
-        subject: &mut Subject,
-        plan: &RecoveryPlan,
-        confirmed: &NodePlan,
-        watch: &mut Watch,
-    ) -> Result<Option<Duration>> {
-        let planned_node = confirmed.node.as_ref().ok_or_else(|| ineligible(AMBIGUOUS, Plan::NEEDS_CHOICE))?;
-
-        // A plan that is carried out at once need not wait for the silent nodes a second time.
-        let silent = if plan.made.elapsed() < ANSWER_AGE_MAX { plan.silent.clone() } else { BTreeSet::new() };
-        let mut urls = self.known_urls().await;
-        urls.extend(subject.nodes.keys().cloned());
-        let census = self.survey_sources(urls, &silent).await;
-        subject.nodes.extend(census.nodes());
-
-        // Another operator's order has made the planned node the server of a new cluster.
-        if census.answers().any(|node| node.who.peer_url == planned_node.peer_url && subject.has_joined(node)) {
-            return Ok(None);
-        }
-        if !census.answers.contains_key(&planned_node.node) {
-            return Err(ineligible(UNREACHABLE, format!("node {} has stopped answering; run the command again", planned_node.name)));
-        }
-
-        let Some(current) = subject.adopt(census.decide(plan.keep.as_deref())?) else { return Ok(None) };
-        let chosen = current.node.as_ref().and_then(|node| census.answers.get_key_value(&node.node));
-        let (Some(choice), Some((&chosen, (chosen_url, _)))) = (&current.plan.choice, chosen) else {
-            return Err(ineligible(CHANGED, Plan::CHANGED));
+            nodes.add_rejoining().await;
+            driver::follow(&mut nodes).await?
         };
-        match watch.observe(&choice.resolution.pulses) {
-            Activity::Wait(delay, _) => return Ok(Some(delay)),
-            Activity::Running(evidence) => return Err(ineligible(HAS_QUORUM, still_running(&evidence))),
-            Activity::Stopped if !current.plan.is_within(&confirmed.plan) => return Err(ineligible(CHANGED, Plan::CHANGED)),
-            Activity::Stopped => subject.former.extend(census.answers().map(Answer::cluster)),
-        }
-
-        if choice.action == Action::Keep {
-            self.command_at(chosen_url, chosen, Kind::Keep(choice.resolution.clone())).await?;
-            subject.kept = Some(choice.side.head.history.cluster_id);
-            return Ok(None);
-        }
-
-        // All operators go through the nodes in the same order, so the first refusal comes before they can block each other. Only the
-        // nodes with a source can be chosen, and have to be asked.
-        for (url, answer) in census.answers.values() {
-            if answer.survey.as_ref().is_some_and(|survey| !survey.sources.is_empty()) {
-                self.command_at(url, answer.who.node, Kind::Pledge(wire::id(chosen.0))).await?;
-            }
-        }
-        let source = choice.side.head.source.name.clone();
-        let order = RecoveryOrder { source, servers: current.servers, resolution: Some(choice.resolution.clone()) };
-        self.command_at(chosen_url, chosen, Kind::Recover(order)).await?;
-        subject.builder = Some(chosen);
-        Ok(None)
-    }
-
-    /// Waits for the new cluster, and has it invite the nodes of the old one.
-    async fn follow_recovery(&self, subject: &Subject) -> Result<Recovered> {
-        let mut last_progress: Option<Progress> = None;
-        let mut undivided_at = Instant::now();
-        let mut completed_at = None;
-        let mut deadline = Instant::now() + PROGRESS_TIMEOUT;
-        loop {
-            // The missing nodes are left out, because each would delay every round.
-            let census = self.survey(subject.nodes.keys().cloned().collect(), &BTreeSet::new(), &SurveyRequest::default()).await;
-            let joined: Vec<_> = census.answers.values().filter(|(_, answer)| subject.has_joined(answer)).collect();
-            let is_rebuilding = census.answers().any(|answer| answer.survey.as_ref().is_some_and(|survey| survey.is_rebuilding));
-            if let Some(failure) = subject.failure(&census) {
-                return Err(failure);
-            }
-
-            // A verdict that is being lifted disappears within a poll.
-            let diverged = joined.iter().find_map(|(_, node)| node.report.standing.as_ref()?.divergence());
-            match &diverged {
-                None => undivided_at = Instant::now(),
-                Some(divergence) if undivided_at.elapsed() >= VERDICT_TIMEOUT => return Err(Error::Failed(diverged_again(divergence))),
-                Some(_) => {}
-            }
-
-            let waiting: Vec<_> = subject.nodes.iter().filter(|(url, _)| joined.iter().all(|(at, _)| at != *url)).collect();
-            if let Some((url, server)) = joined.iter().find(|(_, answer)| answer.is_server)
-                && !waiting.is_empty()
-            {
-                let urls = waiting.iter().take(INVITED_MAX).map(|(_, node)| node.peer_url.clone()).collect();
-                // A failure is made up for in the next round.
-                let _ = self.command_at(url, server.who.node, Kind::Invite(Invitation { urls })).await;
-            }
-
-            let joined: Vec<&Answer> = joined.iter().map(|(_, answer)| answer).collect();
-            let names: Vec<&str> = waiting.iter().map(|(_, node)| node.name.as_str()).collect();
-            let progress = if diverged.is_some() { None } else { answers::assess(&joined, &names, subject.kept.is_some()) };
-            if is_rebuilding || (progress.is_some() && progress != last_progress) {
-                deadline = Instant::now() + PROGRESS_TIMEOUT;
-                last_progress.clone_from(&progress);
-            }
-
-            let is_late = Instant::now() >= deadline;
-            match progress {
-                Some(Progress { voters, pending, is_final }) if is_final || is_late => {
-                    let completed_at = *completed_at.get_or_insert_with(Instant::now);
-                    if !awaits_writes(&joined, completed_at) {
-                        return Ok(Recovered { servers: voters, pending });
-                    }
-                }
-                None if is_late => {
-                    let problem = format!(
-                        "no new cluster has answered for {PROGRESS_TIMEOUT:?}. The chosen node may have stopped: start it, and run \
-                         the command again"
-                    );
-                    return Err(Error::OutcomeUnknown(problem));
-                }
-                _ => {}
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        Ok(Recovered { servers: progress.voters, pending: progress.pending })
     }
 
     /// The peer URLs of `JOIN`, and of the node on this machine.
@@ -403,23 +250,122 @@ impl Admin {
     }
 }
 
-/// Whether to wait for a node that still tells its host not to write. A timeout is only logged: the recovery has had its effect, and the
-/// cause, such as a full disk, has a remedy of its own.
-fn awaits_writes(nodes: &[&Answer], completed_at: Instant) -> bool {
-    let refusal = nodes.iter().find_map(|node| Some((&node.who.name, node.survey.as_ref()?.write_refusal.as_ref()?)));
-    let Some((node, reason)) = refusal else { return false };
-
-    let is_late = completed_at.elapsed() >= WRITES_TIMEOUT;
-    if is_late {
-        tracing::warn!(node, reason, "the cluster is recovered, but a node still refuses writes; see `quorate status`");
-    }
-    !is_late
+/// The nodes during one call of [`Admin::recover`].
+struct Nodes<'a> {
+    admin: &'a Admin,
+    plan: &'a RecoveryPlan,
+    /// Updated with the nodes that answer, and with the work of another operator.
+    subject: Subject,
 }
 
-/// Whether an order may succeed later: another operator is at work, or a node has closed its port for a moment.
-fn may_pass(err: &Error) -> bool {
-    match err {
-        Error::Ineligible { reason, .. } => [reason::BUSY, UNREACHABLE].contains(&reason.as_str()),
-        err => matches!(err, Error::OutcomeUnknown(_) | Error::Unavailable(_)),
+impl Nodes<'_> {
+    /// Waits for the plan's unbound nodes, and adds those that join the new cluster to the subject. A command that takes over a recovery
+    /// finds them between two clusters, and would otherwise report that there are too few nodes.
+    async fn add_rejoining(&mut self) {
+        // A node closes its port for a moment when it changes its role, so the silent ones are asked once more.
+        let mut awaited: Vec<String> = self.plan.unbound.iter().chain(&self.plan.silent).cloned().collect();
+        let mut unbound = self.plan.unbound.clone();
+
+        let deadline = Instant::now() + REJOIN_TIMEOUT;
+        while !awaited.is_empty() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            let census = self.admin.survey(awaited, &BTreeSet::new(), &SurveyRequest::default()).await;
+            for (url, node) in census.answers.values() {
+                if self.subject.has_joined(node) {
+                    self.subject.nodes.insert(url.clone(), node.who.clone());
+                }
+            }
+
+            unbound.extend(census.unbound.iter().cloned());
+            awaited = census.unbound.into_iter().chain(census.failures.into_keys()).filter(|url| unbound.contains(url)).collect();
+        }
+    }
+}
+
+impl Transport for Nodes<'_> {
+    // It outlasts a pledge to another node.
+    const STALL_TIMEOUT: Duration = Duration::from_secs(90);
+
+    /// With the number of servers that the cluster had.
+    type Answers = (Census, u32);
+
+    async fn replan(&mut self) -> Result<Option<(Plan, (Census, u32))>> {
+        let (plan, subject) = (self.plan, &mut self.subject);
+
+        // A plan that is carried out at once need not wait for the silent nodes a second time.
+        let silent = if plan.made.elapsed() < ANSWER_AGE_MAX { plan.silent.clone() } else { BTreeSet::new() };
+        let mut urls = self.admin.known_urls().await;
+        urls.extend(subject.nodes.keys().cloned());
+        let census = self.admin.survey_sources(urls, &silent).await;
+        subject.nodes.extend(census.nodes());
+
+        if let Some((NodePlan { node: Some(planned), .. }, _)) = &plan.planned {
+            // Another operator's order has made the planned node the server of a new cluster.
+            if census.answers().any(|node| node.who.peer_url == planned.peer_url && subject.has_joined(node)) {
+                return Ok(None);
+            }
+            if !census.answers.contains_key(&planned.node) {
+                return Err(ineligible(UNREACHABLE, format!("node {} has stopped answering; run the command again", planned.name)));
+            }
+        }
+        let current = subject.adopt(census.decide(plan.keep.as_deref())?);
+        Ok(current.map(|current| (current.plan, (census, current.servers))))
+    }
+
+    async fn order(&mut self, choice: &Choice, (census, servers): (Census, u32)) -> Result<()> {
+        let head = &choice.side.head;
+        let chosen = NodeId(head.holder.expect("a side without a holder cannot be chosen"));
+        let (chosen_url, _) = &census.answers[&chosen];
+        self.subject.former.extend(census.answers().map(Answer::cluster));
+
+        if choice.action == Action::Keep {
+            self.admin.command_at(chosen_url, chosen, Kind::Keep(choice.resolution.clone())).await?;
+            self.subject.kept = Some(head.history.cluster_id);
+            return Ok(());
+        }
+
+        // All operators go through the nodes in the same order, so the first refusal comes before they can block each other. Only the
+        // nodes with a source can be chosen, and have to be asked.
+        for (url, answer) in census.answers.values() {
+            if answer.sources().next().is_some() {
+                self.admin.command_at(url, answer.who.node, Kind::Pledge(wire::id(chosen.0))).await?;
+            }
+        }
+        let order = RecoveryOrder { source: head.source.name.clone(), servers, resolution: Some(choice.resolution.clone()) };
+        self.admin.command_at(chosen_url, chosen, Kind::Recover(order)).await?;
+        self.subject.builder = Some(chosen);
+        Ok(())
+    }
+
+    /// Also has the new cluster invite the nodes of the old one.
+    async fn observe(&mut self) -> Result<Observation> {
+        let subject = &self.subject;
+
+        // The missing nodes are left out, because each would delay every round.
+        let census = self.admin.survey(subject.nodes.keys().cloned().collect(), &BTreeSet::new(), &SurveyRequest::default()).await;
+        if let Some(failure) = subject.failure(&census) {
+            return Err(failure);
+        }
+
+        let joined: Vec<_> = census.answers.values().filter(|(_, answer)| subject.has_joined(answer)).collect();
+        let waiting: Vec<_> = subject.nodes.iter().filter(|(url, _)| joined.iter().all(|(at, _)| at != *url)).collect();
+        if let Some((url, server)) = joined.iter().find(|(_, answer)| answer.is_server)
+            && !waiting.is_empty()
+        {
+            let urls = waiting.iter().take(INVITED_MAX).map(|(_, node)| node.peer_url.clone()).collect();
+            // A failure is made up for in the next round.
+            let _ = self.admin.command_at(url, server.who.node, Kind::Invite(Invitation { urls })).await;
+        }
+
+        let joined: Vec<&Answer> = joined.iter().map(|(_, answer)| answer).collect();
+        if let Some(divergence) = joined.iter().find_map(|node| node.report.standing.as_ref()?.divergence()) {
+            return Ok(Observation::Diverged(divergence.reason));
+        }
+        let names: Vec<&str> = waiting.iter().map(|(_, node)| node.name.as_str()).collect();
+        Ok(match answers::assess(&joined, &names, subject.kept.is_some()) {
+            Some(progress) => Observation::Serving(progress),
+            None if census.answers().flat_map(|answer| &answer.survey).any(|survey| survey.is_rebuilding) => Observation::Building,
+            None => Observation::Absent,
+        })
     }
 }

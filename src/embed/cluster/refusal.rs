@@ -5,21 +5,18 @@
 use crate::embed::bootstrap::paxos::Refusal;
 use crate::error::Error;
 use crate::member::membership::promotion::ineligible;
+pub(in crate::embed) use crate::recovery::driver::{AMBIGUOUS, HAS_QUORUM, UNREACHABLE};
 
-pub(in crate::embed) const UNREACHABLE: &str = "Unreachable";
 pub(in crate::embed) const NO_CLUSTER: &str = "NoCluster";
 pub(in crate::embed) const OTHER_CLUSTER: &str = "OtherCluster";
 pub(in crate::embed) const NOT_A_CLIENT: &str = "NotAClient";
 pub(in crate::embed) const SAME_NODE: &str = "SameNode";
-pub(in crate::embed) const AMBIGUOUS: &str = "Ambiguous";
 pub(in crate::embed) const NOT_ELIGIBLE: &str = "NotEligible";
 pub(in crate::embed) const NO_CLIENT: &str = "NoClient";
 pub(in crate::embed) const NOT_A_NODE: &str = "NotANode";
 pub(in crate::embed) const NO_OWN_CA: &str = "NoOwnCa";
-pub(in crate::embed) const HAS_QUORUM: &str = "HasQuorum";
 pub(in crate::embed) const NO_SOURCE: &str = "NoSource";
 pub(in crate::embed) const NOT_SUPERVISED: &str = "NotSupervised";
-pub(in crate::embed) const CHANGED: &str = "Changed";
 const FAILED: &str = "Failed";
 const NOT_EMBEDDED: &str = "NotEmbedded";
 

@@ -10,6 +10,7 @@ use crate::proto::node::survey::ServerState;
 use crate::proto::node::{Report, Survey};
 use crate::proto::recovery::Source;
 use crate::proto::recovery::source::Kind;
+use crate::recovery::driver::Progress;
 use crate::recovery::plan::{self, Action, Participant, Plan, Refusal};
 
 #[cfg(test)]
@@ -45,7 +46,7 @@ impl Answer {
         self.survey.as_ref().map_or(self.is_server, |survey| matches!(survey.server(), ServerState::Starting | ServerState::Running))
     }
 
-    fn sources(&self) -> impl Iterator<Item = &Source> {
+    pub fn sources(&self) -> impl Iterator<Item = &Source> {
         self.survey.iter().flat_map(|survey| &survey.sources)
     }
 
@@ -254,25 +255,11 @@ fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
     }
 }
 
-/// The state of the cluster that a recovery has created.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::embed) struct Progress {
-    pub voters: usize,
-    /// The work that is left; `None` if the cluster has all its servers, and all nodes have joined it.
-    pub pending: Option<String>,
-    /// Whether nothing more can happen until further nodes start.
-    pub is_final: bool,
-}
-
 /// Assesses the new cluster, given its nodes and the names of the nodes that have not joined it yet. `None` until it has a quorum.
 pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bool) -> Option<Progress> {
     let with_quorum = joined.iter().filter(|node| node.report.has_quorum == Some(true));
     let servers: Vec<(&Report, &Survey)> = with_quorum.filter_map(|node| Some((&node.report, node.survey.as_ref()?))).collect();
     let voters = servers.iter().flat_map(|(_, survey)| &survey.voter_sets).map(|voters| voters.members.len()).min()?;
-
-    if !waiting.is_empty() {
-        return Some(Progress { voters, pending: Some(format!("these nodes have not joined: {}", waiting.join(", "))), is_final: false });
-    }
 
     let assessments = servers.iter().filter_map(|(report, _)| report.assessment.as_ref());
     let pending = assessments.filter(|assessment| assessment.is_at_risk).map(|assessment| assessment.pending.clone()).next();
@@ -284,5 +271,13 @@ pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bo
     let lacks_nodes = voters < desired && candidates < voters + 2;
     // A cluster that was kept in place replaces its missing servers as its settings say, which may be never.
     let is_refilling = servers.iter().any(|(report, _)| report.server_target.is_some_and(|target| target.is_recovering));
-    Some(Progress { voters, is_final: lacks_nodes || (is_kept && !is_refilling) || (voters >= desired && pending.is_none()), pending })
+    let is_final = lacks_nodes || (is_kept && !is_refilling) || (voters >= desired && pending.is_none());
+
+    let refusal = |node: &&Answer| Some((node.who.name.clone(), node.survey.as_ref()?.write_refusal.clone()?));
+    Some(Progress {
+        voters,
+        pending: if waiting.is_empty() { pending } else { Some(format!("these nodes have not joined: {}", waiting.join(", "))) },
+        remaining: if is_final && waiting.is_empty() { 0 } else { 1 + waiting.len() + desired.saturating_sub(voters) },
+        write_refusal: joined.iter().find_map(refusal),
+    })
 }

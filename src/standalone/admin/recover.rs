@@ -1,18 +1,17 @@
-//! `quorate cluster recover`: surveys the members for a [recovery](crate::recovery), gives the order, and follows its progress.
+//! `quorate cluster recover`: the plan of a [recovery](crate::recovery), and the [driver]'s way to the members.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
-
-use super::stall::StallTimer;
-use super::{ClusterAdmin, POLL, failures, names};
+use super::{ClusterAdmin, STALL_TIMEOUT, failures, names};
+use crate::backup::Watch;
+use crate::error::{Error, Result};
 use crate::proto::recovery::{LogEnd, Source, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Keep, Recover, Seat, Starting};
-use crate::recovery::confirm::{Activity, Watch};
+use crate::recovery::driver::{self, Observation, Progress, Transport};
 use crate::recovery::plan::{self, Action, Choice, Participant, Plan, Refusal};
-use crate::recovery::report::{Outline, VERDICT_TIMEOUT, diverged_again, still_running};
+use crate::recovery::report::{Outline, explain};
 use crate::standalone::decision::evidence_of_quorum;
 use crate::standalone::peers::Answer;
 use crate::storage::replace::MEMBER;
@@ -31,14 +30,6 @@ pub struct RecoveryPlan {
     watch: Watch,
     keep: Option<String>,
     without_backups: bool,
-}
-
-impl RecoveryPlan {
-    /// The choice, and the process that carries it out.
-    fn chosen(&self) -> Option<(&Choice, &Answer)> {
-        let choice = self.plan.choice.as_ref()?;
-        Some((choice, self.answers.iter().find(|answer| Some(id_of(&answer.seat)) == choice.side.head.holder)?))
-    }
 }
 
 impl ClusterAdmin {
@@ -68,7 +59,8 @@ impl ClusterAdmin {
         let seats = peers().max_by_key(|member| (member.last_term, member.last_index)).into_iter().flat_map(|newest| &newest.seats);
         let missing = seats.filter(|seat| peers().all(|member| member.member_id != seat.id)).map(|seat| seat.name.clone()).collect();
 
-        let outline = Outline::new(Some(&plan), missing, warnings);
+        let sources: Vec<_> = participants.iter().flat_map(|it| &it.sources).collect();
+        let outline = Outline::new(Some(&plan), &sources, missing, warnings);
         Ok(RecoveryPlan { outline, watch: plan.watch(), plan, answers, keep: keep.map(str::to_owned), without_backups })
     }
 
@@ -119,97 +111,108 @@ impl ClusterAdmin {
     /// # Errors
     /// A message if the plan no longer holds, or if the chosen member fails or stops answering. The recovery can then be repeated.
     pub async fn recover(&self, confirmed: &RecoveryPlan) -> Result<String, String> {
-        confirmed.chosen().ok_or(Plan::NEEDS_CHOICE)?;
-        let mut watch = confirmed.watch.clone();
-        loop {
-            let current = self.plan_recovery(confirmed.keep.as_deref(), confirmed.without_backups).await?;
-            let (choice, holder) = current.chosen().ok_or(Plan::CHANGED)?;
-            match watch.observe(&choice.resolution.pulses) {
-                Activity::Wait(delay, _) => sleep(delay).await,
-                Activity::Running(evidence) => {
-                    let copy = "If these members are a copy, give them a backup store of their own";
-                    return Err(format!("cannot recover: {}. {copy}", still_running(&evidence)));
-                }
-                Activity::Stopped if !current.plan.is_within(&confirmed.plan) => return Err(Plan::CHANGED.into()),
-                Activity::Stopped => {
-                    let outcome = self.carry_out(&current, choice, holder).await;
-                    return outcome.map_err(|why| format!("cannot recover from {}: {why}", holder.seat.name));
-                }
-            }
-        }
+        let mut members = Members { admin: self, confirmed, ordered: Ordered::default(), voters: String::new() };
+        let progress = driver::recover(&mut members, &confirmed.plan, confirmed.watch.clone()).await.map_err(explain)?;
+        let pending = progress.pending.map(|pending| format!("; {pending}")).unwrap_or_default();
+        Ok(format!(
+            "recovered: the cluster accepts writes; its members so far are {}{pending}. The others join by themselves once they run; \
+             check with `quorate status`",
+            members.voters
+        ))
+    }
+}
+
+/// The members during one call of [`ClusterAdmin::recover`].
+struct Members<'a> {
+    admin: &'a ClusterAdmin,
+    confirmed: &'a RecoveryPlan,
+    ordered: Ordered,
+    /// The names of the new cluster's voters, when it was last seen.
+    voters: String,
+}
+
+/// The circumstances of an order.
+#[derive(Default)]
+struct Ordered {
+    holder: Seat,
+    is_rebuild: bool,
+    /// The clusters that are given up.
+    former: Vec<u64>,
+    /// The members that have answered, and so are expected to join.
+    present: Vec<Seat>,
+}
+
+impl Transport for Members<'_> {
+    const STALL_TIMEOUT: Duration = STALL_TIMEOUT;
+
+    type Answers = RecoveryPlan;
+
+    async fn replan(&mut self) -> Result<Option<(Plan, RecoveryPlan)>> {
+        let RecoveryPlan { keep, without_backups, .. } = self.confirmed;
+        let current = self.admin.plan_recovery(keep.as_deref(), *without_backups).await.map_err(Error::Failed)?;
+        Ok(Some((current.plan.clone(), current)))
     }
 
-    async fn carry_out(&self, plan: &RecoveryPlan, choice: &Choice, holder: &Answer) -> Result<String, String> {
-        let cluster_id = choice.side.head.history.cluster_id;
-        let resolution = Some(choice.resolution.clone());
-        let mut former: Vec<u64> = plan.answers.iter().filter_map(|answer| Some(answer.standing()?.cluster_id)).collect();
-        former.extend(choice.resolution.forks.iter().map(|fork| fork.cluster_id));
+    async fn order(&mut self, choice: &Choice, RecoveryPlan { plan, answers, without_backups, .. }: RecoveryPlan) -> Result<()> {
+        let head = &choice.side.head;
+        let holder = answers.iter().find(|it| Some(id_of(&it.seat)) == head.holder).expect("a side without a holder cannot be chosen");
+        let is_rebuild = choice.action == Action::Rebuild;
 
         // Release 0.1.4 ignores the resolution.
-        let knows_sides = holder.details.inventory.is_some();
-        if !knows_sides && (choice.action == Action::Keep || plan.plan.sides.len() > 1) {
-            return Err("it runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side".into());
+        if holder.details.inventory.is_none() && (!is_rebuild || plan.sides.len() > 1) {
+            return Err(Error::Failed(format!(
+                "cannot recover: {} runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side. Restart it \
+                 with this release and that setting, and run the command again",
+                holder.seat.name
+            )));
         }
-        let order = if choice.action == Action::Keep {
-            former.retain(|id| *id != cluster_id);
-            Order::Keep(Keep { cluster_id, resolution })
-        } else {
-            Order::Recover(Recover {
-                cluster_id,
-                without_backups: plan.without_backups,
-                source: choice.side.head.source.name.clone(),
-                resolution,
-            })
-        };
-        self.caller.call(&holder.seat, Some(order), ORDER_TIMEOUT).await?;
 
-        let present: Vec<Seat> = plan.answers.iter().filter(|it| it.state.is_ok()).map(|it| it.seat.clone()).collect();
-        self.follow(&holder.seat, &former, &present, choice.action).await
+        let cluster_id = head.history.cluster_id;
+        let resolution = Some(choice.resolution.clone());
+        let order = if is_rebuild {
+            Order::Recover(Recover { cluster_id, without_backups, source: head.source.name.clone(), resolution })
+        } else {
+            Order::Keep(Keep { cluster_id, resolution })
+        };
+        self.admin.caller.call(&holder.seat, Some(order), ORDER_TIMEOUT).await.map_err(|why| driver::failed_at(&holder.seat.name, &why))?;
+
+        let running = answers.iter().filter_map(|answer| Some(answer.standing()?.cluster_id));
+        let known = running.chain(choice.resolution.forks.iter().map(|fork| fork.cluster_id));
+        let former = known.filter(|id| is_rebuild || *id != cluster_id).collect();
+        let present = answers.iter().filter(|it| it.state.is_ok()).map(|it| it.seat.clone()).collect();
+        self.ordered = Ordered { holder: holder.seat.clone(), is_rebuild, former, present };
+        Ok(())
     }
 
-    /// Waits until the member at `seat` serves a cluster that is not among the `former` ones, and the `present` ones have joined it.
-    async fn follow(&self, seat: &Seat, former: &[u64], present: &[Seat], action: Action) -> Result<String, String> {
-        let mut stall = StallTimer::start();
-        let mut undivided_at = Instant::now();
-        loop {
-            sleep(POLL).await;
-            let answer = self.caller.ask(seat, None).await;
-            let failure = answer.running().map_or(&answer.details.recovery_failure, |member| &member.recovery_failure);
-            if action == Action::Rebuild && !failure.is_empty() {
-                return Err(failure.clone());
-            }
-
-            match answer.state {
-                Ok(State::Starting(Starting { is_held: false })) => {
-                    stall = StallTimer::start();
-                    undivided_at = Instant::now();
-                }
-                Ok(State::Running(mut new)) if !former.contains(&new.cluster_id) && new.leader != 0 => {
-                    new.seats.retain(|seat| seat.votes);
-                    let answers = self.survey(None).await;
-                    let is_settled = |answer: &Answer| match answer.running() {
-                        Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.seat.is_among(&new.seats),
-                        // A member closes its port while it changes its cluster.
-                        None => answer.state.is_err() && !answer.seat.is_among(present),
-                    };
-                    let unsettled = answers.iter().filter(|answer| !is_settled(answer)).count();
-                    stall.record(unsettled);
-
-                    // A verdict that is being lifted disappears within a poll.
-                    let mut standings = answers.iter().filter_map(Answer::standing).filter(|it| it.cluster_id == new.cluster_id);
-                    match standings.find_map(|standing| standing.divergence()) {
-                        Some(divergence) if undivided_at.elapsed() >= VERDICT_TIMEOUT => return Err(diverged_again(&divergence)),
-                        Some(_) => {}
-                        None if unsettled == 0 || stall.is_stalled() => {
-                            return Ok(format!("recovered: the cluster accepts writes; its members so far are {}", names(&new.seats)));
-                        }
-                        None => undivided_at = Instant::now(),
-                    }
-                }
-                _ if stall.is_stalled() => return Err("it does not report a new cluster; see its log".into()),
-                _ => {}
-            }
+    async fn observe(&mut self) -> Result<Observation> {
+        let Ordered { holder, is_rebuild, former, present } = &self.ordered;
+        let answer = self.admin.caller.ask(holder, None).await;
+        let failure = answer.running().map_or(&answer.details.recovery_failure, |member| &member.recovery_failure);
+        if *is_rebuild && !failure.is_empty() {
+            return Err(driver::failed_at(&holder.name, failure));
         }
+        let mut new = match answer.state {
+            Ok(State::Starting(Starting { is_held: false })) => return Ok(Observation::Building),
+            Ok(State::Running(new)) if !former.contains(&new.cluster_id) && new.leader != 0 => new,
+            _ => return Ok(Observation::Absent),
+        };
+        new.seats.retain(|seat| seat.votes);
+        self.voters = names(&new.seats);
+
+        let answers = self.admin.survey(None).await;
+        let standings = answers.iter().filter_map(Answer::standing);
+        if let Some(divergence) = standings.filter(|it| it.cluster_id == new.cluster_id).find_map(|it| it.divergence()) {
+            return Ok(Observation::Diverged(divergence.reason));
+        }
+
+        let is_settled = |answer: &Answer| match answer.running() {
+            Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.seat.is_among(&new.seats),
+            // A member closes its port while it changes its cluster.
+            None => answer.state.is_err() && !answer.seat.is_among(present),
+        };
+        let unsettled: Vec<Seat> = answers.iter().filter(|answer| !is_settled(answer)).map(|answer| answer.seat.clone()).collect();
+        let pending = (!unsettled.is_empty()).then(|| format!("{} should have joined by now", names(&unsettled)));
+        Ok(Observation::Serving(Progress { voters: new.seats.len(), pending, remaining: unsettled.len(), write_refusal: None }))
     }
 }
 

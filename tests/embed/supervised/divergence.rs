@@ -277,7 +277,9 @@ async fn gap_needs_consent_and_the_returning_tail_is_reported_until_acknowledged
     until_warned(&fleet, &[0], "writes-set-aside").await;
     assert_given_up(&fleet, 0, "tail").await;
 
-    assert_refused(&fleet, 0, "choose a side with --keep");
+    let sides = assert_refused(&fleet, 0, "choose a side with --keep");
+    let own_writes = sides.lines().find(|row| row.contains("has set aside")).and_then(|row| row.split_whitespace().nth(3));
+    assert!(own_writes.is_some_and(|count| count.parse().is_ok_and(|count: u64| count > 0)), "{sides}");
     recover(&fleet, 0, &["--keep", "n1"]).unwrap();
     until_health(&fleet, &[0], "the loss is acknowledged", |all| all[0].is_object() && !has_warning(&all[0], "writes-set-aside")).await;
     assert_eq!(assert_united(&fleet, &[0, 1], "before the gap").await, recovered);

@@ -150,7 +150,7 @@ fn recovery_in_progress_is_only_completed() {
 fn recovery_is_final_once_no_further_server_is_possible() {
     let mut founder = successor();
     founder.report.assessment = Some(Assessment { pending: "1 of 3".into(), is_at_risk: true, ..Assessment::default() });
-    let is_final = |joined: &[&Answer], waiting: &[&str]| assess(joined, waiting, false).map(|progress| progress.is_final);
+    let is_final = |joined: &[&Answer], waiting: &[&str]| assess(joined, waiting, false).map(|progress| progress.remaining == 0);
 
     assert_eq!(is_final(&[&client(4)], &[]), None);
     assert_eq!(is_final(&[&founder, &client(4)], &["n5"]), Some(false));
@@ -159,5 +159,5 @@ fn recovery_is_final_once_no_further_server_is_possible() {
 
     founder.report.assessment = Some(Assessment::default());
     survey(&mut founder).voter_sets = vec![VoterSet { members: vec![9, 4, 5] }];
-    assert_eq!(assess(&[&founder], &[], false), Some(Progress { voters: 3, pending: None, is_final: true }));
+    assert_eq!(assess(&[&founder], &[], false), Some(Progress { voters: 3, ..Progress::default() }));
 }

@@ -5,27 +5,25 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a command waits without progress.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-
-pub(super) struct StallTimer {
+pub(crate) struct StallTimer {
+    timeout: Duration,
     least_remaining: usize,
     progress_at: Instant,
 }
 
 impl StallTimer {
-    pub fn start() -> StallTimer {
-        StallTimer { least_remaining: usize::MAX, progress_at: Instant::now() }
+    pub fn start(timeout: Duration) -> StallTimer {
+        StallTimer { timeout, least_remaining: usize::MAX, progress_at: Instant::now() }
     }
 
     /// Records the number of steps that remain.
     pub fn record(&mut self, remaining: usize) {
         if remaining < self.least_remaining {
-            *self = StallTimer { least_remaining: remaining, progress_at: Instant::now() };
+            *self = StallTimer { least_remaining: remaining, ..StallTimer::start(self.timeout) };
         }
     }
 
     pub fn is_stalled(&self) -> bool {
-        self.progress_at.elapsed() >= STALL_TIMEOUT
+        self.progress_at.elapsed() >= self.timeout
     }
 }

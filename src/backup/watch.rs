@@ -1,0 +1,184 @@
+//! Tells from successive reads of a store whether the clusters that write to it have stopped. A cluster that is only cut off from the
+//! reader still ships its log, and renews its heartbeat. A self-restore, `recover` and a restored server all decide by this one rule:
+//!
+//! | a timeline's [`Pulse`] | conclusion |
+//! |---|---|
+//! | is unchanged for its quiet time | its cluster has stopped |
+//! | appears, or moves for the first time | the quiet time begins again: it may be the last upload of a leader that has lost its quorum |
+//! | moves again | its cluster runs |
+//!
+//! # Invariants
+//! - No clock is compared with another.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::proto::recovery::Pulse;
+
+/// How often the store is to be read during the quiet time.
+const READS: u32 = 4;
+
+/// The result of reading the store once more.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Activity {
+    Stopped,
+    /// Read it again after this delay, for this reason.
+    Wait(Duration, String),
+    /// A description of the evidence.
+    Running(String),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Watch {
+    /// The pulses that have been read. The latest of each timeline counts.
+    pulses: Vec<Pulse>,
+    quiet_since: Instant,
+    /// Whether the next move may still be a last upload.
+    allows_move: bool,
+}
+
+impl Watch {
+    /// Begins with the pulses of a first read.
+    pub fn new(pulses: &[Pulse]) -> Watch {
+        Watch { pulses: pulses.to_vec(), quiet_since: Instant::now(), allows_move: true }
+    }
+
+    /// Watches pulses that were recorded after the last upload, so that any move is evidence.
+    pub fn of_final(pulses: &[Pulse], quiet_since: Instant) -> Watch {
+        Watch { pulses: pulses.to_vec(), quiet_since, allows_move: false }
+    }
+
+    /// How long the store has to be quiet.
+    pub fn duration(&self) -> Duration {
+        Duration::from_millis(self.pulses.iter().map(|pulse| pulse.quiet_ms).max().unwrap_or(0))
+    }
+
+    /// The part of that time that has yet to pass.
+    pub(super) fn remaining(&self) -> Duration {
+        self.duration().saturating_sub(self.quiet_since.elapsed())
+    }
+
+    /// Records a read. Returns the id of a cluster that runs.
+    pub(super) fn record(&mut self, pulses: &[Pulse]) -> Option<u64> {
+        let moved = pulses.iter().find(|pulse| pulse.is_beyond(&self.pulses));
+        if let Some(pulse) = moved
+            && !std::mem::take(&mut self.allows_move)
+        {
+            return Some(pulse.cluster_id);
+        }
+
+        if moved.is_some() || pulses.iter().any(|pulse| !pulse.is_among(&self.pulses)) {
+            self.pulses.extend(pulses);
+            self.quiet_since = Instant::now();
+        }
+        None
+    }
+
+    /// Records a read, and tells what to do next.
+    pub fn observe(&mut self, pulses: &[Pulse]) -> Activity {
+        match (self.record(pulses), self.remaining()) {
+            (Some(id), _) => {
+                Activity::Running(format!("cluster {id:x} has gone on: it has saved later writes or a later heartbeat in the backup store"))
+            }
+            (None, Duration::ZERO) => Activity::Stopped,
+            (None, left) => Activity::Wait(
+                left.min(self.duration() / READS),
+                format!("watching the backup store for {:?}, to make sure that the former cluster no longer runs", self.duration()),
+            ),
+        }
+    }
+
+    /// Begins the quiet time again, with only these pulses. A move that was seen stays counted.
+    pub(super) fn restart(&mut self, pulses: &[Pulse]) {
+        *self = Watch { allows_move: self.allows_move, ..Watch::new(pulses) };
+    }
+
+    /// Takes a time out of the quiet time that has passed.
+    pub(super) fn discount(&mut self, time: Duration) {
+        self.quiet_since += time;
+    }
+}
+
+impl Pulse {
+    fn is_of_timeline(&self, other: &Pulse) -> bool {
+        (self.cluster_id, self.timeline) == (other.cluster_id, other.timeline)
+    }
+
+    /// Whether one of these pulses is of the same timeline.
+    pub(crate) fn is_among(&self, pulses: &[Pulse]) -> bool {
+        pulses.iter().any(|other| self.is_of_timeline(other))
+    }
+
+    /// Whether the timeline has moved since the `earlier` pulses. A new leader's clock may be behind, but its first entry raises the index.
+    fn is_beyond(&self, earlier: &[Pulse]) -> bool {
+        let last = earlier.iter().filter(|other| self.is_of_timeline(other)).map(|other| (other.index, other.beat_ms)).max();
+        last.is_some_and(|last| (self.index, self.beat_ms) > last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const QUIET: Duration = Duration::from_secs(8);
+
+    fn beat(beat_ms: u64) -> [Pulse; 1] {
+        [Pulse { cluster_id: 1, timeline: 2, index: 3, beat_ms, quiet_ms: QUIET.as_millis() as u64 }]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unchanged_store_is_read_until_its_quiet_time_has_passed() {
+        let began = Instant::now();
+        let mut watch = Watch::new(&beat(1));
+        while let Activity::Wait(delay, _) = watch.observe(&beat(1)) {
+            assert_eq!(delay, QUIET / READS);
+            sleep(delay).await;
+        }
+        assert_eq!((watch.observe(&beat(1)), began.elapsed()), (Activity::Stopped, QUIET));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_late_upload_restarts_the_watch_and_a_second_ends_it() {
+        let mut watch = Watch::new(&beat(1));
+        sleep(QUIET).await;
+        assert!(matches!(watch.observe(&beat(2)), Activity::Wait(..)));
+
+        sleep(QUIET).await;
+        assert_eq!(watch.observe(&beat(2)), Activity::Stopped);
+        assert!(matches!(watch.observe(&beat(3)), Activity::Running(_)));
+
+        sleep(QUIET).await;
+        assert!(matches!(watch.observe(&beat(3)), Activity::Running(_)), "the evidence does not expire");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn store_that_answers_late_is_watched_from_then_on() {
+        let mut watch = Watch::new(&[]);
+        sleep(10 * QUIET).await;
+        assert_eq!(watch.observe(&[]), Activity::Stopped);
+        assert!(matches!(watch.observe(&beat(1)), Activity::Wait(..)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn final_pulse_must_not_move_at_all() {
+        let next_leader = Pulse { index: 4, ..beat(1)[0] };
+        assert_eq!(Watch::of_final(&beat(5), Instant::now()).record(&[next_leader]), Some(1), "its clock is behind");
+        assert_eq!(Watch::of_final(&beat(5), Instant::now()).record(&beat(4)), None, "a stale read is no move");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restart_and_discount_prolong_the_watch() {
+        let mut watch = Watch::new(&beat(1));
+        assert_eq!(watch.record(&beat(2)), None);
+        sleep(QUIET).await;
+        watch.discount(QUIET / 2);
+        assert_eq!(watch.remaining(), QUIET / 2);
+
+        watch.restart(&beat(2));
+        assert_eq!(watch.remaining(), QUIET);
+        assert_eq!(watch.record(&beat(3)), Some(1), "the first move still counts");
+    }
+}

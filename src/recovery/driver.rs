@@ -1,0 +1,180 @@
+//! Carries out a plan that an operator has confirmed, for `quorate node recover` and `quorate cluster recover`.
+//!
+//! The operator may have taken long, so the plan is made again until the backup store has been quiet for long enough. The order is given
+//! only if the new plan gives up no more than the confirmed one. Each mode supplies a [`Transport`].
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::plan::{Choice, Plan};
+use super::stall::StallTimer;
+use crate::backup::{Activity, Watch};
+use crate::error::{Error, Result};
+use crate::member::membership::promotion::{ineligible, reason};
+
+#[cfg(test)]
+mod tests;
+
+pub(crate) const AMBIGUOUS: &str = "Ambiguous";
+pub(crate) const HAS_QUORUM: &str = "HasQuorum";
+pub(crate) const UNREACHABLE: &str = "Unreachable";
+const CHANGED: &str = "Changed";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How long the chosen side may still report a divergence. A verdict that is being lifted disappears within a poll of its servers.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the nodes of a recovered cluster may take to let their hosts write. They need a few good probes of it.
+const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The way to the nodes or members.
+pub(crate) trait Transport {
+    /// How long a recovery may go without visible progress.
+    const STALL_TIMEOUT: Duration;
+
+    /// The result of a survey, as far as an order needs it.
+    type Answers;
+
+    /// Surveys all, and makes the plan again. `None` if another operator's recovery has begun meanwhile.
+    async fn replan(&mut self) -> Result<Option<(Plan, Self::Answers)>>;
+
+    /// Tells the holder of the chosen side to carry out the choice. It can be repeated.
+    async fn order(&mut self, choice: &Choice, answers: Self::Answers) -> Result<()>;
+
+    /// Looks once at the cluster that results from the recovery. An error means that the recovery has failed.
+    async fn observe(&mut self) -> Result<Observation>;
+}
+
+/// The state of the cluster that results from a recovery.
+#[derive(Clone, Debug)]
+pub(crate) enum Observation {
+    /// It is being built, which may take any time.
+    Building,
+    /// It does not answer, or has no quorum.
+    Absent,
+    /// It has met another side, with this verdict.
+    Diverged(String),
+    Serving(Progress),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Progress {
+    pub voters: usize,
+    /// The work that is left; `None` if the cluster has all its servers, and all others have joined it.
+    pub pending: Option<String>,
+    /// A number that falls as that work goes on; 0 if nothing more can happen until further machines start.
+    pub remaining: usize,
+    /// The name of a node that still tells its host not to write, and its reason.
+    pub write_refusal: Option<(String, String)>,
+}
+
+/// Carries out the `confirmed` plan, and [follows](follow) it. `watch` has begun when the plan was made.
+///
+/// # Errors
+/// `Ineligible` if the plan needs a choice or no longer holds, or if the cluster still runs; those of the transport, and of [`follow`].
+pub(crate) async fn recover<T: Transport>(transport: &mut T, confirmed: &Plan, mut watch: Watch) -> Result<Progress> {
+    if confirmed.choice.is_none() {
+        return Err(ineligible(AMBIGUOUS, "no side has all writes, so nothing was changed: choose one with --keep NAME"));
+    }
+
+    let mut stall = StallTimer::start(T::STALL_TIMEOUT);
+    loop {
+        match try_order(transport, confirmed, &mut watch).await {
+            Ok(None) => return follow(transport).await,
+            Ok(Some(delay)) => {
+                sleep(delay).await;
+                stall = StallTimer::start(T::STALL_TIMEOUT);
+            }
+            Err(err) if may_pass(&err) && !stall.is_stalled() => sleep(POLL_INTERVAL).await,
+            Err(err) => return Err(err),
+        }
+    }
+}
+
+/// Gives the order, if the plan still holds. Returns a delay instead if the backup store has to be watched for longer.
+async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mut Watch) -> Result<Option<Duration>> {
+    let changed = || ineligible(CHANGED, "the sides or their data differ from the plan, so nothing was changed: run the command again");
+    let Some((current, answers)) = transport.replan().await? else { return Ok(None) };
+    let choice = current.choice.as_ref().ok_or_else(changed)?;
+
+    match watch.observe(&choice.resolution.pulses) {
+        Activity::Wait(delay, _) => Ok(Some(delay)),
+        Activity::Running(evidence) => Err(ineligible(
+            HAS_QUORUM,
+            format!(
+                "{evidence}. Its servers are cut off, not lost, so nothing was changed: mend the network, or stop them and run the command \
+                 again. If the servers here are a copy, give them a backup store of their own"
+            ),
+        )),
+        Activity::Stopped if !current.is_within(confirmed) => Err(changed()),
+        Activity::Stopped => transport.order(choice, answers).await.map(|()| None),
+    }
+}
+
+/// Whether an order may succeed later: another operator is at work, or a node has closed its port for a moment.
+fn may_pass(err: &Error) -> bool {
+    match err {
+        Error::Ineligible { reason, .. } => [reason::BUSY, UNREACHABLE].contains(&reason.as_str()),
+        err => matches!(err, Error::OutcomeUnknown(_) | Error::Unavailable(_)),
+    }
+}
+
+/// Waits until the cluster serves, and has either completed its work or stopped making progress.
+///
+/// # Errors
+/// `Failed` if it has met writes that the plan has not seen, and `OutcomeUnknown` if it does not appear; those of the transport.
+pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> {
+    let mut stall = StallTimer::start(T::STALL_TIMEOUT);
+    let mut undivided_at = Instant::now();
+    let mut completed_at = None;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let observation = transport.observe().await?;
+        if !matches!(observation, Observation::Diverged(_)) {
+            undivided_at = Instant::now();
+        }
+
+        match observation {
+            Observation::Building => stall = StallTimer::start(T::STALL_TIMEOUT),
+            Observation::Absent if stall.is_stalled() => {
+                return Err(Error::OutcomeUnknown(format!(
+                    "the order was given, but no new cluster has answered for {:?}. The machine with the source may have stopped: see its \
+                     log, start it, and run the command again",
+                    T::STALL_TIMEOUT
+                )));
+            }
+            Observation::Diverged(verdict) if undivided_at.elapsed() >= VERDICT_TIMEOUT => {
+                return Err(Error::Failed(format!(
+                    "the plan was carried out, but further writes have turned up: {verdict}. Run the command again to see the sides"
+                )));
+            }
+            Observation::Absent | Observation::Diverged(_) => {}
+            Observation::Serving(progress) => {
+                stall.record(progress.remaining);
+                let is_complete = progress.remaining == 0 || stall.is_stalled();
+                if is_complete && !awaits_writes(&progress, *completed_at.get_or_insert_with(Instant::now)) {
+                    return Ok(progress);
+                }
+            }
+        }
+    }
+}
+
+/// Whether to wait for a node that still tells its host not to write. A timeout is only logged: the recovery has had its effect, and the
+/// cause, such as a full disk, has a remedy of its own.
+fn awaits_writes(progress: &Progress, completed_at: Instant) -> bool {
+    let Some((node, reason)) = &progress.write_refusal else { return false };
+
+    let is_late = completed_at.elapsed() >= WRITES_TIMEOUT;
+    if is_late {
+        tracing::warn!(node, reason, "the cluster is recovered, but a node still refuses writes; see `quorate status`");
+    }
+    !is_late
+}
+
+/// The error of a recovery that the node or member with this name has given up.
+pub(crate) fn failed_at(name: &str, why: &str) -> Error {
+    Error::Failed(format!("the recovery has failed at {name}: {why}. No data was deleted; run the command again for a new plan"))
+}
