@@ -3,23 +3,24 @@
 //! | port | serves |
 //! |---|---|
 //! | peer | the caller's service, so that the other members can count this one |
-//! | metrics, client HTTP | health checks and metrics, with the reason for waiting |
+//! | metrics, client HTTP | health checks, metrics and the status page, with the reason for waiting |
 //! | client | the same, over HTTP/1 only: a gRPC client must not take this member for a usable endpoint |
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
 
 use super::DRAIN;
 use super::bind::bind_all;
-use crate::api::http::{Access, Checks, Http, Versions};
+use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, Port, Router, ServeOptions, Serving};
 use crate::config::{Budget, Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::net::tls::Tls;
 use crate::telemetry::metrics::{ClosedConnections, Gauges, Metrics, WriteGauges};
-use crate::telemetry::status::LocalHealth;
+use crate::telemetry::status::{LocalHealth, Status, StatusSource};
+use crate::util::environment;
 use crate::util::sync::lock;
 use crate::util::tasks::join_few;
 
@@ -51,10 +52,11 @@ impl Waiting {
         metrics.set_source(Some(Arc::new(move || gauges.clone())));
         let current = reason.clone();
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
+        let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), since: environment::now() });
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
-            Http::new(reason.clone(), metrics.clone(), versions).with_access(access)
+            Http::new(reason.clone(), metrics.clone(), versions).with_access(access).with_status(StatusPage::new(status.clone(), None))
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
         let mut waiting =
@@ -103,6 +105,20 @@ impl Waiting {
 
     pub async fn stop(self) {
         join_few(self.serving.iter().map(|serving| serving.stop(DRAIN))).await;
+    }
+}
+
+/// The page needs no login: a waiting member has no users, and shows only the reason that `/readyz` gives too.
+struct WaitingStatus {
+    name: String,
+    reason: Arc<Mutex<Reason>>,
+    since: SystemTime,
+}
+
+impl StatusSource for WaitingStatus {
+    fn status(&self) -> BoxFuture<'_, Status> {
+        let Reason { label, text } = lock(&self.reason).clone();
+        Box::pin(std::future::ready(Status::of_waiting_member(self.name.clone(), text, label.is_none(), self.since)))
     }
 }
 

@@ -29,6 +29,7 @@ use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::proto::stream::Problem;
 use crate::telemetry::metrics::backups::BackupState;
 use crate::telemetry::metrics::node::WriteAccess;
+use crate::util::environment;
 use crate::util::member_ids::member_label;
 
 #[cfg(feature = "cli")]
@@ -83,6 +84,8 @@ pub(crate) enum NodeRole {
     EtcdClient,
     /// An embedded node that is still starting.
     Starting,
+    /// A member that cannot start yet: it waits for its cluster, or to convert etcd's data.
+    Waiting,
 }
 
 /// One server, as this node sees it.
@@ -126,6 +129,22 @@ impl ServerStatus {
 }
 
 impl Status {
+    /// The status of a [waiting](NodeRole::Waiting) member, which knows nothing but its reason.
+    pub fn of_waiting_member(name: String, reason: String, is_auto: bool, since: SystemTime) -> Status {
+        Status {
+            at: environment::now(),
+            name,
+            role: NodeRole::Waiting,
+            health: LocalHealth { startup_delay: Some(reason.clone()), ..LocalHealth::default() },
+            access: WriteAccess { refusal: Some(reason), since },
+            servers: Vec::new(),
+            store: None,
+            backups: None,
+            history: Vec::new(),
+            notes: NodeNotes { is_auto, ..NodeNotes::default() },
+        }
+    }
+
     fn leader(&self) -> Option<u64> {
         self.store.as_ref().map(|store| store.leader).filter(|leader| *leader != 0)
     }

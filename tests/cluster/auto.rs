@@ -126,6 +126,18 @@ async fn second_process_does_not_displace_a_live_member() {
 }
 
 #[tokio::test]
+async fn status_gives_the_reason_of_a_waiting_member() {
+    let mut cluster = cluster(3);
+    cluster[0].spawn();
+    until_waiting(&cluster[0], "does not answer").await;
+
+    let endpoint = cluster[0].client().address().to_string();
+    let (code, output, errors) = outcome(Command::new(Kind::subject().program()).args(["status", "--endpoints", &endpoint]));
+    let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(code != 0 && words.contains("Member m0 is waiting") && words.contains("m2 does not answer"), "{output}{errors}");
+}
+
+#[tokio::test]
 async fn cluster_grows_and_shrinks_over_old_data() {
     let mut cluster = cluster(5);
     let mut size = 0;

@@ -23,6 +23,7 @@ impl Status {
             NodeRole::Client => "a client",
             NodeRole::EtcdClient => "a client of an external etcd",
             NodeRole::Starting => "a node that is starting",
+            NodeRole::Waiting => "a member that waits to start",
         };
         let seconds = INTERVAL.as_secs();
         let (refresh, links) = match refreshes {
@@ -109,7 +110,7 @@ impl Status {
         }
 
         match self.backups.as_ref().map(|backups| backups.newest) {
-            None if self.role == NodeRole::Starting => "<p>Unknown until the node has started.</p>".into(),
+            None if matches!(self.role, NodeRole::Starting | NodeRole::Waiting) => "<p>Unknown until the node has started.</p>".into(),
             None if self.role == NodeRole::Member => {
                 "<p>This member makes no automatic backups: set <code>--backup-store</code>, or run <code>quorate backup save</code>.</p>"
                     .into()

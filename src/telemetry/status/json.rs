@@ -14,7 +14,7 @@ impl Status {
         let role = match self.role {
             NodeRole::Member | NodeRole::Server => Some("server"),
             NodeRole::Client | NodeRole::EtcdClient => Some("client"),
-            NodeRole::Starting => None,
+            NodeRole::Starting | NodeRole::Waiting => None,
         };
         let backups = self.backups.as_ref().map(|backups| {
             json!({

@@ -107,10 +107,13 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             critical(id, "This node's restored cluster does not start", detail, action)
         }
         NodeWarning::OlderCluster(_) => {
-            critical(id, "This cluster is read-only: there is an older one", detail, "Decide which has the right data (docs/recovery.md).")
+            let action = "To keep this cluster, stop the older one, and run `quorate node resume`. To keep the older one, restart this \
+                          cluster's nodes with their directories moved away (docs/recovery.md).";
+            critical(id, "This cluster is read-only: there is an older one", detail, action)
         }
         NodeWarning::OlderClusterSeen(_) => {
-            let action = "If this cluster has the right data, run `quorate node resume`. Otherwise recover from that server.";
+            let action = "If this cluster has the right data, run `quorate node resume`. Otherwise stop its nodes, move their \
+                          directories away, start that server, and recover its quorum (docs/recovery.md).";
             warning(id, "A server of an older cluster was seen", detail, action)
         }
         NodeWarning::BackendSwitched(_) => {
@@ -150,8 +153,11 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             warning(id, "The cluster started empty beside earlier backups", detail, action)
         }
         NodeWarning::BackupStore(_) => {
-            let action = "Follow the reason's advice, if it has any. Otherwise check `KV_BACKUP_STORE`, its content, and the permissions \
-                          that this node has there (docs/backup-and-restore.md).";
+            let setting = if role == NodeRole::Member { "--backup-store" } else { "KV_BACKUP_STORE" };
+            let action = format!(
+                "Check that the store in `{setting}` is mounted or reachable, and writable. `quorate backup check STORE` tells whether it \
+                 can be restored, and what prevents that (docs/backup-and-restore.md)."
+            );
             warning(id, "The backup store has a problem", detail, action)
         }
         NodeWarning::ClockOffset(_) => {
@@ -325,11 +331,22 @@ impl Status {
         let reason = self.access.refusal.as_ref()?;
         if self.role == NodeRole::Starting && !self.notes.is_starting {
             let action = if reason.starts_with("KV_RESTORE") {
-                "Nothing is needed while a node checks the store or restores. Otherwise do as the reason says (docs/recovery.md)."
+                "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
+                 `quorate backup check STORE`, which tells what prevents the restore (docs/recovery.md)."
             } else {
                 "Start the missing nodes. All need the same `JOIN` and the same token or CA, and must be able to reach each other's peer port."
             };
             return Some(critical("starting", "This node is waiting for its cluster", format!("Reason: {reason}."), action));
+        }
+        if self.role == NodeRole::Waiting {
+            let action = if self.notes.is_auto {
+                "Start all members of `--initial-cluster`, and check that they reach each other's peer ports and their backup store. If \
+                 the others' data is lost for good, `quorate cluster recover` shows what is left (docs/recovery.md)."
+            } else {
+                "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md)."
+            };
+            let waiting = critical("starting", format!("Member {} is waiting", self.name), format!("Reason: {reason}."), action);
+            return Some(Problem { server: Some(self.name.clone()), ..waiting });
         }
         let (up, all) = self.voters();
         if up > all / 2 || all == 0 || self.leader().is_some() {
@@ -518,11 +535,8 @@ impl Status {
 
     /// An embedded node reports this among its own warnings.
     fn store_problem(&self) -> Option<Problem> {
-        let reason = self.backups.as_ref()?.store_problem.as_ref()?;
-        let action = "Follow the reason's advice, if it has any. Otherwise check `--backup-store`, its content, and the permissions that \
-                      this member has there (docs/backup-and-restore.md).";
-        (self.role == NodeRole::Member)
-            .then(|| warning("backup-store", "The backup store has a problem", format!("Reason: {reason}."), action))
+        let reason = self.backups.as_ref()?.store_problem.clone().filter(|_| self.role == NodeRole::Member)?;
+        Some(node_problem(&self.name, self.role, &NodeWarning::BackupStore(reason)))
     }
 
     /// The problem of a standalone member, under the id that members have always used for it.
