@@ -47,7 +47,7 @@ def pod_template(objects):
 def all_pods(settings=""):
     """Each pod or template of one, by the suffix of its object's name. The members' is empty."""
     objects = render("replicaCount=1,exportToEtcd=true", f"--set={settings}", "--is-upgrade")
-    objects += render(RESTORE, f"--set={settings}") + render(settings)
+    objects += render(CHECK, f"--set={settings}") + render(RESTORE, f"--set={settings}") + render(settings)
     return {
         item["metadata"]["name"].removeprefix("store-quorate"): item["spec"].get("jobTemplate", item)["spec"].get("template", item)
         for item in objects
@@ -61,7 +61,7 @@ def variables(objects):
 
 class Objects(unittest.TestCase):
     def test_they_fit_the_schemas_of_kubernetes(self):
-        objects = render() + render(f"{MONITORING},{CERT_MANAGER},{BACKUPS},{EGRESS},{OPTIONS}")
+        objects = render() + render(f"{MONITORING},{CERT_MANAGER},{CHECK},{EGRESS},{OPTIONS}")
         objects += render("replicaCount=1,exportToEtcd=true", "--is-upgrade")
         objects += render(f"{RESTORE},{OPTIONS},restore.from=/restore,restore.existingClaim=other")
         objects += render("persistence.enabled=false,backup.enabled=true,backup.existingClaim=shared,auth.rbac.create=false")
@@ -202,6 +202,14 @@ class Backups(unittest.TestCase):
             objects = render(f"{RESTORE},restore.credentialsSecret=their-aws,restore.keySecret=their-key,restore.from={source}")
             for secret in "their-aws", "their-key":
                 self.assertEqual([item["metadata"]["name"] for item in objects if secret in json.dumps(item)], expected)
+
+    def test_the_check_cannot_hold_back_a_restore_or_an_export(self):
+        def has_check(settings):
+            return any(item["kind"] == "CronJob" for item in render(settings, "--is-upgrade"))
+
+        self.assertTrue(has_check(CHECK))
+        self.assertFalse(has_check(RESTORE))
+        self.assertFalse(has_check(f"{CHECK},replicaCount=1,exportToEtcd=true"))
 
     def test_the_check_has_the_members_access(self):
         pod = all_pods("backup.check.maxAge=10m")["-check"]["spec"]

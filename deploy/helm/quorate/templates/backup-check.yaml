@@ -1,5 +1,9 @@
 {{- $check := .Values.backup.check | default dict }}
-{{- if $check.schedule }}
+{{- /*
+The check fails in the very cases that call for a restore. Argo CD runs the Job of a restore or an export only if all objects are
+healthy, which a CronJob is neither after a failure nor while it is suspended.
+*/}}
+{{- if and $check.schedule (not (include "quorate.restoreSource" .)) (not .Values.exportToEtcd) }}
 {{- $args := list "backup" "check" (.Values.backup.store | default "/backups") (and $check.maxAge (print "--max-age=" $check.maxAge)) }}
 {{- /* A CronJob's name has at most 52 characters. */}}
 {{- $name := print (include "quorate.fullname" . | trunc 46 | trimSuffix "-") "-check" }}
