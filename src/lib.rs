@@ -38,6 +38,10 @@
 //! Build the host with `panic = "unwind"`, the default: with `panic = "abort"`, a damaged store can abort it.
 // The docs of public modules link to private modules, which `cargo doc --document-private-items` shows.
 #![allow(rustdoc::private_intra_doc_links)]
+#![cfg_attr(
+    not(any(feature = "cli", feature = "simulation")),
+    allow(dead_code, unused_imports, reason = "the modules that serve `standalone` are compiled without it")
+)]
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
@@ -65,6 +69,7 @@ mod raft;
 mod recovery;
 mod server;
 // For the binary. Not part of the API.
+#[cfg(any(feature = "cli", feature = "simulation"))]
 #[doc(hidden)]
 pub mod standalone;
 mod state;
