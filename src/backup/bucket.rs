@@ -53,8 +53,8 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::format::{self, BackupSource};
 use super::keys::{Keys, as_damage};
 use super::store::{
-    AFTER_DIGITS, ARCHIVED, BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER,
-    LOG_OBJECTS_MAX, LastTry, PREFIX, check_revision, encrypting, free_name, is_missing, is_withheld, read_last_try,
+    AFTER_DIGITS, ARCHIVED, BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry,
+    PREFIX, check_revision, encrypting, free_name, is_missing, is_withheld,
 };
 use crate::config::StoreOptions;
 use crate::error::{Error, Result};
@@ -459,10 +459,6 @@ impl BackupStore for Bucket {
         let written = self.client.put(LAST_TRY, &last.to_text().into());
         // After a failed backup the store is probably unavailable, which has already been logged.
         if last.outcome.is_err() { Ok(()) } else { written }
-    }
-
-    fn read_last_try(&self) -> Option<LastTry> {
-        read_last_try(&self.client.get(LAST_TRY, 0, LAST_TRY_BYTES as u64).ok()?.0[..])
     }
 
     fn cleaned_up(&self) -> BoxFuture<'_, ()> {

@@ -37,7 +37,7 @@ use super::keys::{Keys, as_damage};
 use super::owner::Owner;
 use super::store::{
     BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry,
-    check_revision, encrypting, free_name, is_missing, open_file, parse_name, read_last_try,
+    check_revision, encrypting, free_name, is_missing, open_file, parse_name,
 };
 use crate::error::{Error, Result};
 use crate::state::snapshot::Summary;
@@ -343,10 +343,6 @@ impl BackupStore for BackupDirectory {
             }
             outcome => outcome.inspect(|()| Owner::of(&self.path).give(&path)),
         }
-    }
-
-    fn read_last_try(&self) -> Option<LastTry> {
-        read_last_try(File::open(self.path.join(LAST_TRY)).ok()?)
     }
 }
 

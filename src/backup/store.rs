@@ -70,6 +70,9 @@ pub(super) const LAST_TRY_BYTES: usize = 4096;
 const ERROR_BYTES: usize = 600;
 
 /// A directory or bucket with backups. All methods may block.
+///
+/// # Errors
+/// Each method fails with `Io` if the store does.
 pub(super) trait BackupStore: Send + Sync + 'static {
     /// The keys for the store's content.
     fn keys(&self) -> &Keys;
@@ -84,21 +87,12 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     fn path(&self, name: &str) -> PathBuf;
 
     /// The complete backups, oldest first. Only their beginnings are read.
-    ///
-    /// # Errors
-    /// `Io` if the store cannot be listed.
     fn list(&self) -> Result<Vec<BackupInfo>>;
 
     /// Starts writing a backup with the start time `begun`, and removes unfinished backups. Only one backup may be written at a time.
-    ///
-    /// # Errors
-    /// `Io` if the backup cannot be created.
     fn create(&self, begun: SystemTime, kind: BackupKind) -> Result<Box<dyn BackupWriter>>;
 
     /// Opens an object for reading its stored bytes.
-    ///
-    /// # Errors
-    /// `Io` if the object cannot be opened.
     fn open_raw(&self, name: &str) -> Result<BackupSource>;
 
     /// Opens an object, and decrypts it if necessary.
@@ -110,51 +104,34 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     }
 
     /// Whether an object exists.
-    ///
-    /// # Errors
-    /// `Io` if the store does not tell.
     fn exists(&self, name: &str) -> Result<bool>;
 
     /// The full names of the folders and the objects directly in [`LOG_FOLDER`].
-    ///
-    /// # Errors
-    /// `Io` if they cannot be listed.
     fn list_log(&self) -> Result<Vec<String>>;
 
     /// The full names and the sizes of a folder's objects whose own names sort within `names`.
-    ///
-    /// # Errors
-    /// `Io` if they cannot be listed.
     fn list_folder(&self, folder: &str, names: Range<&str>) -> Result<Vec<(String, u64)>>;
 
     /// Prepares a folder for [`put`](Self::put). A bucket needs none.
-    ///
-    /// # Errors
-    /// `Io` if the folder cannot be created.
     fn create_folder(&self, _name: &str) -> Result<()> {
         Ok(())
     }
 
     /// Creates or replaces a small object, atomically and durably. It is not encrypted, and needs no lock.
-    ///
-    /// # Errors
-    /// `Io` if the object cannot be written.
     fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
 
     /// Removes an object, if it exists.
-    ///
-    /// # Errors
-    /// `Io` if the object cannot be removed.
     fn remove(&self, name: &str) -> Result<()>;
 
     /// Stores the result of the last attempt to make a backup.
-    ///
-    /// # Errors
-    /// `Io` if the result cannot be written.
     fn write_last_try(&self, last: &LastTry) -> Result<()>;
 
     /// The stored result; `None` if it is missing or unreadable.
-    fn read_last_try(&self) -> Option<LastTry>;
+    fn read_last_try(&self) -> Option<LastTry> {
+        let mut text = String::new();
+        self.open_raw(LAST_TRY).ok()?.take(LAST_TRY_BYTES as u64).read_to_string(&mut text).ok()?;
+        LastTry::parse(&text)
+    }
 
     /// During shutdown, waits briefly for unfinished backups to be removed. A directory has nothing to wait for, because it removes them
     /// when the writer is dropped.
@@ -400,13 +377,6 @@ impl Heads {
         *lock(&self.0) = found;
         outcome.map(|()| completed)
     }
-}
-
-/// Reads and parses a `last-try` file.
-pub(super) fn read_last_try(source: impl Read) -> Option<LastTry> {
-    let mut text = String::new();
-    source.take(LAST_TRY_BYTES as u64).read_to_string(&mut text).ok()?;
-    LastTry::parse(&text)
 }
 
 /// Checks that a backup includes everything that was committed when it started.

@@ -25,10 +25,11 @@
 //!   it, or if each node has its own directory.
 //! - An unresponsive store blocks the thread that accessed it until it responds, even after the node has stopped.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backup::{BackupConfig, BackupInfo, Backups, NodeSite, Status};
+use crate::backup::{BackupConfig, Backups, NodeSite};
 use crate::client::Client;
 use crate::error::Result;
 use crate::telemetry::metrics::Counters;
@@ -45,12 +46,20 @@ pub(super) const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// survey, its restore, its last check, and the search for a successor.
 pub(super) const THREADS: usize = 12;
 
-/// The backups of a node.
+/// The backups of a node, with their part of its health.
 pub(super) struct NodeBackups {
     backups: Backups,
     counters: Arc<Counters>,
     /// The warning that the store's location is probably misspelled.
     misspelled: Option<String>,
+}
+
+impl Deref for NodeBackups {
+    type Target = Backups;
+
+    fn deref(&self) -> &Backups {
+        &self.backups
+    }
 }
 
 impl NodeBackups {
@@ -63,29 +72,11 @@ impl NodeBackups {
         Ok(NodeBackups { backups, counters, misspelled: config.likely_mistake() })
     }
 
-    pub async fn back_up(&self) -> Result<BackupInfo> {
-        self.backups.back_up().await
-    }
-
-    pub async fn status(&self) -> Result<Status> {
-        self.backups.status().await
-    }
-
     /// The problems that no failed or missed backup shows.
     pub fn warnings(&self) -> Vec<NodeWarning> {
         let [stranded, found] = self.counters.backups.store_problems();
         let store = self.misspelled.clone().or(found).or_else(|| self.backups.pruning_failure());
         stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()
-    }
-
-    /// Whether a backup is being made.
-    pub fn is_running(&self) -> bool {
-        self.backups.is_running()
-    }
-
-    /// Stops the schedule, and cancels any backup in progress.
-    pub async fn close(&self) {
-        self.backups.close().await;
     }
 
     /// Returns the state as JSON, without accessing the store. Times are milliseconds since 1970.

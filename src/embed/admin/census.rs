@@ -166,15 +166,6 @@ impl Admin {
 
     /// Asks one node, for as long as its backup store makes progress.
     async fn survey_one(&self, url: String, request: &SurveyRequest) -> Surveyed {
-        loop {
-            match self.survey_once(url.clone(), request).await {
-                Surveyed::Answer(answer) if answer.survey.as_ref().is_some_and(|survey| survey.is_partial) => {}
-                outcome => return outcome,
-            }
-        }
-    }
-
-    async fn survey_once(&self, url: String, request: &SurveyRequest) -> Surveyed {
         let mut client = self.dialer.client(url);
         let present = NodeRequest::Present { from: None };
 
@@ -185,21 +176,21 @@ impl Admin {
             return Surveyed::Silent(status.message().to_owned());
         }
 
-        let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
         let limit = if request.with_sources { REQUEST_TIMEOUT } else { client::REQUEST_TIMEOUT };
-        match client.exchange(limit, None, &present, Extension { command, ..Extension::default() }).await {
-            Ok(Reply { response: NodeResponse::Present { who, standing, known, .. }, extension, .. }) => {
-                Surveyed::Answer(Box::new(Answer {
-                    who,
-                    view: known,
-                    is_server: standing == NodeStanding::Server,
-                    report: extension.report.unwrap_or_default(),
-                    survey: extension.outcome.and_then(|outcome| outcome.survey),
-                }))
+        loop {
+            let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
+            match client.exchange(limit, None, &present, Extension { command, ..Extension::default() }).await {
+                Ok(Reply { response: NodeResponse::Present { who, standing, known, .. }, extension, .. }) => {
+                    let survey = extension.outcome.and_then(|outcome| outcome.survey);
+                    if survey.as_ref().is_none_or(|survey| !survey.is_partial) {
+                        let (is_server, report) = (standing == NodeStanding::Server, extension.report.unwrap_or_default());
+                        return Surveyed::Answer(Box::new(Answer { who, view: known, is_server, report, survey }));
+                    }
+                }
+                Ok(_) => return Surveyed::Unbound,
+                Err(status) if request.with_sources => return Surveyed::Incomplete(status.message().to_owned()),
+                Err(status) => return Surveyed::Silent(status.message().to_owned()),
             }
-            Ok(_) => Surveyed::Unbound,
-            Err(status) if request.with_sources => Surveyed::Incomplete(status.message().to_owned()),
-            Err(status) => Surveyed::Silent(status.message().to_owned()),
         }
     }
 }

@@ -104,7 +104,7 @@ pub(in crate::embed) struct IdentityCheck {
     is_checked: AtomicBool,
     /// Whether another run of this node has answered at this node's own URL.
     is_url_taken: AtomicBool,
-    duplicates: Mutex<Sightings>,
+    duplicate: Mutex<Option<Sighting>>,
 }
 
 impl IdentityCheck {
@@ -122,37 +122,29 @@ impl IdentityCheck {
     }
 
     pub fn note_duplicate(&self, description: String) {
-        lock(&self.duplicates).note(Instant::now(), description);
+        let now = Instant::now();
+        let mut duplicate = lock(&self.duplicate);
+        let first = duplicate.take().filter(Sighting::is_current).map_or(now, |sighting| sighting.first);
+        *duplicate = Some(Sighting { first, last: now, description });
     }
 
+    /// Describes a duplicate that persists.
     pub fn warning(&self) -> Option<String> {
-        lock(&self.duplicates).warning(Instant::now())
+        let persists = |sighting: &&Sighting| sighting.is_current() && sighting.last - sighting.first >= WARNING_DELAY;
+        lock(&self.duplicate).as_ref().filter(persists).map(|sighting| sighting.description.clone())
     }
 }
 
 /// The latest series of messages from duplicates.
-#[derive(Default)]
-struct Sightings(Option<Sighting>);
-
 struct Sighting {
     first: Instant,
     last: Instant,
     description: String,
 }
 
-impl Sightings {
-    pub fn note(&mut self, now: Instant, description: String) {
-        let first = self.current(now).map_or(now, |sighting| sighting.first);
-        self.0 = Some(Sighting { first, last: now, description });
-    }
-
-    fn current(&self, now: Instant) -> Option<&Sighting> {
-        self.0.as_ref().filter(|sighting| now - sighting.last < SIGHTING_LIFETIME)
-    }
-
-    /// Describes a duplicate that persists.
-    pub fn warning(&self, now: Instant) -> Option<String> {
-        self.current(now).filter(|sighting| sighting.last - sighting.first >= WARNING_DELAY).map(|sighting| sighting.description.clone())
+impl Sighting {
+    fn is_current(&self) -> bool {
+        self.last.elapsed() < SIGHTING_LIFETIME
     }
 }
 
@@ -203,15 +195,16 @@ mod tests {
         assert!(Accused { role: Role::Client, ..server }.believes(&moved(2), &clones));
     }
 
-    #[test]
-    fn only_lasting_duplicate_is_a_warning() {
-        let start = Instant::now();
-        let mut sightings = Sightings::default();
-        sightings.note(start, "twice".into());
-        assert_eq!(sightings.warning(start + WARNING_DELAY), None);
-        sightings.note(start + WARNING_DELAY, "twice".into());
-        assert_eq!(sightings.warning(start + WARNING_DELAY).as_deref(), Some("twice"));
-        assert_eq!(sightings.warning(start + WARNING_DELAY + SIGHTING_LIFETIME), None);
+    #[tokio::test(start_paused = true)]
+    async fn only_lasting_duplicate_is_a_warning() {
+        let check = IdentityCheck::default();
+        check.note_duplicate("twice".into());
+        tokio::time::sleep(WARNING_DELAY).await;
+        assert_eq!(check.warning(), None);
+        check.note_duplicate("twice".into());
+        assert_eq!(check.warning().as_deref(), Some("twice"));
+        tokio::time::sleep(SIGHTING_LIFETIME).await;
+        assert_eq!(check.warning(), None);
     }
 
     #[test]

@@ -30,57 +30,36 @@ const DRAIN_ATTEMPTS: usize = 4;
 
 /// Executes a command. `identity` is the sender's TLS identity, if it has one.
 pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, identity: Option<&NodeIdentity>) -> Outcome {
-    // A ticket is valid once, so a command that redeems it cannot be replayed.
-    let redeem = || node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default());
     let outcome = async {
-        match &command.kind {
-            Some(Kind::Drain(_)) => {
-                redeem()?;
-                drain(node).await?;
-            }
-            Some(Kind::Status(_)) => return status(node).await,
-            Some(Kind::Survey(request)) => {
-                return Ok(Outcome { survey: Some(survey::answer(node, request).await), ..Outcome::default() });
-            }
-            Some(Kind::Pledge(chosen)) => {
-                redeem()?;
-                node.recovery.pledge(NodeId(wire::from_id(chosen).unwrap_or_default()))?;
-            }
-            Some(Kind::Recover(order)) => {
-                redeem()?;
-                rebuild::accept(node, order)?;
-            }
-            Some(Kind::Invite(invitation)) => {
-                redeem()?;
-                rebuild::invite(node, invitation.urls.clone()).await;
-            }
-            // All other commands need a server.
-            _ if node.member().is_none() => return Err(ineligible(reason::NOT_READY, "this node runs no server")),
-            Some(Kind::List(_)) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),
-            Some(Kind::Credentials(_)) => return credentials::issue_to_sender(node, identity).await,
-            Some(Kind::ReaderCertificate(_)) => return credentials::issue_to_reader(node, identity),
-            Some(Kind::Issue(request)) => {
-                redeem()?;
-                return credentials::issue(node, request).await;
-            }
-            Some(Kind::ListCredentials(_)) => return Ok(credentials::list(node)),
-            Some(Kind::Revoke(revocation)) => {
-                redeem()?;
-                return credentials::revoke(node, revocation).await;
-            }
-            Some(Kind::Keep(resolution)) => {
-                redeem()?;
-                node.recovery.arbiter().ok_or(Error::Stopped)?.keep(resolution.forks.clone()).await?;
-            }
-            Some(Kind::RotateCa(_)) => {
-                redeem()?;
-                rotate_ca(node).await?;
-            }
-            Some(Kind::Resume(_)) => {
-                redeem()?;
-                resume(node).await?;
-            }
-            None => return Err(ineligible(reason::NOT_READY, "this node's release does not know the command")),
+        let kind = command.kind.as_ref().ok_or_else(|| ineligible(reason::NOT_READY, "this node's release does not know the command"))?;
+        let works_on_client =
+            matches!(kind, Kind::Drain(_) | Kind::Status(_) | Kind::Survey(_) | Kind::Pledge(_) | Kind::Recover(_) | Kind::Invite(_));
+        if !works_on_client && node.member().is_none() {
+            return Err(ineligible(reason::NOT_READY, "this node runs no server"));
+        }
+
+        // A ticket is valid once, so a command that redeems it cannot be replayed. The others may be.
+        let reads = matches!(kind, Kind::Status(_) | Kind::Survey(_) | Kind::List(_) | Kind::ListCredentials(_));
+        if !reads && !matches!(kind, Kind::Credentials(_) | Kind::ReaderCertificate(_)) {
+            node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default())?;
+        }
+
+        match kind {
+            Kind::Status(_) => return status(node).await,
+            Kind::Survey(request) => return Ok(Outcome { survey: Some(survey::answer(node, request).await), ..Outcome::default() }),
+            Kind::List(_) => return Ok(Outcome { nodes: list(node), ..Outcome::default() }),
+            Kind::ListCredentials(_) => return Ok(credentials::list(node)),
+            Kind::Credentials(_) => return credentials::issue_to_sender(node, identity).await,
+            Kind::ReaderCertificate(_) => return credentials::issue_to_reader(node, identity),
+            Kind::Issue(request) => return credentials::issue(node, request).await,
+            Kind::Revoke(revocation) => return credentials::revoke(node, revocation).await,
+            Kind::Drain(_) => drain(node).await?,
+            Kind::Pledge(chosen) => node.recovery.pledge(NodeId(wire::from_id(chosen).unwrap_or_default()))?,
+            Kind::Recover(order) => rebuild::accept(node, order)?,
+            Kind::Invite(invitation) => rebuild::invite(node, invitation.urls.clone()).await,
+            Kind::Keep(resolution) => node.recovery.arbiter().ok_or(Error::Stopped)?.keep(resolution.forks.clone()).await?,
+            Kind::RotateCa(_) => rotate_ca(node).await?,
+            Kind::Resume(_) => resume(node).await?,
         }
         Ok(Outcome::default())
     };

@@ -21,9 +21,6 @@ use crate::telemetry::status::unix_ms;
 const SAMPLES_MAX: usize = 100;
 const SAMPLES_MIN: usize = 20;
 
-/// Maximum servers tracked; a cluster has up to five. When full, the server that responded least recently is evicted.
-const SERVERS_MAX: usize = 32;
-
 /// Minimum time between two warnings about the same slow server.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -46,19 +43,18 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Derives the next state from the last state and a new answer. Also returns the answer's latency if it counts as a sample.
+    /// Derives the next state, except `p99`, from the last state and a new answer. Also returns the answer's latency if it counts as a sample.
     fn next(before: Option<&Peer>, endpoint: String, answer: Result<Duration, String>, now: SystemTime) -> (Peer, Option<Duration>) {
         let was_alive = before.is_some_and(|before| before.is_alive);
         let latency = before.and_then(|before| before.latency);
-        let p99 = before.and_then(|before| before.p99);
         let since = before.filter(|before| before.is_alive == answer.is_ok()).map_or(now, |before| before.since);
 
         match answer {
             Ok(took) => {
                 let sample = was_alive.then_some(took);
-                (Peer { endpoint, is_alive: true, message: String::new(), since, latency: Some(took), p99 }, sample)
+                (Peer { endpoint, is_alive: true, message: String::new(), since, latency: Some(took), p99: None }, sample)
             }
-            Err(message) => (Peer { endpoint, is_alive: false, message, since, latency, p99 }, None),
+            Err(message) => (Peer { endpoint, is_alive: false, message, since, latency, p99: None }, None),
         }
     }
 
@@ -78,82 +74,47 @@ impl Peer {
 
 /// All servers that are measured, by endpoint.
 #[derive(Default)]
-pub(super) struct ServerTable {
-    latencies: Latencies,
-    servers: BTreeMap<String, Peer>,
-}
+pub(super) struct ServerTable(BTreeMap<String, (Peer, Samples)>);
 
 impl ServerTable {
     /// Records the responses of one round, and forgets servers that are no longer probed.
     pub fn update(&mut self, elapsed: Duration, answers: Vec<(String, Result<Duration, String>)>) -> Vec<Peer> {
-        let mut next = BTreeMap::new();
+        let mut known = std::mem::take(&mut self.0);
         for (endpoint, answer) in answers {
-            let (mut peer, sample) = Peer::next(self.servers.get(&endpoint), endpoint.clone(), answer, SystemTime::now());
-            if let Some(took) = sample {
-                if let Some(p99) = self.latencies.note(elapsed, &endpoint, took, SLOW) {
-                    tracing::warn!(server = %endpoint, ?p99, "a server, or the network to it, is slow");
-                }
-                peer.p99 = self.latencies.p99(&endpoint);
+            let (before, samples) = known.remove(&endpoint).unzip();
+            let mut samples = samples.unwrap_or_default();
+            let (mut peer, sample) = Peer::next(before.as_ref(), endpoint.clone(), answer, SystemTime::now());
+            if let Some(p99) = sample.and_then(|took| samples.note(elapsed, took, SLOW)) {
+                tracing::warn!(server = %endpoint, ?p99, "a server, or the network to it, is slow");
             }
-            next.insert(endpoint, peer);
+            peer.p99 = samples.p99();
+            self.0.insert(endpoint, (peer, samples));
         }
-
-        self.latencies.retain(|server| next.contains_key(server));
-        self.servers = next;
-        self.servers.values().cloned().collect()
+        self.0.values().map(|(peer, _)| peer.clone()).collect()
     }
 }
 
-/// How long servers take to answer.
+/// The recent latencies of one server, and the time when it was last logged as slow.
 #[derive(Debug, Default)]
-pub(super) struct Latencies(BTreeMap<String, Samples>);
-
-/// The latency samples of one server, the time of the last sample, and the time when the server was last logged as slow.
-#[derive(Debug, Default)]
-struct Samples {
+pub(super) struct Samples {
     latencies: VecDeque<Duration>,
-    last: Duration,
     logged: Option<Duration>,
 }
 
-impl Latencies {
-    /// Records a sample. Returns the server's 99th percentile if it exceeds `limit`, and was not logged recently.
-    pub fn note(&mut self, now: Duration, server: &str, took: Duration, limit: Duration) -> Option<Duration> {
-        if self.0.len() >= SERVERS_MAX
-            && !self.0.contains_key(server)
-            && let Some(oldest) = self.0.iter().min_by_key(|(_, samples)| samples.last).map(|(server, _)| server.clone())
-        {
-            self.0.remove(&oldest);
+impl Samples {
+    /// Records a sample. Returns the 99th percentile if it exceeds `limit`, and was not logged recently.
+    pub fn note(&mut self, now: Duration, took: Duration, limit: Duration) -> Option<Duration> {
+        self.latencies.push_back(took);
+        if self.latencies.len() > SAMPLES_MAX {
+            self.latencies.pop_front();
         }
 
-        let samples = self.0.entry(server.to_owned()).or_default();
-        samples.last = now;
-        samples.latencies.push_back(took);
-        if samples.latencies.len() > SAMPLES_MAX {
-            samples.latencies.pop_front();
-        }
-
-        let p99 = samples.p99()?;
-        let was_logged = samples.logged.is_some_and(|logged| now.saturating_sub(logged) < WARN_INTERVAL);
-        if p99 <= limit || was_logged {
-            return None;
-        }
-        samples.logged = Some(now);
+        let was_logged = self.logged.is_some_and(|logged| now.saturating_sub(logged) < WARN_INTERVAL);
+        let p99 = self.p99().filter(|p99| *p99 > limit && !was_logged)?;
+        self.logged = Some(now);
         Some(p99)
     }
 
-    /// The 99th percentile of a server, once there are enough samples.
-    pub fn p99(&self, server: &str) -> Option<Duration> {
-        self.0.get(server).and_then(Samples::p99)
-    }
-
-    /// Forgets the servers that have left the cluster.
-    pub fn retain(&mut self, is_server: impl Fn(&str) -> bool) {
-        self.0.retain(|server, _| is_server(server));
-    }
-}
-
-impl Samples {
     fn p99(&self) -> Option<Duration> {
         if self.latencies.len() < SAMPLES_MIN {
             return None;
@@ -189,21 +150,24 @@ mod tests {
 
     #[test]
     fn slow_server_warning_is_rate_limited() {
-        let mut latencies = Latencies::default();
-        let second = Duration::from_secs;
         let slow = Duration::from_millis(11);
-        let logged: Vec<u64> = (0..200).filter(|at| latencies.note(second(*at), "a", slow, SLOW) == Some(slow)).collect();
-        assert_eq!(logged, [19, 79, 139, 199]);
-        assert!((0..200).all(|at| latencies.note(second(at), "b", SLOW, SLOW).is_none()));
+        let logged = |took: &dyn Fn(u64) -> Duration| {
+            let mut samples = Samples::default();
+            (0..200).filter(|at| samples.note(Duration::from_secs(*at), took(*at), SLOW) == Some(slow)).collect::<Vec<_>>()
+        };
+        assert_eq!(logged(&|_| slow), [19, 79, 139, 199]);
+        assert!(logged(&|_| SLOW).is_empty());
         // One slow answer in a hundred is normal.
-        assert!((0..200).all(|at| latencies.note(second(at), "c", if at == 150 { slow } else { SLOW }, SLOW).is_none()));
-        let p99: Vec<_> = latencies.0.values().map(Samples::p99).collect();
-        assert_eq!(p99, [Some(slow), Some(SLOW), Some(SLOW)]);
-        for at in 0..100 {
-            latencies.note(second(at), &format!("server {at}"), slow, SLOW);
-        }
-        assert_eq!((latencies.0.len(), latencies.0.contains_key("server 99")), (SERVERS_MAX, true));
-        latencies.retain(|server| server == "a");
-        assert_eq!((latencies.p99("a"), latencies.p99("b"), latencies.0.len()), (Some(slow), None, 1));
+        assert!(logged(&|at| if at == 150 { slow } else { SLOW }).is_empty());
+    }
+
+    #[test]
+    fn samples_are_kept_while_their_server_is_probed() {
+        let mut table = ServerTable::default();
+        let mut p99 = |server: &str, answer| table.update(Duration::ZERO, vec![(server.into(), answer)])[0].p99;
+        let measured: Vec<_> = (0..=SAMPLES_MIN).map(|_| p99("a", Ok(SLOW))).collect();
+        assert_eq!(measured[SAMPLES_MIN - 1..], [None, Some(SLOW)]);
+        assert_eq!(p99("a", Err("it is down".into())), Some(SLOW));
+        assert_eq!([p99("b", Ok(SLOW)), p99("a", Ok(SLOW))], [None, None]);
     }
 }

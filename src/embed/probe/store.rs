@@ -10,6 +10,7 @@
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
 
+use std::collections::BTreeMap;
 use std::future::ready;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -20,7 +21,7 @@ use futures_util::future::{BoxFuture, Fuse, FusedFuture, OptionFuture, join};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
-use super::latency::{Latencies, Peer, ServerTable};
+use super::latency::{Peer, Samples, ServerTable};
 use super::server::{ProbeFailure, ReadAnswer, ServerProbe, read_request};
 use super::status::ClientStatus;
 use crate::client::{Client, Gate, Router};
@@ -162,7 +163,7 @@ impl StoreProber {
         status: &ClientStatus,
     ) {
         let ProbeHistory { began, tracker, kv, kv_write } = history;
-        let mut latencies = Latencies::default();
+        let mut latencies = BTreeMap::<String, Samples>::new();
         let mut servers = ServerTable::default();
 
         let interval = |period| {
@@ -220,7 +221,8 @@ impl StoreProber {
                     }
                     let outcome = match found {
                         Ok((endpoint, (took, alarms))) => {
-                            if let Some(p99) = latencies.note(began.elapsed(), &endpoint, took, PROBE_TIMEOUT / 2) {
+                            latencies.retain(|server, _| *server == endpoint || self.targets.endpoints.borrow().contains(server));
+                            if let Some(p99) = latencies.entry(endpoint.clone()).or_default().note(began.elapsed(), took, PROBE_TIMEOUT / 2) {
                                 tracing::warn!(server = %endpoint, ?p99, "a server responds slowly: the store may soon appear unavailable");
                             }
                             self.last = Some(endpoint);
