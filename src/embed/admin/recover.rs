@@ -20,6 +20,7 @@ use crate::proto::recovery::SurveyRequest;
 use crate::recovery::driver::{self, Observation, Transport};
 use crate::recovery::plan::{Action, Choice, Plan};
 use crate::recovery::report::{Outline, RecoverySide, RecoverySource};
+use crate::util::executor::with_runtime;
 
 /// Maximum URLs in one invitation. The rest follow in the next.
 const INVITED_MAX: usize = 256;
@@ -167,7 +168,7 @@ impl Admin {
     /// | `NotSupervised` | the node with the newest data was started with [`Node::start`](crate::embed::Node::start) |
     /// | `NotReady` | a server runs release 0.1.3 or earlier |
     pub async fn plan_recovery(&self) -> Result<RecoveryPlan> {
-        Box::pin(self.plan(None)).await
+        with_runtime(self.plan(None)).await
     }
 
     /// As [`plan_recovery`](Self::plan_recovery), but keeps the [side](RecoveryPlan::sides) with this name, and gives up the writes of the
@@ -176,7 +177,7 @@ impl Admin {
     /// # Errors
     /// As `plan_recovery`, and with the reason `Ambiguous` if the name does not lead to one side that can be kept.
     pub async fn plan_recovery_keeping(&self, side: &str) -> Result<RecoveryPlan> {
-        Box::pin(self.plan(Some(side))).await
+        with_runtime(self.plan(Some(side))).await
     }
 
     async fn plan(&self, keep: Option<&str>) -> Result<RecoveryPlan> {
@@ -221,7 +222,7 @@ impl Admin {
     /// shows that the cluster runs, and `Changed` if the plan is no longer the best one. `Failed` if the
     /// chosen node fails, and `OutcomeUnknown` if it stops answering.
     pub async fn recover(&self, plan: &RecoveryPlan) -> Result<Recovered> {
-        Box::pin(self.carry_out(plan)).await
+        with_runtime(self.carry_out(plan)).await
     }
 
     async fn carry_out(&self, plan: &RecoveryPlan) -> Result<Recovered> {
