@@ -19,47 +19,7 @@
 //! ignored, with a warning in the log.
 //! Whitespace, a byte order mark and quotes around a value are ignored, except in `ETCD_USERNAME`, `ETCD_PASSWORD` and `ETCD_NAMESPACE`.
 //!
-//! | variable | default | |
-//! |---|---|---|
-//! | `KV_BACKEND` | `embedded` | or `etcd`: the store is an external etcd, and this node is its client |
-//! | `KV_ADDR` | | with `etcd`: its endpoints, `host[:port],...` or `https://host[:port],...`, port 2379 by default |
-//! | `JOIN` | | with `embedded`: the nodes that may bootstrap the cluster, `host[:port],...`; the same on all nodes. A name stands for all its records |
-//! | `KV_SERVERS` | `auto` | `1`, `3`, `5`, or `auto`: three if `JOIN` names three machines or more, otherwise one |
-//! | `KV_BOOTSTRAP` | `true` | `false`: the node only joins an existing cluster |
-//! | `KV_BOOTSTRAP_DELAY` | `4s` | how long an empty node listens for an existing cluster before it bootstraps one |
-//! | `KV_ZONE` | | the node's failure domain; servers are spread over zones |
-//! | `KV_ELIGIBLE` | `true` | `false`: the node does not become a server |
-//! | `KV_LEADER_PRIORITY` | 1 | of the servers fit to lead, the highest priority wins; 0: leads only if no other can |
-//! | `ADVERTISE_IP` | detected | the IP address or DNS name at which the other nodes reach this one |
-//! | `KV_LISTEN_IP` | `ADVERTISE_IP` | the address on which the node listens; `0.0.0.0` if `ADVERTISE_IP` is a name |
-//! | `KV_CLIENT_PORT`, `KV_PEER_PORT` | 5706, 5707 | |
-//! | `HOSTNAME` | the machine's name | the node's name, for display; without commas, equals signs and surrounding whitespace |
-//! | `KV_DATA_DIR` | `/var/lib/quorate` | the node's state, and a server's data |
-//! | `KV_WAL_DIR` | none | a directory on another disk for a server's log |
-//! | `KV_TOKEN`, `KV_TOKEN_FILE` | | a secret that all nodes share, or its file. If neither certificate files nor `KV_PLAINTEXT` are set, it enables TLS and must have at least 24 bytes. Surrounding whitespace is ignored |
-//! | `KV_PREVIOUS_TOKEN`, `KV_PREVIOUS_TOKEN_FILE` | | the token that other nodes still have during a rotation |
-//! | `KV_TLS_MODE` | `auto` | TLS from the token. `auto`: except on loopback; `required`: always; `prepare`: the first step from plain text to TLS |
-//! | `KV_CERT_LIFETIME` | `168h` | the lifetime of the certificates that this node issues as a server; `1m` or more |
-//! | `KV_TLS_CA`, `KV_TLS_CERT`, `KV_TLS_KEY` | | PEM files: the CA that the nodes and their clients trust, this node's certificate, and its key. Read again when they change |
-//! | `KV_PEER_TLS_CA`, `KV_PEER_TLS_CERT`, `KV_PEER_TLS_KEY` | the `KV_TLS_*` files | separate files for the peer port; the CA may be set alone |
-//! | `KV_PLAINTEXT` | `false` | `true` allows traffic in plain text. Required if there are neither certificates nor a token, except on loopback |
-//! | `KV_START_TIMEOUT` | `1m` | how long a start may take; it can be retried |
-//! | `KV_MIRROR` | | prefixes to keep readable on this node, `prefix,...`, or `all`. The node then also serves the etcd API at `127.0.0.1:KV_CLIENT_PORT` |
-//! | `KV_MIRROR_MAX_BYTES` | 1 GiB | the size limit of the mirror |
-//! | `KV_QUOTA_BYTES` | 2 GiB | bytes of live data above which writes are refused; -1: no quota |
-//! | `KV_THREADS` | 1 | how many threads of this node's server serve clients; see [`Config::threads`](crate::Config) |
-//! | `KV_HEALTH_PORT` | | serves `/health`, `/livez`, `/readyz`, `/metrics` and `/v1/health` at `KV_LISTEN_IP`, in plain HTTP; on all addresses if the backend is etcd and no address is set |
-//! | `KV_BACKUP_STORE` | | a directory for backups, on a shared file system or local to this node; or `s3://bucket/prefix`, `gs://`, `az://` (cargo feature `object-store`), with the variables of the object store, such as `AWS_ACCESS_KEY_ID` |
-//! | `KV_BACKUP_SCHEDULE` | | when the leader makes backups: a cron expression in UTC, such as `0 */12 * * *` |
-//! | `KV_BACKUP_KEEP`, `KV_BACKUP_JITTER` | 5, `5s` | how many backups are kept (0: all), and the largest random delay of a scheduled backup |
-//! | `KV_BACKUP_CONTINUOUS` | | the interval at which the leader ships its log to the store, such as `5s` |
-//! | `KV_BACKUP_KEY_FILE` | | a file from `quorate backup key`, with which backups are encrypted (cargo feature `encryption`) |
-//! | `KV_RESTORE` | `never` | `auto`: nodes that would bootstrap an empty cluster restore the latest state in `KV_BACKUP_STORE` instead |
-//! | `KV_PROMOTE_TIMEOUT` | `5m` | how long a node that was promoted to server may make no progress before it reverts to a client. Formerly `KV_ENLIST_TIMEOUT` |
-//! | `KV_REPLACE_AFTER` | never | how long a server may be silent before a client replaces it automatically: seconds, or a time such as `3m`, which is a good value; 30 s or more. Set the same value on all nodes |
-//! | `ETCD_NAMESPACE` | | a prefix for every key of the host, with either backend; see [`EmbedConfig::namespace`] |
-//! | `TLS_ETCD_CA`, `TLS_ETCD_CLIENT_CERT`, `TLS_ETCD_CLIENT_KEY` | | with `etcd` and `https://` in `KV_ADDR`: the CA of etcd's certificate, and this client's certificate and key. Also as `ETCD_TLS_CLIENT_CA` and so on |
-//! | `ETCD_USERNAME`, `ETCD_PASSWORD` | | with `etcd`: the user to log in as |
+//! "Embedded nodes" in `docs/configuration.md` lists the variables and their defaults.
 //!
 //! # Invariants
 //! - Every error names the setting, its value, and what it must be. The value of a secret never appears in errors or in `Debug` output.
@@ -153,7 +113,7 @@ pub enum TlsMode {
     Required,
 }
 
-/// The configuration of a node. The [module docs](self) list the variables; a program may also set the fields directly.
+/// The configuration of a node. It is read from [variables](self#names), or a program sets the fields directly.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct EmbedConfig {
