@@ -18,7 +18,7 @@ pub(super) struct Lineage {
     pub forks: Vec<Fork>,
     /// The incarnations of the members. They identify a cluster in backups without a timeline id; a sole member records none.
     pub incarnations: Vec<u64>,
-    /// The peer URLs of the voters when the timeline was named; empty if they are unknown.
+    /// The peer URLs of its list at its restore, and of its voters when the timeline was named; empty if they are unknown.
     pub peer_urls: Vec<String>,
 }
 

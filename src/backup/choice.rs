@@ -65,6 +65,14 @@ pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal>
     encrypted.and_then(|base| continued(catalog, base).ok()).ok_or_else(|| Refusal::Plain(newest.clone().into()))
 }
 
+/// The catalog without the [bystanders](lineage::bystanders) of the deployment with these peer URLs.
+pub(super) fn without_bystanders(mut catalog: Catalog, own_urls: &[String]) -> Catalog {
+    let bystanders = lineage::bystanders(&catalog.states(), own_urls);
+    catalog.backups.retain(|backup| backup.cluster_id.is_none_or(|id| !bystanders.contains(&id)));
+    catalog.logs.retain(|(cluster_id, _), _| !bystanders.contains(cluster_id));
+    catalog
+}
+
 /// The end of the timeline that supersedes all others; `None` if there are no backups.
 fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
     match lineage::latest(&catalog.states()) {

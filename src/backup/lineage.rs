@@ -40,11 +40,14 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
     ends(replaced).into_iter().map(|(_, end)| end.point).collect()
 }
 
-/// The clusters that are copies on other machines, and whose originals have gone on. Their backups are no candidates for the latest.
-pub(super) fn bystanders(backups: &[BackupInfo]) -> Vec<u64> {
+/// The clusters whose backups are no candidates for the latest: copies on other machines than their originals. Such a copy may be a real
+/// restore, so the original must have gone on, or be of the deployment with the `own_urls` for which a backup is chosen.
+pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
     let is_bystander = |copy: &Lineage| {
-        ends.iter().any(|(_, original)| copy.is_copy_of(original) && copy.is_apart_from(&original.peer_urls) && !copy.supersedes(original))
+        let is_own = |original: &Lineage| copy.is_apart_from(own_urls) && !original.is_apart_from(own_urls);
+        let mut originals = ends.iter().map(|(_, end)| *end).filter(|end| copy.is_copy_of(end) && copy.is_apart_from(&end.peer_urls));
+        originals.any(|original| !copy.supersedes(original) || is_own(original))
     };
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
 }
@@ -115,7 +118,7 @@ fn superseding<'a>(backups: &'a [BackupInfo], ignored: &[u64]) -> Result<Option<
 
 /// The backup that supersedes all others, apart from those of [`bystanders`].
 pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
-    let found = superseding(backups, &bystanders(backups)).map_err(Doubt::Diverged)?;
+    let found = superseding(backups, &bystanders(backups, &[])).map_err(Doubt::Diverged)?;
 
     // The name of an unreadable backup still tells its revision.
     let unreadable = backups.iter().filter(|backup| backup.lineage.is_none()).max_by_key(|backup| backup.revision);

@@ -66,7 +66,7 @@ impl RestorePlan {
             return Err(Error::io("open", source, std::io::ErrorKind::NotFound.into()));
         }
         if let Some(time) = options.to_time {
-            return RestorePlan::before(time, store, catalog, named);
+            return RestorePlan::before(time, store, catalog, named, &options.peer_urls());
         }
 
         match (&named, options.to_revision) {
@@ -77,7 +77,7 @@ impl RestorePlan {
 
         let chosen = match (&named, options.to_revision, options.planned_index) {
             (None, Some(revision), _) => choice::at_revision(&catalog, revision, store.keys().encrypts()),
-            (None, None, _) => choice::latest(&catalog, store.keys().encrypts()),
+            (None, None, _) => choice::latest(&choice::without_bystanders(catalog.clone(), &options.peer_urls()), store.keys().encrypts()),
             // Reading it reports the cause.
             (Some(base), ..) if base.lineage.is_none() => Ok(catalog.chain(base)),
             (Some(base), Some(revision), _) if revision < base.revision => {
@@ -94,7 +94,13 @@ impl RestorePlan {
     }
 
     /// The plan that leads to a time, from the `named` backup if there is one.
-    fn before(time: SystemTime, store: Arc<dyn BackupStore>, mut catalog: Catalog, named: Option<BackupInfo>) -> Result<RestorePlan> {
+    fn before(
+        time: SystemTime,
+        store: Arc<dyn BackupStore>,
+        mut catalog: Catalog,
+        named: Option<BackupInfo>,
+        own_urls: &[String],
+    ) -> Result<RestorePlan> {
         // A wrong zone would otherwise bring the mistake back that the operator wants to undo.
         if time > environment::now() {
             return Err(Error::Config("--to-time is in the future; check its zone, or use --latest".into()));
@@ -103,7 +109,7 @@ impl RestorePlan {
         let base = match named {
             Some(base) if base.state_ms < unix_ms(time) => base,
             Some(base) => return Err(Error::Config(format!("{} is later than --to-time; name its store instead", base.path.display()))),
-            None => choice::before_time(&catalog, time, store.keys().encrypts())
+            None => choice::before_time(&choice::without_bystanders(catalog.clone(), own_urls), time, store.keys().encrypts())
                 .map_err(|refusal| Error::Config(refusal.explain(&*store).replace("--latest", "--to-time TIME")))?,
         };
         catalog.list_after(&*store, base.point())?;

@@ -48,7 +48,7 @@ use crate::etcd_data::EtcdDirectory;
 use crate::proto::etcdserverpb::AuthDisableRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users;
-use crate::proto::internal::{self, AuthChange, Command, Timeline};
+use crate::proto::internal::{self, AuthChange, Command, Fork, Timeline};
 use crate::proto::recovery::VerdictFile;
 use crate::raft::alarms::META_ALARM;
 use crate::raft::members::{META_ATTRIBUTES, Members};
@@ -483,14 +483,24 @@ impl NewMember<'_> {
         if let Some((_, created)) = location::store_of(self.file) {
             source.point.created_ms = unix_ms(created);
         }
+        let peer_urls = self.options.peer_urls();
         let stored: Vec<_> = self.catalogs.iter().flat_map(Catalog::states).collect();
-        let replaced = lineage::replaced_by(&source, &stored, &self.takeover.given_up);
+        let mut replaced = lineage::replaced_by(&source, &stored, &self.takeover.given_up);
+        // The backups of a bystander are not given up, so health goes on reporting them.
+        let bystanders = lineage::bystanders(&stored, &peer_urls);
+        replaced.retain(|point| !bystanders.contains(&point.cluster_id));
 
         // A restore to a revision may have applied only a part of its last entry.
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
-        let forks = self.takeover.forks(parent, backup.header.applied.term, &replaced);
-        let mut timeline = Timeline { first_revision, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
+        let mut forks = self.takeover.forks(parent, backup.header.applied.term, &replaced);
+
+        // A directory may not know the claims of its cluster yet.
+        let given_up = lineage::readable(&stored).filter(|(_, other)| self.takeover.given_up.contains(&other.point.cluster_id));
+        let claims = given_up.flat_map(|(_, other)| &other.forks).filter(|fork| fork.is_claim());
+        forks.extend(claims.filter(|fork| self.takeover.continued != Some(fork.cluster_id)).map(Fork::inherited));
+        let mut timeline =
+            Timeline { first_revision, peer_urls, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
 
         let strangers = lineage::readable(&stored).filter(|(_, other)| !source.is_of_family(other));
         self.takeover.limit_claims(&mut timeline.forks, &strangers.map(|(_, other)| other.point.cluster_id).collect::<Vec<_>>());

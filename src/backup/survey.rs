@@ -101,6 +101,8 @@ pub(crate) enum Finding {
 /// Observes a store. Dropping it cancels its requests.
 pub(crate) struct StoreSurvey {
     open: OpenStore,
+    /// The peer URLs in the caller's list.
+    own_urls: Vec<String>,
     reader: StoreReader<(Catalog, Finding)>,
     /// The ends of the logs and their finding, if the last read has succeeded.
     last: Option<(Catalog, Finding)>,
@@ -116,9 +118,17 @@ impl StoreSurvey {
     ///
     /// # Errors
     /// `Config`.
-    pub fn new(config: &BackupConfig) -> Result<StoreSurvey> {
+    pub fn new(config: &BackupConfig, own_urls: Vec<String>) -> Result<StoreSurvey> {
         let open = OpenStore::new(config)?;
-        Ok(StoreSurvey { open, reader: StoreReader::default(), last: None, watch: Watch::new(&[]), waiting: None, seen_running: 0 })
+        Ok(StoreSurvey {
+            open,
+            own_urls,
+            reader: StoreReader::default(),
+            last: None,
+            watch: Watch::new(&[]),
+            waiting: None,
+            seen_running: 0,
+        })
     }
 
     /// Reads the store again, if that is due, and waits for as long as it makes progress.
@@ -131,7 +141,8 @@ impl StoreSurvey {
         let outcome = loop {
             let last = self.last.clone();
             let open = self.open.clone();
-            let polled = self.reader.poll(&Handle::current(), || Ok(open), move |store| examine(store, last.as_ref())).await;
+            let own_urls = self.own_urls.clone();
+            let polled = self.reader.poll(&Handle::current(), || Ok(open), move |store| examine(store, &own_urls, last.as_ref())).await;
             if let Some(outcome) = polled.transpose() {
                 break outcome;
             }
@@ -182,14 +193,10 @@ impl StoreSurvey {
 }
 
 /// Returns the ends of the logs, and their finding. The chain to restore is listed only if they differ from the `last` ones.
-pub(super) fn examine(store: &dyn BackupStore, last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
+pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
         // A reservation may be the caller's own, and is no sign of a running cluster.
-        let mut ends = Catalog { reserved: 0, ..ends };
-        let bystanders = super::lineage::bystanders(&ends.states());
-        ends.backups.retain(|backup| backup.cluster_id.is_none_or(|id| !bystanders.contains(&id)));
-        ends.logs.retain(|(cluster_id, _), _| !bystanders.contains(cluster_id));
-
+        let ends = choice::without_bystanders(Catalog { reserved: 0, ..ends }, own_urls);
         let finding = match last {
             Some((earlier, finding @ Finding::Restore(_))) if *earlier == ends => finding.clone(),
             _ => finding_of(ends.clone(), store)?,
@@ -222,7 +229,7 @@ mod tests {
     const CLUSTER: u64 = 7;
 
     fn survey() -> StoreSurvey {
-        StoreSurvey::new(&BackupConfig::new("unread")).unwrap()
+        StoreSurvey::new(&BackupConfig::new("unread"), Vec::new()).unwrap()
     }
 
     fn quiet_time() -> Duration {

@@ -34,6 +34,8 @@ pub(crate) struct Takeover {
     replaces_server: bool,
     /// The clusters over whose directories an operator restores, as after an empty start. A standalone one may have the source's id.
     pub(super) given_up: Vec<u64>,
+    /// The cluster whose latest state is restored, and which is therefore not chosen against.
+    pub(super) continued: Option<u64>,
     resolution: Resolution,
     /// The backup store as a recovery's survey has read it. It is not read again, because it may hang.
     pub(super) store: Option<Arc<StoreContent>>,
@@ -99,6 +101,7 @@ impl Takeover {
         let mut adjusted = self.clone();
         if self.is_manual() && (has_log || !self.replaces_server) {
             adjusted.resolution.forks.retain(|fork| fork.cluster_id != source);
+            adjusted.continued = Some(source);
         }
         adjusted
     }

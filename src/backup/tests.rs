@@ -60,7 +60,7 @@ fn health(store: &dyn BackupStore) -> Result<(), String> {
 }
 
 fn self_restore(store: &dyn BackupStore) -> Result<(), String> {
-    match survey::examine(store, None).map_err(|error| error.to_string())?.1 {
+    match survey::examine(store, &[], None).map_err(|error| error.to_string())?.1 {
         Finding::Restore(point) if point.index >= Fixture::END => Ok(()),
         finding => Err(format!("{finding:?}")),
     }

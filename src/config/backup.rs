@@ -368,6 +368,8 @@ pub struct RestoreOptions {
     pub(crate) planned_index: Option<u64>,
     /// The backup store of the member that is restored. It may know of later revisions than the source does.
     pub(crate) own_store: Option<PathBuf>,
+    /// The peer URLs in the `JOIN` of the node that is restored.
+    pub(crate) join_urls: Vec<String>,
     /// Whether to accept an etcd database with a missing or wrong checksum, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
     /// The member's WAL directory, as in [`Config::wal_dir`]; it must not contain a log yet. `None`: inside the data directory.
@@ -405,6 +407,7 @@ impl RestoreOptions {
             to_time: None,
             planned_index: None,
             own_store: None,
+            join_urls: Vec::new(),
             skip_hash_check: false,
             wal_dir: None,
             etcd_wal_dir: None,
@@ -417,6 +420,14 @@ impl RestoreOptions {
     /// Whether the restore chooses a state from a store, instead of reading one file.
     pub fn chooses_state(&self) -> bool {
         self.latest || self.to_revision.is_some() || self.to_time.is_some()
+    }
+
+    /// The peer URLs that these options name for the new cluster's deployment, sorted.
+    pub(crate) fn peer_urls(&self) -> Vec<String> {
+        let config = Config { initial_cluster: self.initial_cluster.clone(), ..Config::default() };
+        let listed = config.initial_members().unwrap_or_default().into_iter().flat_map(|(_, urls)| urls);
+        let urls = listed.chain(self.initial_advertise_peer_urls.iter().cloned()).map(|url| url.to_string());
+        urls.chain(self.join_urls.iter().cloned()).collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
     /// Gives the restore the member's own store, with its credentials and keys.

@@ -126,8 +126,10 @@ enum Request {
 pub struct Admin {
     dialer: Dialer,
     addresses: Vec<String>,
-    /// The peer URL that a node with this configuration has on this machine, and the digest of its `JOIN`.
-    local: Option<(String, Bytes)>,
+    /// The peer URL that a node with this configuration has on this machine.
+    local: Option<String>,
+    /// The digest of the configuration's `JOIN`; empty without a configuration.
+    join_digest: Bytes,
     /// The expected cluster. If `None`, the cluster of the first node that responds is used.
     cluster: Option<u128>,
     peer_port: u16,
@@ -170,8 +172,15 @@ impl Admin {
             config.clone().with_advertise_ip(ip).peer_url().ok()
         };
         let join_digest = wire::id(JoinList::new(config.join.clone(), 0).id);
-        let local = config.peer_url().ok().or_else(detected).map(|url| (url.to_string(), join_digest));
-        Ok(Admin { local, peer_port: config.peer_port, drain_timeout: config.promotion_limit(), client_options: security.options, ..admin })
+        let local = config.peer_url().ok().or_else(detected).map(|url| url.to_string());
+        Ok(Admin {
+            local,
+            join_digest,
+            peer_port: config.peer_port,
+            drain_timeout: config.promotion_limit(),
+            client_options: security.options,
+            ..admin
+        })
     }
 
     pub(super) fn with(dialer: Dialer, addresses: Vec<String>, cluster: Option<u128>) -> Admin {
@@ -179,6 +188,7 @@ impl Admin {
             dialer,
             addresses,
             local: None,
+            join_digest: Bytes::new(),
             cluster,
             peer_port: PEER_PORT,
             drain_timeout: PROMOTE_TIMEOUT,
@@ -390,9 +400,9 @@ impl Admin {
     /// The peer URL of the node on this machine, unless it is already `known`. A node with another `JOIN` does not count, because it may
     /// belong to another cluster.
     async fn local_url(&self, known: &BTreeSet<String>) -> Option<String> {
-        let (url, join_digest) = self.local.as_ref().filter(|(url, _)| !known.contains(url))?;
+        let url = self.local.as_ref().filter(|url| !known.contains(*url))?;
         let reply = self.dialer.client(url.clone()).request(None, &NodeRequest::Hello).await.ok()?;
-        (reply.extension.report?.join_digest == join_digest).then(|| url.clone())
+        (reply.extension.report?.join_digest == self.join_digest).then(|| url.clone())
     }
 }
 

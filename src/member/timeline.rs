@@ -84,7 +84,8 @@ impl Member {
         let named = others.pop().unwrap_or_else(|| {
             let index = self.machine.applied_log_id().map_or(0, |id| id.index);
             let now = TimelinePoint::at_entry(self.identity.cluster_id, 0, self.store().revision(), index);
-            let peer_urls = self.voter_urls().into_keys().collect();
+            let mut peer_urls = own.peer_urls.clone();
+            peer_urls.extend(self.voter_urls().into_keys().filter(|url| !own.peer_urls.contains(url)));
             Timeline { peer_urls, ..own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations()) }
         });
         self.proposer.propose_command(command(Change::Name(named), Vec::new())).await.map(drop)

@@ -101,7 +101,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     pub async fn run(mut self) -> Result<()> {
         // Wrong settings must fail before anything is written.
         let password = root_password::read(self.options)?;
-        self.options.backups().map(StoreSurvey::new).transpose()?;
+        self.options.backups().map(|store| StoreSurvey::new(store, Vec::new())).transpose()?;
 
         let stop = self.stop;
         loop {
@@ -299,7 +299,8 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
         if self.options.restores && store.is_none() {
-            store.insert(StoreSurvey::new(&self.options.backup)?).seen_running = directory::seen_running(self.config);
+            let own_urls = listed(self.config).into_iter().flat_map(|seat| seat.peer_urls).collect();
+            store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config);
         }
         let point = match store {
             Some(store) => match store.poll().await {

@@ -327,6 +327,8 @@ fn copy_on_other_machines_does_not_hide_its_original() {
 
     // Until the original goes on, the copy may be a real restore on new machines.
     assert_eq!(latest(&world.store), Ok(&world.store[1]));
+    let own_lists = [vec!["a"], vec!["c"], vec!["a", "c"], vec!["d"]].map(|urls| urls.into_iter().map(String::from).collect::<Vec<_>>());
+    assert_eq!(own_lists.map(|urls| bystanders(&world.store, &urls)), [vec![RESTORED], vec![], vec![], vec![]]);
     world.go_on();
     assert_eq!(latest(&world.store), Ok(&world.store[2]));
 }

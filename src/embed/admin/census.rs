@@ -9,8 +9,7 @@ use tokio::time::Instant;
 
 use super::{Admin, REQUEST_TIMEOUT};
 use crate::embed::bootstrap::client::{self, Reply};
-use crate::embed::bootstrap::paxos::{JoinList, NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
-use crate::embed::bootstrap::wire;
+use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
 use crate::embed::cluster::refusal::NO_SOURCE;
 use crate::embed::recovery::answers::{self, Answer, Decision};
 use crate::error::{Error, Result};
@@ -63,7 +62,8 @@ impl Census {
     /// Makes the nodes of other deployments count as silent, if any node has the `JOIN` list with this digest.
     fn dismiss_strangers(&mut self, join_digest: &[u8]) {
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
-        let familiar: Vec<u64> = self.answers().filter(|answer| answer.report.join_digest == join_digest).flat_map(family).collect();
+        let familiar: Vec<u64> =
+            self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest).flat_map(family).collect();
         let is_stranger = |answer: &Answer| !familiar.is_empty() && !family(answer).iter().any(|id| familiar.contains(id));
 
         for (_, (url, _)) in self.answers.extract_if(.., |_, (_, answer)| is_stranger(answer)) {
@@ -132,7 +132,7 @@ impl Admin {
                 requests.push(self.survey_one(url.clone(), request).map(move |outcome| (url, outcome)));
             }
             let Some((url, outcome)) = requests.next().await else {
-                census.dismiss_strangers(&wire::id(JoinList::new(self.addresses.clone(), 0).id));
+                census.dismiss_strangers(&self.join_digest);
                 return census;
             };
 

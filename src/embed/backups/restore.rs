@@ -164,6 +164,7 @@ pub(in crate::embed) fn stage(
     options.initial_cluster = format!("{}={peer_url}", config.hostname);
     options.name.clone_from(&config.hostname);
     options.wal_dir = config.log_dir(node);
+    options.join_urls = config.join_urls();
     options.initial_advertise_peer_urls = vec![peer_url];
     options.initial_cluster_token = token(&decision);
     options.mark_compacted = options.bump_revision > 0;

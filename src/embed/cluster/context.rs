@@ -31,7 +31,7 @@ use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
 use crate::net::tls::{Subject, Trust};
 use crate::proto::node::{Report, ServerTarget};
-use crate::proto::recovery::Standing;
+use crate::proto::recovery::{History, Standing};
 use crate::recovery::lifecycle::{self, Facts, Step};
 use crate::telemetry::status::StatusSource;
 use crate::util::log_limiter::LogLimiter;
@@ -317,8 +317,11 @@ impl NodeContext {
 
         let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.standing.is_some());
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
+            // The server's quorum may be gone by now.
             Some(server) => {
-                Standing { has_quorum: false, is_running: false, voters: BTreeMap::new(), ..server.report.standing.unwrap_or_default() }
+                let Standing { cluster_id, name, history, rivals, abandoned, .. } = server.report.standing.unwrap_or_default();
+                let history = history.map(|history| History { has_majority: false, ..history });
+                Standing { cluster_id, name, history, rivals, abandoned, ..Standing::default() }
             }
             None => {
                 Standing { cluster_id: self.known().and_then(|known| raft_cluster_id(&known.decision)).unwrap_or(0), ..Standing::default() }

@@ -79,7 +79,7 @@ impl<'a> SelfRestore<'a> {
             _ => return pending().await,
         };
 
-        let mut survey = StoreSurvey::new(backup)?;
+        let mut survey = StoreSurvey::new(backup, self.config.join_urls())?;
         survey.seen_running = self.node.record.file().seen_running;
         let mut tasks = self.node.driver.restore_task.clone();
         let mut backoff = RETRY_BACKOFF;
