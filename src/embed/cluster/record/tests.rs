@@ -128,6 +128,7 @@ fn damaged_and_newer_files_are_refused() {
         claimants: vec![id(7)],
         outdated_member: 8,
         seen_running: 10,
+        forks: Vec::new(),
         restored_from: Some(Default::default()),
         is_backup_due: true,
     };
