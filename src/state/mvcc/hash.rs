@@ -28,12 +28,8 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use crate::error::{ApplyError, Result};
-use crate::proto::{EncodedKv, leading_key};
 use crate::storage::Revision;
-use crate::storage::history::LazyRecord;
 use crate::util::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 use crate::util::throttle::yield_if_throttled;
@@ -179,15 +175,6 @@ impl HashScan {
     fn finish(self, revision: i64) -> KvHash {
         KvHash { hash: self.crc, revision, compacted: self.compacted, hashed: self.upto }
     }
-}
-
-/// The key of a record, or `None` if the record is dead by now. Reads the whole of a large record only if its key is very long.
-pub(super) fn key_of(store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -> Result<Option<Bytes>> {
-    if let Some(key) = lazy.head()?.as_ref().and_then(leading_key) {
-        return Ok(Some(key));
-    }
-    let decode = |bytes| EncodedKv::from_encoded(bytes).decode().map(|kv| kv.key).map_err(|_| store.history.missing(revision));
-    lazy.read()?.map(|record| decode(record.bytes)).transpose()
 }
 
 /// An unfinished hash, with the pin that it needs.

@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::hash::key_of;
 use super::{Pin, PinnedHistory, Store, range};
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
+use crate::proto::{EncodedKv, leading_key};
 use crate::storage::Revision;
-use crate::storage::history::RECORD_OVERHEAD;
+use crate::storage::history::{LazyRecord, RECORD_OVERHEAD};
 use crate::util::heavy_hitters::HeavyHitters;
 use crate::util::key_names::{bounded, prefix_of};
 use crate::util::throttle::yield_if_throttled;
@@ -208,4 +208,13 @@ impl UsageScan {
             self.pass.largest.truncate(KEY_ROWS_MAX);
         }
     }
+}
+
+/// The key of a record, or `None` if the record is dead by now. Reads the whole of a large record only if its key is very long.
+fn key_of(store: &Store, revision: Revision, lazy: &LazyRecord<'_>) -> Result<Option<Bytes>> {
+    if let Some(key) = lazy.head()?.as_ref().and_then(leading_key) {
+        return Ok(Some(key));
+    }
+    let decode = |bytes| EncodedKv::from_encoded(bytes).decode().map(|kv| kv.key).map_err(|_| store.history.missing(revision));
+    lazy.read()?.map(|record| decode(record.bytes)).transpose()
 }
