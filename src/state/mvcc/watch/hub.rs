@@ -196,6 +196,10 @@ impl WatchHub {
     pub fn publish(&self, committed: &Committed) {
         // Wake the sessions only after releasing the locks, because sessions on other threads start running at once.
         self.queue(committed).into_iter().for_each(Waker::wake);
+        self.enforce_memory_limit();
+    }
+
+    fn enforce_memory_limit(&self) {
         if let Some(memory) = self.memory.get().filter(|memory| memory.is_full(Part::Events)) {
             self.drop_queues(memory).into_iter().for_each(Waker::wake);
         }
@@ -384,13 +388,18 @@ impl WatchHub {
     }
 }
 
+/// Charges a batch that is about to be queued for this many further watches.
+fn charge_queued(memory: &Arc<ClientMemory>, batch: &Batch, cost: usize, watches: usize) {
+    // The encoding is a second copy of the events.
+    let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, 2 * cost + QUEUED_BATCH_BYTES));
+    charge.grow(watches * QUEUED_REFERENCE_BYTES);
+}
+
 impl WatchGroup {
     fn deliver(&self, batch: &Arc<Batch>, memory: Option<&Arc<ClientMemory>>, woken: &mut Vec<Waker>) {
         let cost = batch.cost();
         if let Some(memory) = memory {
-            // The encoding is a second copy of the events.
-            let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, 2 * cost + QUEUED_BATCH_BYTES));
-            charge.grow(self.members.len() * QUEUED_REFERENCE_BYTES);
+            charge_queued(memory, batch, cost, self.members.len());
         }
         woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.push(id, batch, cost)));
     }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::{Batch, COMMIT_QUEUES, EventQueue, WatchHub};
+use super::{Batch, COMMIT_QUEUES, EventQueue, WatchHub, charge_queued};
 use crate::state::mvcc::watch::events::BATCH_OVERHEAD;
 use crate::state::mvcc::{Committed, Event, STEP_KEYS};
 use crate::util::sync::lock;
@@ -34,6 +34,9 @@ impl WatchHub {
 
         for Collected { watches, events, cost } in self.collect(committed, pause) {
             let batch = events.map(|events| Batch::new(committed.revision, events.into_iter().cloned().collect()));
+            if let (Some(memory), Some(batch)) = (self.memory.get(), &batch) {
+                charge_queued(memory, batch, cost, watches.len());
+            }
             let woken = watches.iter().filter_map(|(id, queue)| match &batch {
                 Some(batch) => queue.push(*id, batch, cost),
                 None => queue.mark_behind(*id, committed.revision),
@@ -46,6 +49,7 @@ impl WatchHub {
             // A stream without any of these events may be waiting to report its progress.
             queue.waker.wake();
         }
+        self.enforce_memory_limit();
     }
 
     /// Collects the events of a commit by the groups that they match, within the limits for any other commit.
