@@ -144,8 +144,13 @@ async fn send_replies(
         let batch = unless_reset(pin!(batch), |cx| send.poll_reset(cx)).await?;
         match batch {
             Some((bytes, outcome)) => {
+                let is_full = bytes.len() >= BATCH_BYTES;
                 send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze())).await?;
                 outcome?;
+                // One flow control window holds tens of thousands of requests, and Raft shares this thread.
+                if is_full {
+                    tokio::task::yield_now().await;
+                }
             }
             None => {
                 let mut room = Box::pin(usage.room_for_message(prepared.is_some()));

@@ -146,6 +146,8 @@ where
 
                 let response = response.map_err(Into::into)?;
                 send_message(&mut send, response, None, &usage, &in_flight).await?;
+                // Nothing above has to wait while requests are buffered, and Raft shares this thread.
+                tokio::task::coop::consume_budget().await;
             }
             if buf.is_empty() { Ok(()) } else { Err(Status::unknown("unexpected EOF").into()) }
         };
