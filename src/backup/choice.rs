@@ -153,10 +153,10 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
 }
 
 /// Lists the chains that a restore would choose from, and returns the catalog with a warning for the running cluster, if there is one.
-pub(super) fn review(ends: Catalog, store: &dyn BackupStore) -> Result<(Catalog, Option<String>), Error> {
+pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<(Catalog, Option<String>), Error> {
     let read = |mut catalog: Catalog| {
         catalog.list_open_chains(store)?;
-        let warning = warning(&catalog, store);
+        let warning = warning(&without_bystanders(catalog.clone(), own_urls), store);
         Ok((catalog, warning))
     };
     ends.conclude(store, read, |(_, warning)| warning.is_some())

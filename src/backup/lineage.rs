@@ -3,7 +3,7 @@
 //! ```text
 //! A   r10 ── r20 ── r30          A's r20 was restored as B, while the store had r30
 //!             └ B   r1020        the latest is B's r1020
-//! A   … ── r40                   A went on after B began: there is no latest, unless B is a copy on other machines
+//! A   … ── r40                   A went on after B began, as after a rehearsal: there is no latest
 //! C   r1                         the disks were lost, and the cluster started empty: there is no latest
 //! ```
 
@@ -40,14 +40,14 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
     ends(replaced).into_iter().map(|(_, end)| end.point).collect()
 }
 
-/// The clusters whose backups are no candidates for the latest: copies on other machines than their originals. Such a copy may be a real
-/// restore, so the original must have gone on, or be of the deployment with the `own_urls` for which a backup is chosen.
+/// The clusters whose backups the deployment with these peer URLs passes over: copies of its data on other machines. Without that
+/// knowledge a copy counts like any timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
+    let is_own = |end: &Lineage| end.peer_urls.iter().any(|url| own_urls.contains(url));
     let is_bystander = |copy: &Lineage| {
-        let is_own = |original: &Lineage| copy.is_apart_from(own_urls) && !original.is_apart_from(own_urls);
-        let mut originals = ends.iter().map(|(_, end)| *end).filter(|end| copy.is_copy_of(end) && copy.is_apart_from(&end.peer_urls));
-        originals.any(|original| !copy.supersedes(original) || is_own(original))
+        let is_original = |end: &Lineage| is_own(end) && copy.is_copy_of(end) && copy.is_apart_from(&end.peer_urls);
+        !is_own(copy) && ends.iter().any(|(_, end)| is_original(end))
     };
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
 }
@@ -96,7 +96,7 @@ pub(super) enum Doubt<'a> {
 /// The latest readable backup, or else those between which an operator has to choose. An original that only its copies supersede is
 /// included, because its own servers have no use for those.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
-    let mut open = superseding(backups, &[]).map_or_else(|candidates| candidates, Vec::from_iter);
+    let mut open = superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter);
     let ends = ends(readable(backups));
     for (backup, end) in &ends {
         let later: Vec<&Lineage> = ends.iter().map(|(_, other)| *other).filter(|other| other != end && other.supersedes(end)).collect();
@@ -107,18 +107,18 @@ pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
     open
 }
 
-/// The backup that supersedes all readable ones, except those of the `ignored` clusters. The error has the candidates.
-fn superseding<'a>(backups: &'a [BackupInfo], ignored: &[u64]) -> Result<Option<&'a BackupInfo>, Vec<&'a BackupInfo>> {
-    let counted = || readable(backups).filter(|(_, lineage)| !ignored.contains(&lineage.point.cluster_id));
-    match ends(counted()).iter().find(|(_, end)| counted().all(|(_, other)| end.supersedes(other))) {
-        None if counted().next().is_some() => Err(candidates(backups, &ends(readable(backups)))),
+/// The backup that supersedes all readable ones, unless there are none. The error has the candidates.
+fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&BackupInfo>> {
+    let ends = ends(readable(backups));
+    match ends.iter().find(|(_, end)| readable(backups).all(|(_, other)| end.supersedes(other))) {
+        None if !ends.is_empty() => Err(candidates(backups, &ends)),
         found => Ok(found.map(|(backup, _)| *backup)),
     }
 }
 
-/// The backup that supersedes all others, apart from those of [`bystanders`].
+/// The backup that supersedes all others.
 pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
-    let found = superseding(backups, &bystanders(backups, &[])).map_err(Doubt::Diverged)?;
+    let found = superseding(backups).map_err(Doubt::Diverged)?;
 
     // The name of an unreadable backup still tells its revision.
     let unreadable = backups.iter().filter(|backup| backup.lineage.is_none()).max_by_key(|backup| backup.revision);

@@ -430,6 +430,10 @@ impl NewMember<'_> {
         let of_timeline = timeline.as_ref().map(|timeline| (META_TIMELINE, timeline.encode_to_vec().into()));
         let metas = compacted.into_iter().chain(of_timeline).chain([seed.membership_meta()]).collect();
 
+        // A snapshot in etcd's format names no cluster, so only that of the directory can be claimed.
+        let is_on_source = |fork: &Fork| fork.is_claim() && [0, fork.cluster_id].contains(&backup.header.cluster_id);
+        let is_successor = timeline.as_ref().is_some_and(|timeline| timeline.forks.iter().any(is_on_source));
+
         let created = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(backup.header.created_unix_s));
         let restored = Restored {
             source: self.file.to_owned(),
@@ -443,7 +447,7 @@ impl NewMember<'_> {
             keys: 0,
             alarms: 0,
             aside: None,
-            is_successor: self.takeover.claims,
+            is_successor,
         };
         Ok(NewCluster { identity, seed, metas, timeline, restored })
     }
@@ -493,17 +497,15 @@ impl NewMember<'_> {
         // A restore to a revision may have applied only a part of its last entry.
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
-        let mut forks = self.takeover.forks(parent, backup.header.applied.term, &replaced);
-
-        // A directory may not know the claims of its cluster yet.
-        let given_up = lineage::readable(&stored).filter(|(_, other)| self.takeover.given_up.contains(&other.point.cluster_id));
-        let claims = given_up.flat_map(|(_, other)| &other.forks).filter(|fork| fork.is_claim());
-        forks.extend(claims.filter(|fork| self.takeover.continued != Some(fork.cluster_id)).map(Fork::inherited));
+        let mut takeover = self.takeover.clone();
+        takeover.inherit(lineage::readable(&stored).map(|(_, other)| (other.point.cluster_id, &other.forks[..])));
+        let forks = takeover.forks(parent, backup.header.applied.term, &replaced);
         let mut timeline =
             Timeline { first_revision, peer_urls, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
 
         let strangers = lineage::readable(&stored).filter(|(_, other)| !source.is_of_family(other));
-        self.takeover.limit_claims(&mut timeline.forks, &strangers.map(|(_, other)| other.point.cluster_id).collect::<Vec<_>>());
+        let strangers: Vec<u64> = strangers.map(|(_, other)| other.point.cluster_id).collect();
+        takeover.limit_claims(&mut timeline.forks, source.point.cluster_id, &strangers);
         Some(timeline)
     }
 

@@ -147,11 +147,12 @@ impl Supervisor {
 
         // Several clusters of nodes may share a store, as long as none of them ships its log.
         let checks_content = matches!(self.subject, Subject::Member(_));
+        let own_urls: Vec<String> = self.subject.member().into_iter().flat_map(|member| member.voter_urls().into_keys()).collect();
         let read = move |store: &dyn BackupStore| {
             if !checks_content {
                 return Ok((Catalog { backups: store.list()?, ..Catalog::default() }, store.read_last_try(), None));
             }
-            let (catalog, warning) = choice::review(Catalog::read_ends(store)?, store)?;
+            let (catalog, warning) = choice::review(Catalog::read_ends(store)?, store, &own_urls)?;
             Ok((catalog, None, warning))
         };
 

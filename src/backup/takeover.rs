@@ -6,7 +6,8 @@
 //! | a self-restore | the backup's cluster; no writes |
 //! | by hand, with `--rejoin` | the same; the tail of the backup's timeline |
 //! | the same, over a directory of a cluster | also that cluster, and its claims; all of its writes: this is a rollback |
-//! | the same with `--latest`, over a client or from a shipped log | only the tail, because nothing is meant to be undone |
+//! | without `--rejoin`, over a member with its own list | the same, but none on a backup's cluster of another family |
+//! | either with `--latest`, over a client or from a shipped log | only the tail, because nothing is meant to be undone |
 //! | a recovery | all sides; the tail of its source's timeline, and the sides that the operator has chosen against |
 
 use std::path::Path;
@@ -27,7 +28,10 @@ use crate::storage::{dir, verdict_file};
 pub(crate) struct Takeover {
     cause: Cause,
     /// Whether the servers of the earlier clusters are to join the new one.
-    pub(super) claims: bool,
+    claims: bool,
+    /// Whether the claim follows only from the directory. It then covers only that directory's family, so that a repeated trial of a
+    /// backup stays a copy.
+    is_implied: bool,
     /// Whether the source is a surviving server, which had followed the leaders of its cluster until the disaster.
     is_from_server: bool,
     /// Whether an operator restores over a server's data.
@@ -35,7 +39,7 @@ pub(crate) struct Takeover {
     /// The clusters over whose directories an operator restores, as after an empty start. A standalone one may have the source's id.
     pub(super) given_up: Vec<u64>,
     /// The cluster whose latest state is restored, and which is therefore not chosen against.
-    pub(super) continued: Option<u64>,
+    continued: Option<u64>,
     resolution: Resolution,
     /// The backup store as a recovery's survey has read it. It is not read again, because it may hang.
     pub(super) store: Option<Arc<StoreContent>>,
@@ -92,7 +96,8 @@ impl Takeover {
         if !options.rejoin && !is_rollback {
             return Takeover::copy();
         }
-        Takeover::rejoin(identity.map(|identity| Previous::read(member, identity.cluster_id, &[])))
+        let previous = identity.map(|identity| Previous::read(member, identity.cluster_id, &[]));
+        Takeover { is_implied: !options.rejoin, ..Takeover::rejoin(previous) }
     }
 
     /// These circumstances for a restore of the latest state of the cluster `source`. That rolls the cluster back only if a server's data
@@ -127,10 +132,21 @@ impl Takeover {
         [parent].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
     }
 
-    /// Withdraws all claims of a copy. A successor withdraws those on `strangers` that it has only because it replaces their backups.
-    pub(crate) fn limit_claims(&self, forks: &mut [Fork], strangers: &[u64]) {
+    /// Adds the claims of the clusters that the operator gives up, from their `stored` forks. A directory may not know them yet.
+    pub(super) fn inherit<'a>(&mut self, stored: impl Iterator<Item = (u64, &'a [Fork])>) {
+        let of_given_up = stored.filter(|(cluster_id, _)| self.given_up.contains(cluster_id)).flat_map(|(_, forks)| forks);
+        let claims = of_given_up.filter(|fork| fork.is_claim() && self.continued != Some(fork.cluster_id));
+        let inherited: Vec<Fork> = claims.map(Fork::inherited).collect();
+        self.resolution.forks = forks::merged(&[&self.resolution.forks, &inherited]);
+    }
+
+    /// Withdraws the claims that the operator has not made from the forks of a timeline that continues the cluster `source`. A successor
+    /// makes none on `strangers` whose backups it merely replaces.
+    pub(crate) fn limit_claims(&self, forks: &mut [Fork], source: u64, strangers: &[u64]) {
+        let is_previous = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
+        let is_foreign = self.is_implied && !is_previous(source);
         let is_unintended = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.consent() == Consent::None && fork.decision == 0;
-        forks::disclaim(forks, |fork| !self.claims || is_unintended(fork));
+        forks::disclaim(forks, |fork| !self.claims || is_unintended(fork) || (is_foreign && !is_previous(fork.cluster_id)));
     }
 
     /// The conditions for the first start of the cluster with this timeline, given the stores that the restore has read.

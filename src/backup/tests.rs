@@ -55,7 +55,7 @@ fn list(store: &dyn BackupStore, verifies: bool) -> Result<(), String> {
 }
 
 fn health(store: &dyn BackupStore) -> Result<(), String> {
-    let (_, warning) = Catalog::read_ends(store).and_then(|ends| choice::review(ends, store)).map_err(|error| error.to_string())?;
+    let (_, warning) = Catalog::read_ends(store).and_then(|ends| choice::review(ends, store, &[])).map_err(|error| error.to_string())?;
     warning.map_or(Ok(()), Err)
 }
 

@@ -93,7 +93,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         && let Some(history) = extension.report.as_ref().and_then(|report| report.standing.as_ref()?.history.as_ref())
         && !history.forks.is_empty()
     {
-        let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &history.forks]);
+        let received = history.clone().without_separate().forks;
+        let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
     }
 

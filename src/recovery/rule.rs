@@ -215,9 +215,10 @@ fn loss_on_timeline(keeper: &History, other: &History) -> Loss {
     }
 
     let at_fork = |fork: &Fork| {
-        // The consent is for the last writes before a disaster. It does not cover a server that has kept serving, nor leaders whom the
-        // surviving server had never followed.
-        let is_beyond_tail = other.has_recent_write || (!fork.covers_later_terms && fork.term != 0 && write.term > fork.term);
+        // The consent is for the last writes before a disaster. It does not cover a server that has kept serving. Writes of a later term
+        // may be from after the disaster too, so it covers them only if the source was a backup, and their cluster has no quorum.
+        let is_of_later_term = fork.term != 0 && write.term > fork.term;
+        let is_beyond_tail = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {
             Loss::None
         } else if fork.consent() == Consent::Tail && !is_beyond_tail {

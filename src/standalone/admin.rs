@@ -183,8 +183,8 @@ fn remaining_steps(member: &Running, listed: &[Seat]) -> usize {
 
 /// Fails if a member has refused the command's token. That member must not be taken for a lost one.
 fn check_token(answers: &[Answer]) -> Result<(), String> {
-    // Beside a process that accepts the token, one that refuses it is a stranger at a reused address.
-    if answers.iter().any(|answer| answer.state.is_ok()) {
+    // Beside a member with data that accepts the token, a process that refuses it is a stranger at a reused address.
+    if answers.iter().any(|answer| answer.standing().is_some()) {
         return Ok(());
     }
     match answers.iter().find(|answer| answer.state.as_ref().is_err_and(|why| why.contains(OTHER_TOKEN))) {

@@ -325,12 +325,10 @@ fn copy_on_other_machines_does_not_hide_its_original() {
     assert!(!is_claimed(CLUSTER_OF_FLAGS, &world.store));
     assert_eq!(open_ends(&world.store), [&world.store[1], &world.store[0]]);
 
-    // Until the original goes on, the copy may be a real restore on new machines.
+    // For any other machines, the copy may be a real restore.
     assert_eq!(latest(&world.store), Ok(&world.store[1]));
     let own_lists = [vec!["a"], vec!["c"], vec!["a", "c"], vec!["d"]].map(|urls| urls.into_iter().map(String::from).collect::<Vec<_>>());
     assert_eq!(own_lists.map(|urls| bystanders(&world.store, &urls)), [vec![RESTORED], vec![], vec![], vec![]]);
-    world.go_on();
-    assert_eq!(latest(&world.store), Ok(&world.store[2]));
 }
 
 #[test]
@@ -339,4 +337,5 @@ fn copy_on_the_same_machines_is_not_passed_over() {
     world.restore_first(Consent::Unclaimed, "a");
     world.go_on();
     assert!(matches!(latest(&world.store), Err(Doubt::Diverged(_))));
+    assert!(bystanders(&world.store, &["a".into()]).is_empty());
 }

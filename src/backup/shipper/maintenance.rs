@@ -128,7 +128,7 @@ impl Shipper {
                 store.remove(&segment.name())?;
             }
 
-            let (catalog, warning) = choice::review(catalog, &*store)?;
+            let (catalog, warning) = choice::review(catalog, &*store, &Vec::from_iter(member.voter_urls().into_keys()))?;
             Ok(warning.or_else(|| choice::rival_warning(&member, &catalog)))
         };
         let warning = self.maker.blocking(finish).await?;

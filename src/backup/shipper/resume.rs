@@ -12,7 +12,9 @@
 //!   two histories are not mixed, but the earlier one expires in time.
 //! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
-use tokio::time::sleep;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 
 use super::{Cursor, Shipper};
 use crate::backup::catalog::{Catalog, Chain, StoredLog, StoredSegment, folder, reservation_name};
@@ -25,6 +27,9 @@ use crate::error::{Error, Result};
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
 use crate::util::environment;
+
+/// How long the check for a successor may take, before health reports it. The shipper then tries again.
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The stored part of the member's own timeline.
 pub(super) struct Stored {
@@ -55,7 +60,12 @@ impl Shipper {
             // A successor with writes stops this cluster. An upload before that verdict would leave the store without a latest state.
             let controls = self.member.controls();
             controls.request_store_check();
+            let deadline = Instant::now() + STORE_CHECK_TIMEOUT;
             while controls.is_store_check_pending() && self.maker.is_on_duty() {
+                if Instant::now() >= deadline {
+                    let problem = "the backup store has a successor of this cluster that cannot be read; see `quorate backup list`";
+                    return Err(Error::Failed(problem.into()));
+                }
                 sleep(self.poll_interval()).await;
             }
         }

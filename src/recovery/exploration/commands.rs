@@ -243,7 +243,7 @@ impl World {
         let is_stranger = |(id, len): &&(u64, usize)| !self.history(*id, *len).family().any(|id| source.family().any(|own| own == id));
         let strangers: Vec<u64> = replaces.iter().filter(is_stranger).map(|(id, _)| *id).collect();
         let mut forks = forks::merged(&[&takeover.forks(point(source.cluster_id, end.index), end.term, &replaced), &source.forks]);
-        takeover.limit_claims(&mut forks, &strangers);
+        takeover.limit_claims(&mut forks, source.cluster_id, &strangers);
 
         let log = vec![Entry { term: 1, write: 0, forks: forks.into() }];
         Cluster { log, inherited: self.writes_in(source), replaces, truth, ..Cluster::default() }

@@ -120,6 +120,11 @@ fn consent_for_a_backup_covers_the_writes_after_an_election() {
     recovered.history.forks[0].covers_later_terms = true;
     assert_eq!(verdict(&old, &recovered), Verdict::Join(Loss::Tail));
     assert_eq!(verdict(&recovered, &old), Verdict::Prevail);
+
+    // A quorum may have served for long, and have been restarted since.
+    let mut quorum = old.clone();
+    quorum.history.has_majority = true;
+    assert_eq!(verdict(&quorum, &recovered), Verdict::Diverged { stops_writes: true });
 }
 
 #[test]

@@ -253,9 +253,14 @@ async fn copy_at_a_listed_address_has_no_effect() {
     // The machine is retired with its directory, which does not make the restore a rollback.
     cluster[2].kill();
     let own = format!("--initial-cluster=staging={}", cluster[2].peer_url());
-    let output =
-        run(Command::new(binary()).args(["restore", backup.trim(), "--name=staging", &own, "--data-dir"]).arg(cluster[2].data_dir()));
-    assert!(output.contains("is a copy"), "{output}");
+    let mut restore = Command::new(binary());
+    restore.args(["restore", backup.trim(), "--name=staging", &own, "--data-dir"]).arg(cluster[2].data_dir());
+
+    // The second trial replaces the first, and still not production.
+    for _ in 0..2 {
+        let output = run(&mut restore);
+        assert!(output.contains("is a copy"), "{output}");
+    }
 
     start_as_stranger(&mut cluster[2], &[]).await;
     assert_undisturbed(&cluster[0], "of production").await;

@@ -9,7 +9,9 @@ The Job stays, for its log and as the record that the restore is done.
 {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation" }}
 {{- $_ := set $hook "checksum/restore" (include "quorate.restoreChecksum" .) }}
 {{- $labels := dict "app.kubernetes.io/component" "restore" }}
-{{- $args := list "restore" "$(RESTORE_SOURCE)" (include "quorate.restoreFlag" .) "--rejoin" "--data-dir=/bitnami/etcd/data" }}
+{{- $args := list "restore" "$(RESTORE_SOURCE)" (include "quorate.restoreFlag" .) "--data-dir=/bitnami/etcd/data" }}
+{{- /* Another release's backup must not claim that release's place. The restore replaces the volume's own cluster in any case. */}}
+{{- if not .Values.restore.from }}{{ $args = append $args "--rejoin" }}{{ end }}
 {{- $args = concat $args (list (print "--name=" $first) (print "--initial-cluster=" (include "quorate.initialCluster" .))) }}
 {{- $other := and .Values.restore.from .Values.restore }}
 apiVersion: batch/v1
