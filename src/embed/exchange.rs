@@ -88,8 +88,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     }
 
     // A restore over this directory inherits the cluster's claims. A server has them in its own files.
-    if extension.has_leader
-        && node.role() == Role::Client
+    if node.role() == Role::Client
         && let Some(history) = extension.report.as_ref().and_then(|report| report.standing.as_ref()?.history.as_ref())
         && !history.forks.is_empty()
     {
