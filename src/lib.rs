@@ -25,6 +25,7 @@
 //! # Where to start
 //! | for | see | in the repository |
 //! |---|---|---|
+//! | a tour, with an example for each task | | `docs/guide.md` |
 //! | a member in your program | [`Server`], [`Config`] | `docs/getting-started.md` |
 //! | the guarantees: durability, consistency, effects on the host | | `docs/getting-started.md` |
 //! | calls to a member, or to an etcd | [`client`] | `docs/client.md` |
@@ -129,6 +130,7 @@ pub use telemetry::{metrics, spans};
 #[doc = include_str!("../docs/configuration.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/getting-started.md")]
+#[doc = include_str!("../docs/guide.md")]
 #[doc = include_str!("../docs/migration.md")]
 #[doc = include_str!("../docs/mirror.md")]
 #[doc = include_str!("../docs/performance.md")]

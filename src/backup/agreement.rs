@@ -1,4 +1,4 @@
-//! Checks that the servers of a cluster would back up alike, before an odd one leads.
+//! Detects servers with different backup settings before one of them becomes the leader.
 //!
 //! Each server publishes a [`BackupSetup`]. The leader compares its own with all others, and each of those with the leader's, because the
 //! leader may have no backups at all. Equal paths may lead to different disks, so with continuous backups each server also looks for the

@@ -307,7 +307,7 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
     for other in candidates {
         let is_other_side = sides.iter().any(|it| it.name != side.name && it.head.history == other.history);
         let is_given_up = sides.len() > 1 && (is_other_side || !kept.covers(other));
-        // The choice of a reported tail ends its report.
+        // Keeping the set-aside data clears the warning `writes-set-aside`.
         decided.push(fork_from(other, kept, is_given_up || (kept.source.is_reported && other.history == kept.history)));
     }
     // The clusters of which only clients are left join too. The other sides' claims and choices are inherited, unless the kept side has

@@ -185,7 +185,7 @@ pub(crate) fn loss(keeper: &History, other: &History) -> Loss {
     if !keeper.shares_timeline(other) && forks_from(keeper, other).all(|fork| fork.index == 0) {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
             let part = History { cluster_id, timeline, last_write: Some(LogEnd { term, index }), committed: index, ..History::default() };
-            // A tail that another successor has served is no longer a mere tail.
+            // Another restored cluster has served these writes, so losing them needs new consent.
             if loss_on_timeline(keeper, &part) != Loss::None {
                 worst = Loss::Unaccepted;
             }

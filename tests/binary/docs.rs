@@ -91,6 +91,7 @@ pages! {
         compatibility: "docs/compatibility.md",
         contributing: "docs/CONTRIBUTING.md",
         decisions: "docs/decisions.md",
+        guide: "docs/guide.md",
         installation: "docs/installation.md",
         kubernetes: "docs/kubernetes.md",
         limits: "docs/limits.md",

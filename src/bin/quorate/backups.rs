@@ -87,7 +87,7 @@ fn verdict(restorable: &Result<i64, String>) -> String {
     }
 }
 
-/// The text of an error. A store that is refused is no invalid configuration.
+/// The text of an error, without the prefix "invalid configuration", which would mislead when the backup store is rejected.
 fn reason(error: &Error) -> String {
     if let Error::Config(why) = error { why.clone() } else { super::ownership::describe(error) }
 }

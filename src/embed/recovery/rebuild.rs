@@ -82,7 +82,7 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     let old = node.record.file();
     let Record { origin, authorities, removed_nodes, ledger, .. } = old.record.unwrap_or_default();
 
-    // The pins and the older clusters concern ids that end with the old cluster.
+    // Drop the pins and the list of older clusters: their ids are meaningless in the new cluster.
     let mut record = Record { origin, removed_nodes, ledger, ..Record::default() };
     record.merge_authorities(&authorities);
     RecordFile {

@@ -51,7 +51,7 @@ impl StateMachine {
         // Loading reads through the page cache, and would miss damage below it.
         let mut cursor = ScrubCursor::default();
         while backend.scrub(&mut cursor)? {}
-        // A history takes all that it finds to be durable.
+        // Sync first: opening a history assumes that everything it reads is durable.
         backend.sync()?;
 
         let open = || {

@@ -1,4 +1,4 @@
-//! The part of a status that only an embedded node knows: zones, other clusters, and its own warnings.
+//! The part of a status that comes from outside the member: an embedded node's zones and other clusters, and the warnings of either mode.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
