@@ -133,9 +133,16 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     })
 }
 
+/// Keeps the error of a sync from passing for a [shortage](Error::is_shortage), which would be retried. NFS and FUSE may return any error.
+pub(crate) fn failed_sync(err: io::Error) -> io::Error {
+    let is_shortage = err.kind() == io::ErrorKind::WouldBlock
+        || matches!(rustix::io::Errno::from_io_error(&err), Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE));
+    if is_shortage { io::Error::other(err) } else { err }
+}
+
 /// Makes file creations, renames and removals in a directory durable.
 pub(crate) fn sync_dir(path: &Path) -> Result<()> {
-    File::open(path).and_then(|dir| dir.sync_all()).map_err(|err| Error::io("sync the directory", path, err))
+    File::open(path).and_then(|dir| dir.sync_all().map_err(failed_sync)).map_err(|err| Error::io("sync the directory", path, err))
 }
 
 /// Durably gives a file or a directory another name in the same directory.
@@ -194,12 +201,12 @@ pub(crate) fn write_whole_with(dir: &Path, name: &str, fill: impl FnOnce(&mut Fi
         let handle = File::open(dir)?;
         let mut file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
         fill(&mut file)?;
-        file.sync_all()?;
+        file.sync_all().map_err(failed_sync)?;
         fs::rename(&temporary, &path).map(|()| handle)
     };
     // A partial file would keep a full disk full.
     let handle = write().inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(|err| Error::io("write", &path, err))?;
-    handle.sync_all().map_err(|err| Error::io("sync the directory", dir, err))
+    handle.sync_all().map_err(|err| Error::io("sync the directory", dir, failed_sync(err)))
 }
 
 /// Copies a directory recursively and durably, replacing anything at `to`.
@@ -424,6 +431,16 @@ mod tests {
         assert!(matches!(lock_dir(dir.path()), Err(Error::Locked { .. })));
         drop(lock);
         lock_dir(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn failed_sync_is_never_a_shortage() {
+        use rustix::io::Errno;
+        let error = |errno: Errno| Error::io("sync", "file", failed_sync(errno.into()));
+        for errno in [Errno::AGAIN, Errno::MFILE, Errno::NFILE] {
+            assert!(!error(errno).is_shortage(), "{errno}");
+        }
+        assert!(error(Errno::NOSPC).is_disk_full());
     }
 
     #[test]

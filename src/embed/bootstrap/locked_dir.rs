@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, openat, renameat, unlinkat};
 use rustix::io::retry_on_intr;
 
 use crate::error::{Error, Result};
-use crate::storage::files::{DirLock, FileId, check_in_place, lock_dir, make_dir};
+use crate::storage::files::{DirLock, FileId, check_in_place, failed_sync, lock_dir, make_dir};
 
 #[derive(Debug)]
 pub(crate) struct LockedDir {
@@ -75,9 +75,9 @@ impl LockedDir {
             let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY | OFlags::CLOEXEC;
             let mut file = File::from(retry_on_intr(|| openat(dir, &temporary, flags, Mode::RUSR | Mode::WUSR))?);
             file.write_all(content)?;
-            file.sync_all()?;
+            file.sync_all().map_err(failed_sync)?;
             renameat(dir, &temporary, dir, name)?;
-            dir.sync_all()
+            dir.sync_all().map_err(failed_sync)
         };
         if let Err(err) = write() {
             // A partial file would keep a full disk full.

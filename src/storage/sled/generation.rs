@@ -61,7 +61,9 @@ use super::retired::Retired;
 use super::watched::WatchedThread;
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, length_if_existing, retry_read};
-use crate::storage::files::{DirLock, check_in_place, free_bytes, list_with_prefix, make_dir, remove_tree, share_dir, sync_dir};
+use crate::storage::files::{
+    DirLock, check_in_place, failed_sync, free_bytes, list_with_prefix, make_dir, remove_tree, share_dir, sync_dir,
+};
 use crate::system;
 use crate::util::throttle::yield_if_throttled;
 
@@ -400,8 +402,7 @@ impl Generation {
         self.flush()?;
         if self.fsync {
             // After a failure the kernel considers the lost pages clean. A retry would prove nothing, so the sync is not retried.
-            let synced = self.file.sync_data().map_err(|e| Error::io("sync", self.path.join("db"), e));
-            synced.map_err(|error| self.fail(if error.is_shortage() { Error::failed(error) } else { error }))?;
+            self.file.sync_data().map_err(|e| self.fail(Error::io("sync", self.path.join("db"), failed_sync(e))))?;
         }
         self.synced.fetch_max(applied, Ordering::SeqCst);
         Ok(())
@@ -514,7 +515,7 @@ pub(super) fn after(key: &[u8]) -> Vec<u8> {
 }
 
 fn sync_file(path: &Path) -> Result<()> {
-    File::open(path).and_then(|file| file.sync_all()).map_err(|e| Error::io("sync", path, e))
+    File::open(path).and_then(|file| file.sync_all().map_err(failed_sync)).map_err(|e| Error::io("sync", path, e))
 }
 
 /// Bytes of the files directly in a directory.

@@ -34,7 +34,7 @@ pub(super) use self::pointer::{POINTER_BYTES, Pointer};
 use super::retired::remove_or_defer;
 use crate::error::{Error, Result};
 use crate::storage::damage::{length_if_existing, retry_read};
-use crate::storage::files::{check_in_place, if_existing, list_with_prefix, make_dir, sync_dir};
+use crate::storage::files::{check_in_place, failed_sync, if_existing, list_with_prefix, make_dir, sync_dir};
 use crate::storage::{VALUE_BYTES_MAX, uncached};
 use crate::system;
 use crate::util::checksum::crc32c;
@@ -213,7 +213,7 @@ impl ValueFiles {
                 yield_if_throttled();
             }
         }
-        if self.fsync { file.sync_data() } else { Ok(()) }
+        if self.fsync { file.sync_data().map_err(failed_sync) } else { Ok(()) }
     }
 
     /// Truncates a file, or removes it if `len` is 0. Neither needs to be durable.
@@ -253,7 +253,7 @@ impl ValueFiles {
         let created = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = created.map_err(|err| Error::io("create", &path, err))?;
         if self.fsync {
-            dir.sync_all().map_err(|err| Error::io("sync the directory", &self.dir, err))?;
+            dir.sync_all().map_err(|err| Error::io("sync the directory", &self.dir, failed_sync(err)))?;
         }
         self.add_file(number, file, 0);
         Ok(number)
