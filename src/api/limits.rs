@@ -46,6 +46,9 @@ const OPEN_PORT_SHARE: usize = 32;
 #[cfg(any(feature = "gateway", test))]
 const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 
+/// With `memory-limit`, a connection may always have this many streams, because their limit may shrink below those that are open.
+const STREAMS_FREE: usize = 3;
+
 /// A complete request up to this size counts as a part of its stream, so that small requests are neither slowed nor refused.
 const UNCOUNTED_REQUEST_BYTES: usize = 1 << 10;
 
@@ -200,6 +203,7 @@ pub(super) struct ConnectionUsage {
     /// The bytes that were received since the last [look](Self::take_received).
     received: AtomicUsize,
     unread: Unread,
+    streams: AtomicUsize,
     partial: AtomicUsize,
     certificate: OnceLock<Arc<ClientCertificate>>,
 }
@@ -245,6 +249,7 @@ impl ConnectionUsage {
             has_progress: AtomicBool::new(false),
             received: AtomicUsize::new(0),
             unread: Unread::default(),
+            streams: AtomicUsize::new(0),
             partial: AtomicUsize::new(0),
             certificate: OnceLock::new(),
         })
@@ -326,7 +331,11 @@ impl ConnectionUsage {
 
     /// Counts a stream; `None` if there are too many.
     pub fn open_stream(self: &Arc<Self>) -> Option<OpenStream> {
-        self.limits.memory.try_add(Part::Streams, STREAM_BYTES).then(|| OpenStream { usage: self.clone(), request_bytes: 0 })
+        let open = OpenStream { usage: self.clone(), request_bytes: 0 };
+        let memory = &self.limits.memory;
+        let here = self.streams.fetch_add(1, Ordering::Relaxed);
+        let all = memory.add(Part::Streams, STREAM_BYTES);
+        (all <= memory.limit(Part::Streams) || (memory.is_limited() && here < STREAMS_FREE)).then_some(open)
     }
 
     /// Returns an empty counter for large headers.
@@ -370,6 +379,16 @@ impl OpenStream {
         Ok(())
     }
 
+    /// Checks that a stream that may idle for days leaves a quarter of `memory-limit`'s part for streams to the calls.
+    ///
+    /// # Errors
+    /// ResourceExhausted.
+    pub fn check_may_idle(&self) -> Result<(), Status> {
+        let memory = &self.usage.limits.memory;
+        let is_crowded = memory.is_limited() && memory.used(Part::Streams) > memory.limit(Part::Streams) / 4 * 3;
+        if is_crowded { Err(too_many_requests()) } else { Ok(()) }
+    }
+
     pub fn release_request(&mut self) {
         if self.request_bytes > 0 {
             self.usage.limits.memory.release(Part::Requests, std::mem::take(&mut self.request_bytes));
@@ -380,6 +399,7 @@ impl OpenStream {
 impl Drop for OpenStream {
     fn drop(&mut self) {
         self.release_request();
+        self.usage.streams.fetch_sub(1, Ordering::Relaxed);
         self.usage.limits.memory.release(Part::Streams, STREAM_BYTES);
     }
 }

@@ -366,6 +366,7 @@ impl Member {
         let reads = self.long_reads.clone();
         let ctx = self.ctx.clone();
         self.watch()
+            .counted()
             .encoding_elsewhere(Box::new(move |batch, store| reads.run(move |allowance| batch.prepare(&store, allowance))))
             .closing_elsewhere(Box::new(move |task| ctx.spawn(task)))
     }

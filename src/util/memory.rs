@@ -4,10 +4,11 @@
 //! steps. Each step gets the rest of the previous one, so a growing store or a crowd of idle clients shrinks the buffers:
 //!
 //! ```text
-//! shared memory        164 MiB
+//! shared memory        228 MiB
 //! - State               36          never refused: every member has to apply the log
-//! = left for clients   128          Connections may take 4/8 of it, Streams 2/8, and Watches 1/8
-//! - those three         64
+//! = left for clients   192          Connections may take 4/8 of it, Streams 2/8, and Watches 1/8
+//! - those three         96
+//! - a third             32          buffers are copied on their way, and an allocator keeps the peak of each thread
 //! = left for buffers    64          Requests may take 3/8 of it, Responses 2/8, Events 2/8, and Reads 1/8
 //! ```
 //!
@@ -130,7 +131,7 @@ impl ClientMemory {
         let for_clients = bytes.saturating_sub(self.used(Part::State)).max(bytes / 4);
         let for_buffers = || {
             let idle = self.used(Part::Connections) + self.used(Part::Streams) + self.used(Part::Watches);
-            for_clients.saturating_sub(idle).max(for_clients / 8)
+            for_clients.saturating_sub(idle).max(for_clients / 8) / 3 * 2
         };
         match part {
             Part::State => bytes - bytes / 4,
@@ -223,9 +224,9 @@ mod tests {
 
     #[test]
     fn state_and_idle_clients_shrink_the_buffers() {
-        let memory = Arc::new(ClientMemory::shared(164 * MIB, MIB));
+        let memory = Arc::new(ClientMemory::shared(228 * MIB, MIB));
         memory.set_state(36 * MIB);
-        let connections = memory.try_charge(Part::Connections, 64 * MIB).unwrap();
+        let connections = memory.try_charge(Part::Connections, 96 * MIB).unwrap();
         assert!(memory.try_charge(Part::Connections, 1).is_none());
         assert_eq!(BUFFERS.map(|part| memory.limit(part) / MIB), [24, 16, 16, 8]);
 
@@ -235,12 +236,12 @@ mod tests {
 
     #[test]
     fn full_parts_stay_within_the_shared_memory() {
-        let memory = ClientMemory::shared(160 * MIB, MIB);
+        let memory = ClientMemory::shared(224 * MIB, MIB);
         memory.set_state(32 * MIB);
         for part in [Part::Connections, Part::Streams, Part::Watches].into_iter().chain(BUFFERS) {
             assert!(memory.try_add(part, memory.limit(part)));
         }
-        assert_eq!(memory.used.iter().map(|used| used.load(Ordering::Relaxed)).sum::<usize>(), 160 * MIB);
+        assert_eq!(memory.used.iter().map(|used| used.load(Ordering::Relaxed)).sum::<usize>(), 216 * MIB);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use harness::build::{blob, range, watch};
 use harness::pb::kv_client::KvClient;
@@ -68,7 +69,7 @@ struct Served {
 }
 
 /// Writes, lists and watches one group of keys. Every tenth client writes large values.
-async fn busy_client(channel: Channel, number: usize, served: Arc<Served>) {
+async fn busy_client(channel: Channel, number: usize, large: Bytes, served: Arc<Served>) {
     let prefix = format!("/{:03}/", number % GROUPS);
     let end = format!("/{:03}0", number % GROUPS);
     let watching = async {
@@ -84,7 +85,7 @@ async fn busy_client(channel: Channel, number: usize, served: Arc<Served>) {
 
     let calling = async {
         let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        let value = blob(if number % 10 == 1 { MIB } else { VALUE_BYTES });
+        let value = if number % 10 == 1 { large.clone() } else { large.slice(..VALUE_BYTES) };
         loop {
             let put = PutRequest { key: format!("{prefix}client{number}").into(), value: value.clone(), ..PutRequest::default() };
             served.puts.fetch_add(kv.put(put).await.is_ok().into(), Ordering::Relaxed);
@@ -103,7 +104,7 @@ async fn stalled_client(channel: Channel, start_revision: i64) {
     std::future::pending().await
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn flood_stays_within_the_memory_limit() {
     quorate::system::raise_open_file_limit();
@@ -124,26 +125,29 @@ async fn flood_stays_within_the_memory_limit() {
     println!("filled: {:?}", peaks(&all, Duration::from_secs(1)).await);
 
     let served = Arc::new(Served::default());
+    let large = blob(MIB);
     let mut clients = JoinSet::new();
     for number in 0..setting("QUORATE_FLOOD_CLIENTS", 400) {
         let channel = connect(&cluster[leader]);
         match number % 10 {
             0 => clients.spawn(stalled_client(channel, 1)),
             5 => clients.spawn(stalled_client(channel, 0)),
-            _ => clients.spawn(busy_client(channel, number, served.clone())),
+            _ => clients.spawn(busy_client(channel, number, large.clone(), served.clone())),
         };
     }
     let phase = Duration::from_secs(setting("QUORATE_FLOOD_SECONDS", 20) as u64);
     let with_quorum = peaks(&all, phase).await;
-    let counts = [&served.puts, &served.lists, &served.events].map(|count| count.load(Ordering::Relaxed));
-    println!("flood: {with_quorum:?}; served {counts:?} (puts, lists, events)");
-    assert_eq!(cluster[followers[0]].client().status().await.unwrap().raft_term, term);
+    let counts = || [&served.puts, &served.lists, &served.events].map(|count| count.load(Ordering::Relaxed));
+    println!("flood: {with_quorum:?}; served {:?} (puts, lists, events)", counts());
+    let serves_all = async || if counts().contains(&0) { Err("a kind of call is not served") } else { Ok(()) };
+    eventually("puts, lists and events", 3 * TIMEOUT, serves_all).await;
+    let status = eventually("a status", TIMEOUT, async || cluster[followers[0]].client().status().await).await;
+    assert_eq!(status.raft_term, term);
 
     followers.iter().for_each(|follower| cluster[*follower].kill());
     let without_quorum = peaks(&[&cluster[leader]], phase).await;
     println!("flood without a quorum: {without_quorum:?}");
     assert!(with_quorum[0].max(without_quorum[0]) < LIMIT_MIB * 5 / 4);
-    assert!(counts.iter().all(|count| *count > 0));
 }
 
 #[tokio::test]

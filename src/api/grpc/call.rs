@@ -30,6 +30,9 @@ use crate::util::silence::unless_silent;
 /// and keep one of the few places for snapshots and long reads. All other responses wait indefinitely.
 pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
+/// The requests of these services count twice. Decoding copies their strings, while keys and values remain slices of the message.
+const SERVICES_WITH_STRINGS: [&str; 2] = ["etcdserverpb.Auth", "etcdserverpb.Cluster"];
+
 /// The first byte of a message's prefix: how the message is encoded.
 const PLAIN: u8 = 0;
 const COMPRESSED: u8 = 1;
@@ -80,7 +83,8 @@ impl ServerCall {
     /// Receives the single message of a request and runs the handler on it.
     pub async fn handle<T: 'static>(&mut self, in_flight: &InFlight, handler: &Arc<RequestHandler<T>>) -> Result<T, Failure> {
         let message = self.receive(in_flight).await?;
-        self.open.count_request(message.len())?;
+        let copies = if SERVICES_WITH_STRINGS.contains(&in_flight.service()) { 2 } else { 1 };
+        self.open.count_request(copies * message.len())?;
         let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         self.message = message.clone();
 

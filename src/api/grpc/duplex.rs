@@ -78,7 +78,7 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     in_flight: InFlight,
     open: impl FnOnce(OpenedStream<M>) -> R,
 ) -> CallFuture {
-    if let Err(status) = call.check_encoding() {
+    if let Err(status) = call.check_encoding().and_then(|()| call.open.check_may_idle()) {
         call.fail(&status, &in_flight);
         return super::done();
     }

@@ -16,7 +16,7 @@
 //! ```
 //!
 //! With `memory-limit`, one response for each connection may be too many. So these measures begin at half of the memory for responses. Once
-//! all of it is used, [no stream](Limits::is_exhausted) produces a message and large reads are refused, until the closing has made room.
+//! all of it is used, [no stream](Limits::is_exhausted) produces a message and large reads are refused, and the closing begins sooner.
 //!
 //! # Invariants
 //! - Until then, a connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client,
@@ -47,6 +47,9 @@ pub(in crate::api) const HELD_BYTES_MAX: usize = 8 << 20;
 
 /// How long bytes must stay unread before they count against their connection in a shortage.
 pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The same while the memory is [exhausted](Limits::is_exhausted), because all other streams then wait.
+const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a stream or connection that waits because of a shortage checks whether other connections have ended it.
 pub(in crate::api) const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
@@ -268,7 +271,12 @@ impl Limits {
                 total.overdue = total.bytes;
                 total.round += 1;
             }
-            silence(SHORTAGE_TIMEOUT).await;
+            for _ in 0..SHORTAGE_TIMEOUT.as_secs() / EXHAUSTION_TIMEOUT.as_secs() {
+                silence(EXHAUSTION_TIMEOUT).await;
+                if self.is_exhausted() {
+                    break;
+                }
+            }
             self.close_largest_holders();
         }
     }
@@ -295,7 +303,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::api::testing::{MIB, limits};
+    use crate::api::testing::{ClientMemory, MIB, limits};
 
     fn connections<const N: usize>() -> (Arc<Limits>, [Arc<ConnectionUsage>; N]) {
         let limits = limits();
@@ -325,6 +333,27 @@ mod tests {
         }
         assert_eq!(connections.each_ref().map(|connection| connection.closing.is_cancelled()), [false, true, false, false]);
         assert_eq!(limits.closed.counts(), [(CloseReason::UnreadResponses, 1)]);
+    }
+
+    /// Whether a connection that holds `bytes` of a limit of 16 MiB is closed before half of the usual timeout.
+    async fn is_closed_early(bytes: usize) -> bool {
+        let mut limits = limits();
+        Arc::get_mut(&mut limits).unwrap().memory = Arc::new(ClientMemory::shared(96 * MIB, 0));
+        assert_eq!(limits.memory.limit(Part::Responses), 16 * MIB);
+        let connection = ConnectionUsage::of_host(limits.clone());
+        let _unread = connection.hold(Payload::Message, bytes);
+        let _ = tokio::time::timeout(SHORTAGE_TIMEOUT / 2, limits.end_shortages()).await;
+        connection.closing.is_cancelled()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn holder_that_makes_all_streams_wait_is_closed_early() {
+        assert!(is_closed_early(16 * MIB).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn holder_that_leaves_room_is_not_closed_early() {
+        assert!(!is_closed_early(15 * MIB).await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -106,6 +106,11 @@ impl InFlight {
         self.began.elapsed()
     }
 
+    /// The full name of the method's service.
+    pub fn service(&self) -> &'static str {
+        self.metrics.service
+    }
+
     /// The method's name.
     pub fn method(&self) -> &'static str {
         self.metrics.method

@@ -10,7 +10,7 @@ use super::*;
 use crate::api::Port;
 use crate::api::limits::Payload;
 use crate::api::limits::unread::SHORTAGE_RECHECK;
-use crate::proto::etcdserverpb::WatchRequest;
+use crate::proto::etcdserverpb::{AuthenticateRequest, WatchRequest};
 
 const TOO_MANY: (i32, &str) = (8, "etcdserver: too many requests");
 
@@ -102,6 +102,37 @@ async fn streams_wait_while_the_memory_for_responses_is_used_up() {
 
     drop(unread);
     assert_eq!(watch.await.unwrap().status(), (0, ""));
+}
+
+#[tokio::test]
+async fn watch_streams_leave_room_for_calls() {
+    let server = TestServer::start_adjusted(|limits| limits.memory = Arc::new(ClientMemory::shared(64 * MIB, 0))).await;
+    let client = server.connect().await;
+    let memory = &server.limits.memory;
+    let idle = memory.charge(Part::Streams, memory.limit(Part::Streams) / 4 * 3);
+    let watch = post(&client, request("/etcdserverpb.Watch/Watch"), vec![message(&WatchRequest::default())]).await.unwrap();
+    assert_eq!(watch.status(), TOO_MANY);
+    serves(&server).await;
+
+    // The limit may shrink below the streams that are open.
+    idle.grow(64 * MIB);
+    serves(&server).await;
+}
+
+#[tokio::test]
+async fn login_counts_with_its_decoded_copy() {
+    let router = |state: &Arc<State>, metrics: &Arc<crate::telemetry::metrics::Metrics>| {
+        let wait = |_: Arc<State>, _: crate::api::CallInfo, _: AuthenticateRequest| std::future::pending::<Result<()>>();
+        let router = Router::new(LIMIT, SLOW, metrics.clone()).unary("etcdserverpb.Auth", "Authenticate", state, wait);
+        App { grpc: Some(Arc::new(router)), ..App::default() }
+    };
+    let server = TestServer::serve(limits(), router).await;
+    let client = server.connect().await;
+    let login = message(&AuthenticateRequest { name: "root".into(), password: "x".repeat(MIB) });
+    tokio::select! {
+        answer = post(&client, request("/etcdserverpb.Auth/Authenticate"), vec![login]) => panic!("{answer:?}"),
+        () = server.until(|server| server.limits.memory.used(Part::Requests) >= 2 * MIB) => {}
+    }
 }
 
 #[tokio::test]

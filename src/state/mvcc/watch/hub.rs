@@ -240,6 +240,9 @@ impl WatchHub {
         if registry.watches == 0 {
             return woken;
         }
+        if let Some(memory) = self.memory.get() {
+            registry.undroppable_bytes = registry.undroppable_bytes.min(memory.used(Part::Events));
+        }
 
         if let [event] = committed.events.as_slice() {
             // This is by far the most frequent case. The commit has one event, so all groups share one batch.

@@ -86,6 +86,8 @@ pub(crate) struct Session {
     progress: Option<i64>,
     /// Alternates between queued events and catching up; flips with each poll.
     turn: bool,
+    /// See [`counted`](Self::counted).
+    is_counted: bool,
     sampler: Option<Arc<Sampler>>,
     /// When the last catch-up step and the last long encoding began, if a sample was running then.
     step_began: Option<Instant>,
@@ -167,6 +169,7 @@ impl Session {
             encoder: None,
             encoding: None,
             closer: None,
+            is_counted: false,
         }
     }
 
@@ -185,6 +188,12 @@ impl Session {
     /// Leaves the removal of many watches to a task, when the session is dropped.
     pub fn closing_elsewhere(mut self, closer: Spawner) -> Self {
         self.closer = Some(closer);
+        self
+    }
+
+    /// Counts the session's watches in the hub's memory, and refuses those beyond its limit. The host's own watches are never refused.
+    pub fn counted(mut self) -> Self {
+        self.is_counted = true;
         self
     }
 
@@ -244,7 +253,8 @@ impl Session {
             return Err(ApplyError::Compacted.to_string());
         }
         let key_bytes = request.key.len() + request.range_end.len();
-        let charge = self.hub.memory.get().map(|memory| memory.try_charge_watch(key_bytes).ok_or(TOO_MANY_WATCHES)).transpose()?;
+        let memory = self.hub.memory.get().filter(|_| self.is_counted);
+        let charge = memory.map(|memory| memory.try_charge_watch(key_bytes).ok_or(TOO_MANY_WATCHES)).transpose()?;
 
         // An empty key means the smallest possible key. The keys are copied, because a slice would keep the whole request in memory.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&request.key) };

@@ -289,7 +289,7 @@ fn session_for_two_long_watches() -> (Session, Arc<ClientMemory>) {
     let (_, store, hub) = furnished(LIMITS);
     let memory = ClientMemory::with_limit(Part::Watches, 2500);
     hub.count_in(memory.clone());
-    (Session::new(hub, store), memory)
+    (Session::new(hub, store).counted(), memory)
 }
 
 /// Creates a watch with 1000 bytes of keys. Returns the reason why it was refused, if any.
@@ -302,6 +302,13 @@ fn create_long(session: &mut Session) -> String {
 fn watch_beyond_the_memory_for_watches_is_refused() {
     let (mut session, _) = session_for_two_long_watches();
     assert_eq!([(); 3].map(|()| create_long(&mut session)), ["", "", "etcdserver: too many watches"]);
+}
+
+#[test]
+fn watches_of_the_host_are_not_refused() {
+    let (_, store, hub) = furnished(LIMITS);
+    hub.count_in(ClientMemory::with_limit(Part::Watches, 0));
+    assert_eq!(create_long(&mut Session::new(hub, store)), "");
 }
 
 #[test]
