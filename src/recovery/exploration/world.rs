@@ -149,10 +149,6 @@ impl Cluster {
     pub fn writes(&self, len: usize) -> Set {
         self.log[..len].iter().fold(self.inherited, |writes, entry| writes | entry.write)
     }
-
-    pub fn own_writes(&self) -> Set {
-        self.writes(self.log.len()) & !self.inherited
-    }
 }
 
 fn machines_in(set: Machines) -> impl Iterator<Item = usize> + Clone {
