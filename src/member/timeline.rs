@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Member;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::proto::internal::timeline_change::Change;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 use crate::proto::peer::MembersRequest;
@@ -81,14 +81,24 @@ impl Member {
 
         // Adopt the id of a peer if one has it, and choose a new one otherwise.
         others.retain(|other| other.id != 0);
+        let now = self.applied_point().await?;
         let named = others.pop().unwrap_or_else(|| {
-            let index = self.machine.applied_log_id().map_or(0, |id| id.index);
-            let now = TimelinePoint::at_entry(self.identity.cluster_id, 0, self.store().revision(), index);
             let mut peer_urls = own.peer_urls.clone();
             peer_urls.extend(self.voter_urls().into_keys().filter(|url| !own.peer_urls.contains(url)));
             Timeline { peer_urls, ..own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations()) }
         });
         self.proposer.propose_command(command(Change::Name(named), Vec::new())).await.map(drop)
+    }
+
+    /// The state's position, read between two entries: a long entry publishes its revision before it counts as applied.
+    async fn applied_point(&self) -> Result<TimelinePoint> {
+        let machine = self.ctx.machine.clone();
+        let cluster_id = self.identity.cluster_id;
+        let read = async move {
+            let index = machine.applied_log_id().map_or(0, |id| id.index);
+            TimelinePoint::at_entry(cluster_id, 0, machine.store().revision(), index)
+        };
+        self.ctx.raft.with_state_machine(move |_| Box::pin(read)).await.map_err(Error::failed)
     }
 
     /// The timelines of the other members that respond; `None` if one of them runs a release without timelines.

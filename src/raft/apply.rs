@@ -562,14 +562,18 @@ impl RaftStateMachine<TypeConfig> for Applier {
     }
 
     async fn get_current_snapshot(&mut self) -> std::io::Result<Option<Snapshot>> {
-        let Position { log_id: Some(log_id), membership } = self.machine.applied() else { return Ok(None) };
-        let meta = SnapshotMeta { last_log_id: Some(log_id), last_membership: membership };
-        if self.machine.is_halted() {
-            // An error would stop Raft. A snapshot without content only fails the transfer.
-            return Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Durable }));
+        if self.machine.applied_log_id().is_none() {
+            return Ok(None);
         }
-        let start = self.machine.begin_live_snapshot().await.map_err(to_io)?;
-        Ok(Some(Snapshot { meta, snapshot: SnapshotHandle::Outgoing(Box::new(start)) }))
+        // This may wait for a replay, which can advance the state or halt it.
+        let (position, snapshot) = match self.machine.begin_live_snapshot().await {
+            Ok(start) => (start.position.clone(), SnapshotHandle::Outgoing(Box::new(start))),
+            // An error would stop Raft. A snapshot without content only fails the transfer.
+            Err(_) if self.machine.is_halted() => (self.machine.applied(), SnapshotHandle::Durable),
+            Err(error) => return Err(to_io(error)),
+        };
+        let meta = SnapshotMeta { last_log_id: position.log_id, last_membership: position.membership };
+        Ok(Some(Snapshot { meta, snapshot }))
     }
 }
 

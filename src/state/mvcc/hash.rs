@@ -255,7 +255,7 @@ impl Store {
         let mut from = Vec::new();
         loop {
             let state = self.state();
-            if at == state.revision {
+            if at == self.counted_revision(&state) {
                 return state.index.live() > 0;
             }
             let mut entries = state.index.range(&from, Bound::Unbounded);
