@@ -153,7 +153,7 @@ impl ClientBackend {
         self.timers().runtime()
     }
 
-    fn timers(&self) -> &Timers {
+    pub fn timers(&self) -> &Timers {
         match self {
             ClientBackend::InProcess(local) => local.timers(),
             ClientBackend::Remote(remote) => &remote.timers,

@@ -144,6 +144,7 @@ impl SessionQueue {
     async fn enter_with(self, guard: KeyGuard, value: Bytes) -> Result<(QueueEntry, bool)> {
         let (sender, entered) = oneshot::channel();
         let session = self.session.clone();
+        let was_running = session.client().backend.timers().check().is_ok();
         // This task continues if the caller stops waiting, because the transaction may already have been sent and its key must then be
         // deleted.
         let enter = async move {
@@ -152,7 +153,7 @@ impl SessionQueue {
         };
         session.client().backend.spawn(enter).detach();
         // If no result arrives, the task was cancelled because its runtime shut down.
-        entered.await.unwrap_or(Err(Error::Stopped))
+        entered.await.unwrap_or_else(|_| Err(if was_running { Error::Stopped.in_flight() } else { Error::Stopped }))
     }
 
     /// Puts the session's key into the queue, unless it is there already. Also returns whether the key is the first.

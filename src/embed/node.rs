@@ -31,7 +31,8 @@ const BLOCKING_THREADS: usize = 4;
 /// A running node. Dropping it stops it without waiting; [`shutdown`](Self::shutdown) waits. See the [module](super).
 ///
 /// Each watch receiver that it returns starts with the current value, and gets later ones a moment after the node. While the host keeps a
-/// value borrowed from a receiver, that receiver is not updated; the node is not affected.
+/// value borrowed from a receiver, that receiver and its clones are not updated; the node is not affected. While 16 receivers of one kind
+/// exist, further ones are clones of each other, and start with the last value that those have got.
 #[must_use = "dropping a node stops it"]
 pub struct Node {
     running: RunningNode,

@@ -8,11 +8,12 @@
 //! ```
 //!
 //! # Invariants
-//! - A new receiver has the current value. Later values follow a moment after the source's, in order; some may be skipped.
-//! - A kept `Ref` delays only its own receiver and that receiver's clones, up to [`OWN_CHANNELS_MAX`] subscribers.
+//! - Values follow a moment after the source's, in order; some may be skipped. The receivers close with the source.
+//! - Up to [`OWN_CHANNELS_MAX`] subscribers, a new receiver has the current value, and a kept `Ref` delays only its own receiver and that
+//!   receiver's clones.
 //! - A subscriber has a thread only while its value changes, or while it keeps a `Ref` across a change.
 
-use std::sync::{Mutex, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -37,7 +38,8 @@ type Delivery<T> = (T, oneshot::Sender<()>);
 pub(crate) struct Relay<T> {
     source: watch::Receiver<T>,
     runtime: Handle,
-    own_channels: Mutex<Vec<watch::Sender<T>>>,
+    /// Weak, so that the channels close with the source, or with the runtime.
+    own_channels: Mutex<Vec<Weak<watch::Sender<T>>>>,
     shared_channel: OnceLock<watch::Receiver<T>>,
 }
 
@@ -49,7 +51,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Relay<T> {
 
     pub fn subscribe(&self) -> watch::Receiver<T> {
         let mut own_channels = lock(&self.own_channels);
-        own_channels.retain(|channel| !channel.is_closed());
+        own_channels.retain(|channel| channel.upgrade().is_some_and(|channel| !channel.is_closed()));
         if own_channels.len() < OWN_CHANNELS_MAX {
             let (sender, receiver) = self.open_channel();
             own_channels.push(sender);
@@ -62,16 +64,18 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Relay<T> {
         receiver
     }
 
-    fn open_channel(&self) -> (watch::Sender<T>, watch::Receiver<T>) {
+    fn open_channel(&self) -> (Weak<watch::Sender<T>>, watch::Receiver<T>) {
         let mut source = self.source.clone();
         let (sender, receiver) = watch::channel(source.borrow_and_update().clone());
-        self.runtime.spawn(forward(source, sender.clone()));
-        (sender, receiver)
+        let sender = Arc::new(sender);
+        let channel = Arc::downgrade(&sender);
+        self.runtime.spawn(forward(source, sender));
+        (channel, receiver)
     }
 }
 
 /// Copies each value of `source` to `target`, until either is closed.
-async fn forward<T: Clone + PartialEq + Send + Sync + 'static>(mut source: watch::Receiver<T>, target: watch::Sender<T>) {
+async fn forward<T: Clone + PartialEq + Send + Sync + 'static>(mut source: watch::Receiver<T>, target: Arc<watch::Sender<T>>) {
     let mut thread = None;
     loop {
         tokio::select! {
@@ -100,7 +104,7 @@ async fn forward<T: Clone + PartialEq + Send + Sync + 'static>(mut source: watch
 }
 
 /// Starts a thread that sends values to `target`. It exits when the result is dropped. The caller queues one value at a time.
-fn start_thread<T: PartialEq + Send + Sync + 'static>(target: watch::Sender<T>) -> std::io::Result<mpsc::Sender<Delivery<T>>> {
+fn start_thread<T: PartialEq + Send + Sync + 'static>(target: Arc<watch::Sender<T>>) -> std::io::Result<mpsc::Sender<Delivery<T>>> {
     let (sender, deliveries) = mpsc::channel::<Delivery<T>>();
     let deliver = move || {
         for (value, done) in deliveries {
@@ -146,7 +150,7 @@ mod tests {
         assert_eq!(lock(&relay.own_channels).len(), OWN_CHANNELS_MAX);
 
         sender.send_replace(1);
-        drop((sender, relay));
+        drop(sender);
         for receiver in &mut receivers {
             receiver.changed().await.unwrap();
             assert_eq!(*receiver.borrow(), 1);
