@@ -85,6 +85,7 @@ mod forward;
 mod gate;
 mod in_flight;
 mod in_process;
+mod kept;
 mod key_locks;
 mod keys;
 mod list;
@@ -200,6 +201,11 @@ fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
 impl Client {
     fn of(backend: ClientBackend) -> Self {
         Client { backend, namespace: None, gate: None }
+    }
+
+    /// The client of the program that runs a member.
+    pub(crate) fn of_host(anchor: &Anchor) -> Self {
+        Client::of(ClientBackend::InProcess(anchor.backend()))
     }
 
     /// An in-process client with the permissions that the member grants to these credentials. It keeps the member alive.

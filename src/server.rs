@@ -236,7 +236,7 @@ impl Server {
 
     /// An in-process client that calls this member directly, without a socket or encoding.
     pub fn client(&self) -> Client {
-        self.running.anchor.client()
+        Client::of_host(&self.running.anchor)
     }
 
     /// The bound client addresses. Where port 0 was configured, this has the port that the system chose.

@@ -17,7 +17,7 @@ use tokio::time::{Interval, MissedTickBehavior, interval_at};
 pub(super) use self::remote_caller::RemoteCaller;
 use self::sampling::HostCall;
 use super::events::{WatchMessage, confirm_creation, message_of};
-use super::local::{Anchored, Kept};
+use super::kept::{Anchored, Kept};
 use super::runtime::Task;
 use super::{LeaseTime, Result};
 use crate::api::Api;
@@ -217,7 +217,7 @@ impl InProcess {
         let backup = self.in_task(|local| async move { local.api().backup(&local.caller(), true).await }).await?;
         let chunks = stream::try_unfold(backup, |mut backup| async move { Ok(backup.next().await?.map(|chunk| (chunk, backup))) });
 
-        let chunks: Kept<BoxStream<'static, Result<Bytes>>> = Kept::new(self, chunks.boxed());
+        let chunks: Kept<BoxStream<'static, Result<Bytes>>> = Kept::new(&self.anchored, chunks.boxed());
         Ok(stream::poll_fn(move |cx| chunks.with(|_, chunks| chunks.poll_next_unpin(cx))?).boxed())
     }
 
@@ -312,7 +312,7 @@ impl InProcessWatch {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             ticks
         });
-        Ok((InProcessWatch { session: Kept::new(local, session), health: member.health(), progress_ticks }, revision))
+        Ok((InProcessWatch { session: Kept::new(&local.anchored, session), health: member.health(), progress_ticks }, revision))
     }
 
     /// The next message of a watch that has not returned its last one. Cancel-safe.

@@ -12,33 +12,22 @@
 //! - Only a call in flight holds the member, as an [`InProcess`]. A stream that waits for its next item does not.
 //! - The member's last status is stored before the member becomes unreachable.
 
-use std::any::Any;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use tokio_util::sync::CancellationToken;
 
-use super::Client;
-use super::backend::ClientBackend;
 use super::in_process::{Identity, InProcess};
+use super::kept::Anchored;
 use super::remote::LastKnown;
 use super::runtime::{RuntimeShutdown, Timers};
 use crate::api::Api;
 use crate::error::{Error, Result};
-use crate::member::Member;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::util::sync::lock;
 
 /// Keeps a member reachable for the host's clients. Once it is dropped, their calls fail with `Stopped`.
 pub(crate) struct Anchor {
     anchored: Arc<Anchored>,
     backend: LocalBackend,
-}
-
-/// A member, and the values that are [kept](Kept) with it, by their addresses.
-pub(super) struct Anchored {
-    pub api: Api,
-    kept: Mutex<BTreeMap<usize, Arc<dyn Any + Send + Sync>>>,
 }
 
 impl Anchor {
@@ -47,8 +36,8 @@ impl Anchor {
         Anchor { anchored, backend }
     }
 
-    pub fn client(&self) -> Client {
-        Client::of(ClientBackend::InProcess(self.backend.clone()))
+    pub(super) fn backend(&self) -> LocalBackend {
+        self.backend.clone()
     }
 }
 
@@ -81,7 +70,7 @@ struct Link {
 fn connect(api: Api, identity: Identity) -> (Arc<Anchored>, LocalBackend) {
     let timers = Timers::new(api.member.runtime().clone(), RuntimeShutdown::announced_by(api.member.stop_token()));
     let stopping = api.stop.clone();
-    let anchored = Arc::new(Anchored { api, kept: Mutex::default() });
+    let anchored = Anchored::new(api);
     let link = Link { anchored: Arc::downgrade(&anchored), timers, stopping, last: OnceLock::new() };
     (anchored, LocalBackend { link: Arc::new(link), identity, _owned: None })
 }
@@ -129,38 +118,5 @@ impl LocalBackend {
     /// A header with the member's newest revision.
     pub fn header(&self) -> ResponseHeader {
         self.inspect(|api| api.member.header_now(), |last| last.status.header.unwrap_or_default())
-    }
-}
-
-/// A value that holds files or memory of a member. It is dropped with this handle or with the member, whichever comes first.
-pub(super) struct Kept<T> {
-    value: Weak<Mutex<T>>,
-    anchored: Weak<Anchored>,
-}
-
-impl<T: Send + 'static> Kept<T> {
-    /// `value` must not hold an [`InProcess`], which would keep the member alive.
-    pub fn new(local: &InProcess, value: T) -> Kept<T> {
-        let value = Arc::new(Mutex::new(value));
-        let kept = Kept { value: Arc::downgrade(&value), anchored: Arc::downgrade(&local.anchored) };
-        lock(&local.anchored.kept).insert(kept.value.as_ptr().addr(), value);
-        kept
-    }
-
-    /// # Errors
-    /// `Stopped` if the member is gone.
-    pub fn with<R>(&self, access: impl FnOnce(&Member, &mut T) -> R) -> Result<R> {
-        let (anchored, value) = self.anchored.upgrade().zip(self.value.upgrade()).ok_or(Error::Stopped)?;
-        let mut value = lock(&value);
-        Ok(access(&anchored.api.member, &mut value))
-    }
-}
-
-impl<T> Drop for Kept<T> {
-    fn drop(&mut self) {
-        if let Some(anchored) = self.anchored.upgrade() {
-            // The value is dropped after the lock is released.
-            let _value = lock(&anchored.kept).remove(&self.value.as_ptr().addr());
-        }
     }
 }

@@ -18,8 +18,8 @@ use super::{Mirror, MirrorView, Source};
 use crate::client::backend::ClientBackend;
 use crate::client::changes::Changes;
 use crate::client::events::{WatchMessage, confirm_creation, message_of};
+use crate::client::kept::Kept;
 use crate::client::list::{ListUpdate, Listing};
-use crate::client::local::Kept;
 use crate::client::requests::copied;
 use crate::error::Result;
 use crate::proto::KeyValue;
@@ -133,7 +133,7 @@ impl Updates {
 
         let kvs = MirrorView { mirror, pin }.list(&self.prefix)?;
         let watch = match member {
-            Some(member) => SourceWatch::Member(Kept::new(&member, session)),
+            Some(member) => SourceWatch::Member(Kept::new(&member.anchored, session)),
             None => SourceWatch::Copy(Box::new(session)),
         };
         self.followed = Some((source, watch));

@@ -47,7 +47,6 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
 
 use ::sled::{Db, IVec, Tree};
 use bytes::Bytes;
@@ -58,6 +57,7 @@ use super::current::{GENERATION, directory_name};
 use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
 use super::retired::Retired;
+use super::stale_lock::{self, LOCK_PAUSE, LOCK_TRIES};
 use super::watched::WatchedThread;
 use crate::error::{Error, Result};
 use crate::storage::damage::{damaged, length_if_existing, retry_read};
@@ -92,11 +92,6 @@ const WRITE_FACTOR: u64 = 5;
 /// The bytes that a placeholder counts for in a [chunk](Generation::chunk): skipping a few hundred takes as long as reading one page.
 const PLACEHOLDER_COST: usize = 128;
 
-/// Attempts, 10 ms apart, to open a database that its previous owner in this process is still closing. After that, opening fails with
-/// `Error::Locked`.
-pub(super) const LOCK_TRIES: usize = 300;
-pub(super) const LOCK_PAUSE: Duration = Duration::from_millis(10);
-
 /// The name of the file that marks a generation with a partially applied batch.
 const DAMAGED: &str = "DAMAGED";
 
@@ -128,7 +123,7 @@ struct Handle {
     db: Db,
     /// Set when sled has stopped responding; dropping it would then block forever too.
     stalled: OnceLock<()>,
-    /// Shows that sled's lock is not [stale](super::stale_lock).
+    /// Shows that sled's lock is not [stale](stale_lock).
     _in_use: DirLock,
 }
 
@@ -178,7 +173,7 @@ impl Generation {
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
         let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;
-        super::stale_lock::remove(&path)?;
+        stale_lock::remove(&path)?;
         // sled's own errors do not tell a failed read from a failed write.
         for file in small_files(&path) {
             retry_read(|| fs::read(&file).map_err(|err| Error::io("read", &file, err)))?;

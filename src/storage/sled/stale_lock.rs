@@ -11,14 +11,18 @@
 use std::fs::File;
 use std::path::Path;
 use std::thread;
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::generation::{LOCK_PAUSE, LOCK_TRIES};
 use super::retained::RetainedCopy;
 use crate::error::Result;
 use crate::storage::files::lock_dir_itself;
+
+/// Attempts, 10 ms apart, to lock a database that its previous owner in this process is still closing.
+pub(super) const LOCK_TRIES: usize = 300;
+pub(super) const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Replaces the closed generation in `path` with a copy, if sled's lock stays held without an owner.
 ///
