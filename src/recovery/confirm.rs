@@ -82,7 +82,7 @@ mod tests {
     }
 
     fn confirmation(cause: Cause) -> Confirmation {
-        Confirmation { cause: cause.into(), pulses: vec![beat(FORMER, 1)], ..Confirmation::default() }
+        Confirmation { cause: cause.into(), pulses: vec![beat(FORMER, 1)] }
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,7 +8,7 @@
 //!
 //! `QUORATE_EXPLORE=FAULTS,WRITES,COMMANDS,EVENTS` sets the bounds of `larger_bounds_keep_the_invariants`.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 use self::commands::Restore;
 use self::world::{Backups, Bug, MACHINES, Order, SPARE, World};
@@ -113,9 +113,9 @@ fn apply(world: &mut World, event: &Event) -> bool {
 
 /// Searches breadth first. Returns the number of distinct states, or a violation with the shortest sequence of events that leads to it.
 fn explore(bounds: Bounds, bug: Option<Bug>) -> Result<usize, String> {
-    let mut states = HashSet::new();
-    let mut expanded = HashSet::new();
-    let mut healed = HashSet::new();
+    let mut states = BTreeSet::new();
+    let mut expanded = BTreeSet::new();
+    let mut healed = BTreeSet::new();
     let mut frontier: Vec<(World, Bounds, String)> = Vec::new();
     for backups in [Backups::None, Backups::Scheduled, Backups::Continuous] {
         frontier.extend(World::beginnings(backups, bug).map(|(world, name)| (world, bounds, format!("{backups:?} backups, {name}"))));

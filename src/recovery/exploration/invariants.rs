@@ -1,7 +1,7 @@
 //! The [invariants](crate::recovery#invariants) that concern a state. The world itself reports those that concern a step: an unasked
 //! rollback, a verdict about a bystander, and a stopped side that writes to the backup store.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
 use super::commands::Restore;
 use super::world::{MACHINES, Order, SPARE, World};
@@ -12,7 +12,7 @@ use crate::recovery::rule;
 const REMEDIES_MAX: usize = 2;
 
 /// Checks a state, and the state that follows if the faults end there. `healed` has the fingerprints of the latter that were checked.
-pub fn check(world: &World, healed: &mut HashSet<u64>) -> Result<(), String> {
+pub fn check(world: &World, healed: &mut BTreeSet<u64>) -> Result<(), String> {
     check_now(world)?;
 
     for order in [Order::Ascending, Order::Descending] {
