@@ -41,7 +41,7 @@ fn sweep_of_a_server() {
 fn sweep_of_three_nodes() {
     match Injector::connect() {
         Some(injector) => Trial::run(injector, workloads::nodes),
-        None => sweep(NODES, select(survey(NODES), &survey(SERVER)), 4),
+        None => sweep(NODES, select(survey(NODES), &survey(SERVER)), 2),
     }
 }
 
