@@ -181,9 +181,11 @@ fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
 /// A warning if the store has backups of another cluster that may have writes which the member's cluster lacks.
 pub(super) fn rival_warning(member: &Member, catalog: &Catalog) -> Option<String> {
     let cluster_id = member.identity.cluster_id;
+    let timeline = member.timeline();
     let live = Lineage {
         point: TimelinePoint { cluster_id, ..TimelinePoint::default() },
-        forks: member.timeline().known_forks(cluster_id),
+        forks: timeline.known_forks(cluster_id),
+        predecessors: timeline.predecessors,
         peer_urls: member.voter_urls().into_keys().collect(),
         ..Lineage::default()
     };

@@ -71,6 +71,8 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
     let id = live.point.cluster_id;
     let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == id);
     others.retain(|(_, other)| !is_decided_over(&live.forks, &other.point) && !own.iter().any(|(_, end)| end.supersedes(other)));
+    // A restored cluster may have no backup yet.
+    others.retain(|(_, other)| !live.predecessors.iter().any(|point| point.reaches(&other.point)));
     let last_of = |is_meant: &dyn Fn(&Lineage) -> bool| {
         others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
     };
@@ -79,8 +81,9 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
     let shares_machine = |other: &Lineage| other.peer_urls.iter().any(|url| live.peer_urls.contains(url));
-    let claimed = last_of(&|other| is_related(other) && live.is_of_family(other)).map(RivalBackup::Claimed);
-    claimed.or_else(|| last_of(&|other| is_related(other) || shares_machine(other)).map(RivalBackup::Unclaimed))
+    let is_near = |other: &Lineage| is_related(other) || shares_machine(other);
+    let claimed = last_of(&|other| is_near(other) && live.is_of_family(other)).map(RivalBackup::Claimed);
+    claimed.or_else(|| last_of(&is_near).map(RivalBackup::Unclaimed))
 }
 
 /// Why a store has no latest backup.

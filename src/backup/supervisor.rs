@@ -162,7 +162,8 @@ impl Supervisor {
             Ok((catalog, last_try, warning)) => {
                 self.see(&catalog.backups, last_try.as_ref());
                 self.report_stranded(&catalog);
-                let rival = || choice::rival_warning(self.subject.member()?, &catalog);
+                // Stranded backups have a remedy of their own.
+                let rival = || choice::rival_warning(self.subject.member().filter(|_| self.stranded(&catalog).is_none())?, &catalog);
                 warning.or_else(rival).or_else(|| self.maker.activity().pruning_failure.clone())
             }
             // A client needs no access to the store, and a failed backup is reported by itself.

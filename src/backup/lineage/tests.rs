@@ -253,8 +253,11 @@ const STRANGER: u64 = 200;
 
 impl World {
     fn rival_of(&self, number: usize) -> Option<RivalBackup<'_>> {
-        let Cluster { id, timeline: Timeline { forks, peer_urls, .. }, .. } = self.clusters[number].clone();
-        rival_of(&Lineage { point: TimelinePoint::at_entry(id, 0, 0, 0), forks, peer_urls, ..Lineage::default() }, &self.store)
+        let Cluster { id, timeline: Timeline { forks, predecessors, peer_urls, .. }, .. } = self.clusters[number].clone();
+        rival_of(
+            &Lineage { point: TimelinePoint::at_entry(id, 0, 0, 0), forks, predecessors, peer_urls, ..Lineage::default() },
+            &self.store,
+        )
     }
 
     /// Restores the first backup on the machine with this URL, and backs the result up.
@@ -306,6 +309,14 @@ fn side_that_was_given_up_is_no_rival_even_before_the_next_backup() {
         world.clusters[0].timeline.forks = vec![Fork { surveyed_revision, ..choice }];
         assert_eq!(world.rival_of(0).is_some(), is_rival);
     }
+}
+
+#[test]
+fn parent_is_no_rival_before_the_first_backup_of_its_successor() {
+    let mut world = two_clusters("b");
+    world.restore_first(Consent::Tail, "a");
+    world.store.pop();
+    assert_eq!(world.rival_of(2), None);
 }
 
 #[test]
