@@ -162,6 +162,11 @@ impl Shipper {
             let outcome = self.ship_while_on_duty(&mut backoff).await;
             self.start_over();
             if let Err(error) = outcome {
+                // A shortage is no fault of the store, and may end at any moment.
+                if error.is_shortage() {
+                    backoff.reset();
+                }
+
                 let failure = error.to_string();
                 if is_missing(&error) && self.cursor().is_none() {
                     self.member.counters().backups.set_problem(StoreProblem::ChainLost, Some(failure.clone()));

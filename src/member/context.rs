@@ -336,7 +336,9 @@ impl MemberContext {
     /// The shortage of file descriptors or threads that affects this member now, if any.
     pub fn shortage(&self) -> Option<Shortage> {
         let cause = self.wal.shortage().or_else(|| self.counters().shortage().current())?;
-        Some(Shortage { cause: cause.to_string(), blocks_writes: self.wal.is_starved() || self.store().history().is_behind() })
+        // A full port is reported too, but holds up no write.
+        let blocks_writes = cause.is_shortage() && (self.wal.is_starved() || self.store().history().is_behind());
+        Some(Shortage { cause: cause.to_string(), blocks_writes })
     }
 
     /// Whether this member's state is wrong or out of date, so that it must not answer as the leader.

@@ -53,6 +53,12 @@ impl RecentShortage {
         }
     }
 
+    /// Records that a connection was closed for lack of a place.
+    pub fn record_full_port(&self) {
+        let cause = "a new connection was closed, because `max-connections` or `memory-limit` leaves no place for it";
+        *lock(&self.0) = Some((Instant::now(), Error::Failed(cause.into())));
+    }
+
     /// The error of the last refusal, unless that was a while ago.
     pub fn current(&self) -> Option<Error> {
         lock(&self.0).as_ref().filter(|(at, _)| at.elapsed() < REPORT_TIME).map(|(_, error)| error.clone())

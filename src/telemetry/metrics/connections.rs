@@ -42,7 +42,7 @@ macro_rules! reasons {
 }
 
 reasons! {
-    TooManyConnections = "too_many_connections", "too many connections";
+    TooManyConnections = "too_many_connections", "too many connections for max-connections or memory-limit";
     UnreadResponses = "unread_responses", "unread responses exceed the memory limit, and this client has the most";
     StalledRead = "stalled_read", "the client has stopped reading a snapshot or a large range";
     LargeHeaders = "large_headers", "request headers exceed the memory limit";
@@ -90,6 +90,10 @@ impl ClosedConnections {
     /// Counts a connection to `remote`, and logs it unless this reason was logged just before.
     pub fn record(&self, reason: CloseReason, remote: impl fmt::Display) {
         self.count(reason);
+        if reason == CloseReason::TooManyConnections {
+            self.shortage.record_full_port();
+        }
+
         let Some(unreported) = self.reasons[reason as usize].1.admit() else { return };
         if reason.is_routine() {
             tracing::info!("remote-addr" = %remote, reason = reason.label(), unreported, "closed a connection: {}", reason.text());
@@ -136,6 +140,16 @@ mod tests {
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_full_port_is_reported_as_a_shortage() {
+        let closed = ClosedConnections::default();
+        closed.record(CloseReason::Idle, "a client");
+        assert!(closed.shortage.current().is_none());
+
+        closed.record(CloseReason::TooManyConnections, "a client");
+        assert!(closed.shortage.current().unwrap().to_string().contains("max-connections"));
     }
 
     #[tokio::test(start_paused = true)]

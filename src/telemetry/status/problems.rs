@@ -443,10 +443,10 @@ impl Status {
         let shortage = self.health.shortage.as_ref()?;
         let found = warning(
             "shortage",
-            format!("Server {} is short of file descriptors or threads", self.name),
+            format!("Server {} is short of file descriptors, threads or connections", self.name),
             format!("Reason: {}.", shortage.cause),
-            "Raise the limits of its process, such as `LimitNOFILE` and `TasksMax` under systemd, or find out what uses them up. The \
-             server resumes automatically (docs/limits.md).",
+            "Raise the limits of its process, such as `LimitNOFILE` and `TasksMax` under systemd, or the setting that the reason names, \
+             or find out what uses them up. The server resumes automatically (docs/limits.md).",
         );
         Some(Problem { severity: if shortage.blocks_writes { Severity::Critical } else { Severity::Warning }, ..found })
     }
