@@ -66,7 +66,6 @@ mod stream;
 mod tests;
 mod unary;
 
-#[cfg(any(feature = "gateway", test))]
 pub(crate) use call::STREAM_STALL;
 #[cfg(feature = "gateway")]
 pub(super) use call::send_all;
