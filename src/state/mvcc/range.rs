@@ -611,7 +611,6 @@ impl RangeScan {
     }
 
     /// Takes all remaining steps.
-    #[cfg(any(test, fuzzing, feature = "internals"))]
     pub fn run(mut self, pin: &Pin) -> Result<RangeResult> {
         self.resume(pin, &Allowance::default())
     }
