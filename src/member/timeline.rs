@@ -91,7 +91,7 @@ impl Member {
     }
 
     /// The state's position, read between two entries: a long entry publishes its revision before it counts as applied.
-    async fn applied_point(&self) -> Result<TimelinePoint> {
+    pub(crate) async fn applied_point(&self) -> Result<TimelinePoint> {
         let machine = self.ctx.machine.clone();
         let cluster_id = self.identity.cluster_id;
         let read = async move {

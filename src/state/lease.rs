@@ -515,6 +515,17 @@ impl Lessor {
     /// Delays a lease's expiry, for a test that is about to skip as much time.
     #[cfg(feature = "testing")]
     pub(crate) fn postpone_one(&mut self, id: i64, by: Duration) {
+        self.move_expiry(id, |expiry| expiry.saturating_add(by));
+    }
+
+    /// Makes a lease due, for a test whose skipped time had expired it at an earlier leader.
+    #[cfg(feature = "testing")]
+    pub(crate) fn expire_one(&mut self, id: i64) {
+        self.move_expiry(id, |_| Duration::ZERO);
+    }
+
+    #[cfg(feature = "testing")]
+    fn move_expiry(&mut self, id: i64, moved: impl FnOnce(Duration) -> Duration) {
         if !self.primary {
             return;
         }
@@ -523,7 +534,7 @@ impl Lessor {
             return;
         };
         self.queues.disarm(id, *clock);
-        clock.expiry = clock.expiry.saturating_add(by);
+        clock.expiry = moved(clock.expiry);
         self.queues.arm(id, *clock);
     }
 
@@ -554,6 +565,20 @@ impl Lessor {
         self.options.checkpoint_interval = None;
         self.queues.checkpoints.clear();
         self.leases.values_mut().filter_map(|entry| entry.clock.as_mut()).for_each(|clock| clock.checkpoint = None);
+    }
+
+    /// The leases that have expired by `now`, and are not revoked yet.
+    #[cfg(feature = "testing")]
+    pub(crate) fn overdue(&mut self, now: Duration) -> Vec<i64> {
+        while self.continue_promotion() {}
+        let waiting = self.queues.waiting.range(..=(now.saturating_sub(self.postponed), i64::MAX));
+        waiting.chain(&self.queues.revoking).map(|(_, id)| *id).collect()
+    }
+
+    /// The number of this member's promotions, if it is primary.
+    #[cfg(feature = "testing")]
+    pub(crate) fn primary_epoch(&self) -> Option<u32> {
+        self.primary.then_some(self.epoch)
     }
 
     /// Whether this member is primary, and every lease that has expired is revoked.

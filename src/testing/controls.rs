@@ -177,19 +177,30 @@ impl Controls {
     }
 
     async fn advance_sparing(&self, by: Duration, spared: &BTreeSet<i64>) -> Result<()> {
-        let leader = self.leader().await?;
-        {
-            let mut state = lock(&self.state);
-            let total = u64::try_from(by.as_nanos()).ok().and_then(|nanos| state.skipped.checked_add(nanos));
-            state.skipped = total.ok_or_else(|| Error::Config(format!("the clock cannot advance by {by:?}: the total is too large")))?;
-            // Postpone the spared leases before the clock moves, or the leader could expire them in between.
-            spared.iter().for_each(|lease| lock(&leader.machine.lessor).postpone_one(*lease, by));
-            state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
-        }
+        let mut skip = loop {
+            let leader = self.leader().await?;
+            if let Some(skip) = self.on_members_clock(|| self.skip_time(&leader, by, spared))? {
+                break skip;
+            }
+        };
 
-        let is_done = |member: &Arc<Member>| lock(&member.machine.lessor).is_up_to_date(member.machine.expiry_time());
-        self.until("the expiry of leases", || self.running().iter().any(is_done) || !self.has_quorum()).await?;
+        let is_done = || self.running().iter().any(|member| skip.is_complete_at(member)) || !self.has_quorum();
+        self.until("the expiry of leases", is_done).await?;
         self.report_ended_leases().await
+    }
+
+    /// Moves the clock of all members. Returns `None`, and changes nothing, if `leader` has been deposed.
+    fn skip_time(&self, leader: &Member, by: Duration, spared: &BTreeSet<i64>) -> Result<Option<TimeSkip>> {
+        let mut state = lock(&self.state);
+        let mut lessor = lock(&leader.machine.lessor);
+        let Some(epoch) = lessor.primary_epoch() else { return Ok(None) };
+
+        let total = u64::try_from(by.as_nanos()).ok().and_then(|nanos| state.skipped.checked_add(nanos));
+        state.skipped = total.ok_or_else(|| Error::Config(format!("the clock cannot advance by {by:?}: the total is too large")))?;
+        spared.iter().for_each(|lease| lessor.postpone_one(*lease, by));
+        state.members.values().filter_map(Weak::upgrade).for_each(|member| member.machine.set_skipped(state.skipped));
+
+        Ok(Some(TimeSkip { expired: lessor.overdue(leader.machine.expiry_time()), primary: (leader.identity.member_id, epoch) }))
     }
 
     /// Ends one lease as its expiry would, and tells the open keep-alive streams that renew it.
@@ -222,6 +233,8 @@ impl Controls {
     /// Waits until all members have caught up, and then tells the open keep-alive streams which of their leases have ended.
     async fn report_ended_leases(&self) -> Result<()> {
         let leader = self.leader().await?;
+        // A lease is gone before its entry counts as applied, so wait for the end of that entry.
+        leader.applied_point().await?;
         self.catch_up().await?;
         let header = leader.header_now();
 
@@ -393,6 +406,29 @@ impl Controls {
             pause().await;
         }
         Ok(())
+    }
+}
+
+/// The leases that a skip of the clock has expired.
+struct TimeSkip {
+    expired: Vec<i64>,
+    /// The last leader that knows them to be expired, and its promotion.
+    primary: (u64, u32),
+}
+
+impl TimeSkip {
+    /// Whether this member leads, and has revoked the leases.
+    fn is_complete_at(&mut self, member: &Member) -> bool {
+        let mut lessor = lock(&member.machine.lessor);
+        let Some(epoch) = lessor.primary_epoch() else { return false };
+
+        // An election since the skip has given every lease its full TTL again.
+        if self.primary != (member.identity.member_id, epoch) {
+            self.primary = (member.identity.member_id, epoch);
+            self.expired.iter().for_each(|lease| lessor.expire_one(*lease));
+            member.machine.leases_changed.notify_one();
+        }
+        lessor.is_up_to_date(member.machine.expiry_time())
     }
 }
 

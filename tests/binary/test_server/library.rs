@@ -57,6 +57,23 @@ async fn advance_expires_leases_on_all_members_without_an_election() {
 }
 
 #[tokio::test]
+async fn advance_expires_leases_during_a_change_of_leader() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    for round in 0..10 {
+        cluster.client().grant_lease(HOUR).await.unwrap();
+        let advance = async {
+            tokio::time::sleep(Duration::from_millis(round)).await;
+            cluster.advance(2 * HOUR).await
+        };
+        let (_, advanced) = tokio::join!(cluster.move_leader(None), advance);
+        advanced.unwrap();
+        for url in cluster.endpoints() {
+            assert!(Client::remote(url.clone(), RemoteOptions::default()).unwrap().leases().await.unwrap().is_empty(), "round {round}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn reset_and_restore_return_to_exact_states() {
     for members in [1, 3] {
         let cluster = TestCluster::start(members).await.unwrap();
