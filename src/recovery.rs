@@ -36,7 +36,7 @@
 //! - *Saved means restorable:* a revision that health reports as saved can be restored from the backup store.
 //! - *No bystander effect:* a stranger or a copy, running or in the backup store, causes at most a warning.
 //! - *No needless stop:* a cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor
-//!   that has writes.
+//!   that has writes. The exception is a cluster that has started empty: see [`rule`], and the embedded state `older-cluster`.
 //! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.
 //!
 //! # Caveats

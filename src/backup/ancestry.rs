@@ -18,8 +18,9 @@ pub(super) struct Lineage {
     pub forks: Vec<Fork>,
     /// The incarnations of the members. They identify a cluster in backups without a timeline id; a sole member records none.
     pub incarnations: Vec<u64>,
-    /// The peer URLs of its list at its restore, and of its voters when the timeline was named; empty if they are unknown.
+    /// The peer URLs of its voters and of its list at its restore, and those of its former voters; empty if they are unknown.
     pub peer_urls: Vec<String>,
+    pub former_urls: Vec<String>,
 }
 
 impl Lineage {
@@ -63,7 +64,7 @@ impl Lineage {
 
     /// Whether one of the two clusters claims the other, or both claim a third.
     pub fn is_of_family(&self, other: &Lineage) -> bool {
-        self.family().any(|id| other.family().any(|theirs| theirs == id))
+        forks::are_related(self.family(), other.family())
     }
 
     /// Whether this backup's cluster stems from the family of `original`, and does not claim its place.
@@ -72,9 +73,9 @@ impl Lineage {
         self.forks.iter().any(is_copied) && !self.is_of_family(original)
     }
 
-    /// Whether the cluster is known to have had no server at any of these peer URLs.
-    pub fn is_apart_from(&self, peer_urls: &[String]) -> bool {
-        !self.peer_urls.is_empty() && !peer_urls.is_empty() && !self.peer_urls.iter().any(|url| peer_urls.contains(url))
+    /// Whether the cluster is known to have had a server at one of these peer URLs.
+    pub fn has_run_at(&self, peer_urls: &[String]) -> bool {
+        self.peer_urls.iter().chain(&self.former_urls).any(|url| peer_urls.contains(url))
     }
 
     fn points(&self) -> impl Iterator<Item = &TimelinePoint> {

@@ -109,7 +109,8 @@ pub(super) fn lineage(header: &Header, members: &Members) -> Lineage {
     };
     let incarnations = if timeline.id == 0 { members.incarnations() } else { timeline.incarnations.clone() };
     let forks = timeline.known_forks(header.cluster_id);
-    Lineage { point, predecessors: timeline.predecessors.clone(), forks, incarnations, peer_urls: timeline.peer_urls.clone() }
+    let Timeline { predecessors, peer_urls, former_urls, .. } = timeline.clone();
+    Lineage { point, predecessors, forks, incarnations, peer_urls, former_urls }
 }
 
 /// Reads the items of a backup: metadata first, then the history. Items are unverified until all have been read.

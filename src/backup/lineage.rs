@@ -44,12 +44,20 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
 /// knowledge a copy counts like any timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
-    let is_own = |end: &Lineage| end.peer_urls.iter().any(|url| own_urls.contains(url));
-    let is_bystander = |copy: &Lineage| {
-        let is_original = |end: &Lineage| is_own(end) && copy.is_copy_of(end) && copy.is_apart_from(&end.peer_urls);
-        !is_own(copy) && ends.iter().any(|(_, end)| is_original(end))
-    };
+    // A real restore is most often made on a machine that the original was using.
+    let is_bystander =
+        |copy: &Lineage| ends.iter().any(|(_, end)| is_foreign_copy(copy, end, own_urls) && !copy.has_run_at(&end.peer_urls));
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
+}
+
+/// The last backup of the deployment with these peer URLs, if `latest` is of a copy that has run at none of them.
+pub(super) fn own_original<'a>(latest: &BackupInfo, backups: &'a [BackupInfo], own_urls: &[String]) -> Option<&'a BackupInfo> {
+    let copy = latest.lineage.as_ref()?;
+    ends(readable(backups)).into_iter().find(|(_, end)| is_foreign_copy(copy, end, own_urls)).map(|(backup, _)| backup)
+}
+
+fn is_foreign_copy(copy: &Lineage, original: &Lineage, own_urls: &[String]) -> bool {
+    copy.is_copy_of(original) && original.has_run_at(own_urls) && !copy.peer_urls.is_empty() && !copy.has_run_at(own_urls)
 }
 
 /// Whether the cluster of any backup claims the place of this one.
@@ -80,8 +88,7 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
     // A descendant may have pruned all backups of this cluster.
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
-    let shares_machine = |other: &Lineage| other.peer_urls.iter().any(|url| live.peer_urls.contains(url));
-    let is_near = |other: &Lineage| is_related(other) || shares_machine(other);
+    let is_near = |other: &Lineage| is_related(other) || other.has_run_at(&live.peer_urls);
     let claimed = last_of(&|other| is_near(other) && live.is_of_family(other)).map(RivalBackup::Claimed);
     claimed.or_else(|| last_of(&is_near).map(RivalBackup::Unclaimed))
 }

@@ -5,7 +5,7 @@
 //! | nothing | bootstrap an empty cluster |
 //! | one line of timelines | restore its end |
 //! | a heartbeat or a log that still changes | wait for the operator, even once it stops: the store is another deployment's |
-//! | anything that [`choice`] refuses | wait for the operator |
+//! | anything that [`choice`] refuses, or a last state that is of a copy on other machines | wait for the operator |
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants
@@ -22,11 +22,11 @@ use tokio::time::Instant;
 
 use super::catalog::{Catalog, Chain};
 use super::choice::{self, Refusal};
-use super::format;
 use super::keys::as_damage;
 use super::reader::{OpenStore, StoreReader};
 use super::store::{BackupStore, is_missing};
 use super::watch::Watch;
+use super::{format, lineage};
 use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
@@ -199,16 +199,22 @@ pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option
         let ends = choice::without_bystanders(Catalog { reserved: 0, ..ends }, own_urls);
         let finding = match last {
             Some((earlier, finding @ Finding::Restore(_))) if *earlier == ends => finding.clone(),
-            _ => finding_of(ends.clone(), store)?,
+            _ => finding_of(ends.clone(), store, own_urls)?,
         };
         Ok((ends, finding))
     };
     Catalog::read_ends(store)?.conclude(store, read, |(_, finding)| !matches!(finding, Finding::Restore(_)))
 }
 
-fn finding_of(mut catalog: Catalog, store: &dyn BackupStore) -> Result<Finding> {
+fn finding_of(mut catalog: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<Finding> {
     catalog.list_open_chains(store)?;
-    Ok(match choice::latest(&catalog, store.keys().encrypts()) {
+    // A copy on a machine that has left the deployment since its last backup may be a trial, or a real restore.
+    let unless_copy = |chain: Chain| match lineage::own_original(&chain.base, &catalog.backups, own_urls) {
+        Some(original) => Err(Refusal::Diverged(vec![original.clone(), chain.base])),
+        None => Ok(chain),
+    };
+
+    Ok(match choice::latest(&catalog, store.keys().encrypts()).and_then(unless_copy) {
         Ok(chain) => {
             let (header, _) = format::timeline(store.open(&chain.base.name)?, &chain.base.path).map_err(as_damage)?;
             Finding::Restore(RestorePoint::of(chain, &catalog, &header))

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::proto::internal::timeline_change::Change;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 use crate::proto::peer::MembersRequest;
-use crate::raft::timeline::{command, forks};
+use crate::raft::timeline::{command, forks, voter_urls};
 use crate::util::environment;
 use crate::util::sync::lock;
 use crate::util::tasks::join_few;
@@ -29,8 +29,7 @@ impl Member {
 
     /// The ids of the voters in the latest membership, by the first peer URL of each.
     pub fn voter_urls(&self) -> BTreeMap<String, u64> {
-        let membership = self.membership.latest();
-        membership.voter_ids().filter_map(|id| Some((membership.get_node(&id)?.peer_urls.first()?.clone(), id))).collect()
+        voter_urls(&self.membership.latest())
     }
 
     /// Commits an id for the timeline, if it has none and the cluster is able to.
@@ -83,9 +82,8 @@ impl Member {
         others.retain(|other| other.id != 0);
         let now = self.applied_point().await?;
         let named = others.pop().unwrap_or_else(|| {
-            let mut peer_urls = own.peer_urls.clone();
-            peer_urls.extend(self.voter_urls().into_keys().filter(|url| !own.peer_urls.contains(url)));
-            Timeline { peer_urls, ..own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations()) }
+            own.add_peer_urls(self.voter_urls().into_keys());
+            own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations())
         });
         self.proposer.propose_command(command(Change::Name(named), Vec::new())).await.map(drop)
     }

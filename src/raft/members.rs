@@ -126,9 +126,9 @@ impl Members {
         Some(stored)
     }
 
-    /// Records the removals in a membership change.
+    /// Records the removals in a membership change, and the timeline's new voters.
     pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Vec<StoredChange> {
-        let mut stored = Vec::new();
+        let mut stored = Vec::from_iter(self.timeline.follow(before, after));
         for (&id, _) in before.nodes().filter(|(id, _)| after.get_node(id).is_none()) {
             self.removed.insert(id);
             stored.push((member_name(META_REMOVED, id), Some(Bytes::new())));

@@ -19,7 +19,9 @@
 //! # Caveats
 //! - Copies of a data directory share their timeline, even if they go on separately, until continuous backups notice it.
 
-use super::StoredChange;
+use std::collections::BTreeMap;
+
+use super::{Membership, StoredChange};
 use crate::proto::internal::command::Op;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::timeline_change::Change;
@@ -32,6 +34,9 @@ pub(crate) const META_TIMELINE: &[u8] = b"/timeline";
 
 /// Maximum predecessors of a timeline. Beyond it the most remote are forgotten, and their backups count as unrelated.
 const PREDECESSORS_MAX: usize = 64;
+
+/// Maximum URLs of former voters. Beyond it the oldest are forgotten.
+const FORMER_URLS_MAX: usize = 64;
 
 impl TimelinePoint {
     /// The point at a log entry. It includes every backup of that state, whenever it was made.
@@ -110,8 +115,42 @@ impl Timeline {
                 forked
             }
         };
-        Some((META_TIMELINE.to_vec(), Some(prost::Message::encode_to_vec(self).into())))
+        Some(self.stored())
     }
+
+    /// Follows a change of the voters, so that a backup tells on which machines its cluster runs. Returns the metadata to store, if any.
+    pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Option<StoredChange> {
+        let [before, after] = [before, after].map(voter_urls);
+        // A timeline without URLs gets them with its name.
+        if self.peer_urls.is_empty() || before.keys().eq(after.keys()) {
+            return None;
+        }
+
+        let left = self.peer_urls.extract_if(.., |url| before.contains_key(url) && !after.contains_key(url));
+        self.former_urls.extend(left);
+        self.former_urls.retain(|url| !after.contains_key(url));
+        self.former_urls.drain(..self.former_urls.len().saturating_sub(FORMER_URLS_MAX));
+
+        self.add_peer_urls(after.into_keys());
+        Some(self.stored())
+    }
+
+    pub(crate) fn add_peer_urls(&mut self, urls: impl Iterator<Item = String>) {
+        for url in urls {
+            if !self.peer_urls.contains(&url) {
+                self.peer_urls.push(url);
+            }
+        }
+    }
+
+    fn stored(&self) -> StoredChange {
+        (META_TIMELINE.to_vec(), Some(prost::Message::encode_to_vec(self).into()))
+    }
+}
+
+/// The ids of the voters, by the first peer URL of each.
+pub(crate) fn voter_urls(membership: &Membership) -> BTreeMap<String, u64> {
+    membership.voter_ids().filter_map(|id| Some((membership.get_node(&id)?.peer_urls.first()?.clone(), id))).collect()
 }
 
 /// Keeps the last point of each timeline, in the order in which the timelines first appear.
@@ -136,6 +175,7 @@ pub(crate) fn command(change: Change, forks: Vec<Fork>) -> Command {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::internal::Member;
 
     fn name(timeline: &Timeline, id: u64) -> TimelineChange {
         plain(Change::Name(timeline.named(id, TimelinePoint::at_entry(1, 0, 5, 9), Vec::new())))
@@ -185,6 +225,30 @@ mod tests {
             assert_eq!(timeline.predecessors[0].reaches(&saved), contains_saved);
             assert_eq!(timeline.forks[0].index >= saved.index, contains_saved);
         }
+    }
+
+    #[test]
+    fn peer_urls_follow_the_voters() {
+        let voters = |ids: &[u64]| {
+            let member = |&id: &u64| (id, Member { peer_urls: vec![id.to_string()], ..Member::default() });
+            Membership::new(vec![ids.iter().copied().collect()], ids.iter().map(member).collect::<BTreeMap<_, _>>()).unwrap()
+        };
+        assert!(Timeline::default().follow(&voters(&[1]), &voters(&[1, 2])).is_none());
+
+        let mut timeline = Timeline { peer_urls: ["listed", "1", "2"].map(String::from).into(), ..Timeline::default() };
+        assert!(timeline.follow(&voters(&[1, 2]), &voters(&[1, 2])).is_none());
+        assert!(timeline.follow(&voters(&[1, 2]), &voters(&[1, 3])).is_some());
+        assert_eq!(timeline.peer_urls, ["listed", "1", "3"]);
+        assert_eq!(timeline.former_urls, ["2"]);
+
+        timeline.follow(&voters(&[1, 3]), &voters(&[1, 2, 3]));
+        assert!(timeline.former_urls.is_empty());
+
+        for id in 3..100 {
+            timeline.follow(&voters(&[1, id]), &voters(&[1, id + 1]));
+        }
+        assert_eq!(timeline.former_urls.len(), FORMER_URLS_MAX);
+        assert_eq!(timeline.former_urls.last().unwrap(), "99");
     }
 
     #[test]

@@ -25,6 +25,7 @@
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
 use crate::proto::recovery::{History, LogEnd, Standing};
+use crate::raft::timeline::forks::are_related;
 
 #[cfg(test)]
 mod tests;
@@ -74,7 +75,7 @@ impl Meeting {
 
 /// The verdict for the server with the history `own`, which meets a server of another cluster.
 pub(crate) fn meet(own: &History, other: &History, meeting: Meeting) -> Verdict {
-    if !other.has_served() || !(meeting.are_listed_together || are_related(own, other)) {
+    if !other.has_served() || !(meeting.are_listed_together || are_related(own.family(), other.family())) {
         return Verdict::Apart;
     }
 
@@ -143,11 +144,6 @@ pub(crate) fn running_predecessor(staged: &History, others: &[Standing]) -> Opti
         |other: &&Standing| other.history.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon);
     let Standing { cluster_id, name, .. } = others.iter().find(abandons)?;
     Some(format!("cluster {cluster_id:x} has a quorum at {name}"))
-}
-
-/// Whether the two clusters are of one family: one claims the other, or both claim a third.
-fn are_related(first: &History, second: &History) -> bool {
-    first.family().any(|id| second.family().any(|other| other == id))
 }
 
 /// Whether `later` takes the place of `earlier`. If each has a fork from the other, the operator's last decision counts.

@@ -4,6 +4,7 @@ use super::peers::Answer;
 use crate::proto::recovery::{History, Standing};
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Running, Seat};
+use crate::raft::timeline::forks::are_related;
 use crate::recovery::rule;
 use crate::util::environment::{Fault, has_fault};
 
@@ -80,7 +81,7 @@ pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
         let Some(standing) = answer.standing().filter(|_| !answer.lists(urls)) else { continue };
         let belongs = match familiar[..] {
             [] => standing.name.is_empty() || standing.name == answer.seat.name,
-            _ => family(standing).iter().any(|id| familiar.contains(id)),
+            _ => are_related(family(standing), familiar.iter().copied()),
         };
         if !belongs {
             answer.dismiss("a member of another cluster, with another initial-cluster, has that address");

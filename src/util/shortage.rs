@@ -41,7 +41,7 @@ pub(crate) async fn outlast<T, F: Future<Output = Result<T>>>(mut attempt: impl 
     }
 }
 
-/// A member's last refused call, for its health.
+/// A member's last refused call or full port, for its health.
 #[derive(Debug, Default)]
 pub(crate) struct RecentShortage(Mutex<Option<(Instant, Error)>>);
 

@@ -78,6 +78,7 @@ pub const AUTO: Suite = Suite {
     test: "auto_disaster_seeds",
     run: |seed, fault, record_events| run(Mode::Auto, seed, fault, record_events),
     failed_before: &[
+        (6_000_107, "a self-restore took the backups of a copy on a machine that a shrink had retired"),
         (7_000_069, "a cluster that was kept reported its own writes as set aside"),
         (8_100_118, "a leader waited for a hung store before it stopped"),
     ],

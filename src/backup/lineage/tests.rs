@@ -93,9 +93,8 @@ impl World {
             cluster.timeline = cluster.timeline.named(unique, point(0), cluster.incarnations.clone());
         }
         let predecessors = cluster.timeline.predecessors.clone();
-        let Timeline { forks, peer_urls, .. } = cluster.timeline.clone();
-        let lineage =
-            Lineage { point: point(cluster.timeline.id), predecessors, forks, incarnations: cluster.incarnations.clone(), peer_urls };
+        let Timeline { id, forks, peer_urls, former_urls, .. } = cluster.timeline.clone();
+        let lineage = Lineage { point: point(id), predecessors, forks, incarnations: cluster.incarnations.clone(), peer_urls, former_urls };
         let created = SystemTime::UNIX_EPOCH + Duration::from_secs(clock.into()) + Duration::from_millis(unique);
         let backup = BackupInfo::of_name(&name(created, cluster.revision, SUFFIX), PathBuf::new(), 1).unwrap();
         self.store.push(backup.with_head(Head { cluster_id: cluster.id, lineage: Some(lineage) }));
@@ -340,6 +339,22 @@ fn copy_on_other_machines_does_not_hide_its_original() {
     assert_eq!(latest(&world.store), Ok(&world.store[1]));
     let own_lists = [vec!["a"], vec!["c"], vec!["a", "c"], vec!["d"]].map(|urls| urls.into_iter().map(String::from).collect::<Vec<_>>());
     assert_eq!(own_lists.map(|urls| bystanders(&world.store, &urls)), [vec![RESTORED], vec![], vec![], vec![]]);
+}
+
+#[test]
+fn copy_on_a_retired_machine_is_passed_over_only_if_a_backup_shows_the_retirement() {
+    for is_shown in [true, false] {
+        let mut world = two_clusters("b");
+        let original = world.store[0].lineage.as_mut().unwrap();
+        let urls = if is_shown { &mut original.former_urls } else { &mut original.peer_urls };
+        urls.push("c".into());
+        world.restore_first(Consent::Unclaimed, "c");
+
+        let own_urls = ["a".into()];
+        assert_eq!(bystanders(&world.store, &own_urls), Vec::from_iter(is_shown.then_some(RESTORED)));
+        assert_eq!(own_original(&world.store[1], &world.store, &own_urls), Some(&world.store[0]));
+        assert_eq!(own_original(&world.store[1], &world.store, &["a".into(), "c".into()]), None);
+    }
 }
 
 #[test]

@@ -17,6 +17,7 @@ use crate::member::membership::promotion::ineligible;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
 use crate::proto::recovery::SurveyRequest;
+use crate::raft::timeline::forks::are_related;
 
 /// Maximum addresses in a survey. It exceeds the number of nodes that a server remembers; further addresses are not asked.
 const ADDRESSES_MAX: usize = 8192;
@@ -64,7 +65,7 @@ impl Census {
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
         let familiar: Vec<u64> =
             self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest).flat_map(family).collect();
-        let is_stranger = |answer: &Answer| !familiar.is_empty() && !family(answer).iter().any(|id| familiar.contains(id));
+        let is_stranger = |answer: &Answer| !familiar.is_empty() && !are_related(family(answer), familiar.iter().copied());
 
         for (_, (url, _)) in self.answers.extract_if(.., |_, (_, answer)| is_stranger(answer)) {
             self.failures.insert(url, "a node of another cluster, with another JOIN list, has that address".into());

@@ -71,6 +71,12 @@ pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u6
     forks.iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).chain([cluster_id])
 }
 
+/// Whether two [families](family) are one: either cluster claims the other, or both claim a third.
+pub(crate) fn are_related(first: impl IntoIterator<Item = u64>, second: impl IntoIterator<Item = u64>) -> bool {
+    let second = Vec::from_iter(second);
+    first.into_iter().any(|id| second.contains(&id))
+}
+
 /// Withdraws the claims on the clusters for which `is_meant` holds.
 pub(crate) fn disclaim(forks: &mut [Fork], is_meant: impl Fn(&Fork) -> bool) {
     for fork in forks.iter_mut().filter(|fork| is_meant(fork)) {
