@@ -444,7 +444,7 @@ impl Config {
     }
 
     /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
-    /// most a quarter of the memory that the machine and cgroup allow, and an eighth of [`memory_limit`](Config::memory_limit). Values that
+    /// most a quarter of the memory that the machine and cgroup allow, and a 16th of [`memory_limit`](Config::memory_limit). Values that
     /// are written, or loaded at startup, take at most 96 MiB of it; the cache grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
@@ -452,7 +452,7 @@ impl Config {
     pub fn value_cache(&self) -> usize {
         self.value_cache_bytes.unwrap_or_else(|| {
             let bytes = (self.quota().unwrap_or(u64::MAX) / 2).min(crate::system::available_memory() / 4);
-            let share = self.memory_limit.map_or(usize::MAX, |limit| limit / 8);
+            let share = self.memory_limit.map_or(usize::MAX, |limit| limit / 16);
             usize::try_from(bytes).unwrap_or(usize::MAX).min(share).max(VALUE_CACHE_BYTES_MIN)
         })
     }

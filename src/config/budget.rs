@@ -5,7 +5,7 @@
 //! | use | share | of 256 MiB | without a limit |
 //! |---|---|---|---|
 //! | sled, threads, and buffers for peers and for background work | fixed | 32 | |
-//! | the cache of values | an eighth | 32 | [`Config::value_cache`] |
+//! | the cache of values, and as much for fragmentation | an eighth | 32 | [`Config::value_cache`] |
 //! | the cache of the log | a 64th | 4 | 16 |
 //! | unwritten changes, twice at a follower | a 32nd | 16 | 64 |
 //! | proposals that wait for the log | a 32nd | 8 | 32 |
@@ -101,7 +101,9 @@ impl Config {
         let proposal_bytes = (limit / 32).max(request_bytes).min(PROPOSAL_BYTES_MAX);
 
         let memory = self.memory_limit.map_or_else(ClientMemory::default, |limit| {
-            let fixed = BASE_BYTES + self.value_cache() + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
+            // The default cache takes half of this share. The rest is for freed memory that the allocator keeps.
+            let cache_share = self.value_cache().max(limit / 8);
+            let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
             ClientMemory::shared(limit.saturating_sub(fixed), request_bytes)
         });
         Budget {
@@ -166,7 +168,7 @@ mod tests {
         let config = Config::default().with_memory_limit(256 * MIB);
         let budget = config.budget();
         let sizes = [config.value_cache(), budget.log_cache_bytes, budget.unwritten_bytes, budget.proposal_bytes];
-        assert_eq!(sizes.map(|bytes| bytes / MIB), [32, 4, 8, 8]);
+        assert_eq!(sizes.map(|bytes| bytes / MIB), [16, 4, 8, 8]);
         assert_eq!(budget.memory.shared_bytes(), Some(164 * MIB));
     }
 

@@ -147,7 +147,7 @@ async fn flood_stays_within_the_memory_limit() {
     followers.iter().for_each(|follower| cluster[*follower].kill());
     let without_quorum = peaks(&[&cluster[leader]], phase).await;
     println!("flood without a quorum: {without_quorum:?}");
-    assert!(with_quorum[0].max(without_quorum[0]) < LIMIT_MIB * 13 / 10);
+    assert!(with_quorum[0].max(without_quorum[0]) < LIMIT_MIB * 5 / 4);
 }
 
 #[tokio::test]
