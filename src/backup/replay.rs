@@ -65,8 +65,9 @@ impl RestorePlan {
         if named.is_none() && location::store_of(source).is_some() {
             return Err(Error::io("open", source, std::io::ErrorKind::NotFound.into()));
         }
+        let own_urls = options.peer_urls();
         if let Some(time) = options.to_time {
-            return RestorePlan::before(time, store, catalog, named, &options.peer_urls());
+            return RestorePlan::before(time, store, catalog, named, &own_urls);
         }
 
         match (&named, options.to_revision) {
@@ -75,9 +76,10 @@ impl RestorePlan {
             (None, None) => catalog.list_open_chains(&*store)?,
         }
 
+        let has_key = store.keys().encrypts();
         let chosen = match (&named, options.to_revision, options.planned_index) {
-            (None, Some(revision), _) => choice::at_revision(&catalog, revision, store.keys().encrypts()),
-            (None, None, _) => choice::latest(&choice::without_bystanders(catalog.clone(), &options.peer_urls()), store.keys().encrypts()),
+            (None, Some(revision), _) => choice::at_revision(&catalog, revision, has_key),
+            (None, None, _) => choice::latest_for(&choice::without_bystanders(catalog.clone(), &own_urls), &own_urls, has_key),
             // Reading it reports the cause.
             (Some(base), ..) if base.lineage.is_none() => Ok(catalog.chain(base)),
             (Some(base), Some(revision), _) if revision < base.revision => {

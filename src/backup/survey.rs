@@ -22,11 +22,11 @@ use tokio::time::Instant;
 
 use super::catalog::{Catalog, Chain};
 use super::choice::{self, Refusal};
+use super::format;
 use super::keys::as_damage;
 use super::reader::{OpenStore, StoreReader};
 use super::store::{BackupStore, is_missing};
 use super::watch::Watch;
-use super::{format, lineage};
 use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
@@ -208,13 +208,7 @@ pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option
 
 fn finding_of(mut catalog: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<Finding> {
     catalog.list_open_chains(store)?;
-    // A copy on a machine that has left the deployment since its last backup may be a trial, or a real restore.
-    let unless_copy = |chain: Chain| match lineage::own_original(&chain.base, &catalog.backups, own_urls) {
-        Some(original) => Err(Refusal::Diverged(vec![original.clone(), chain.base])),
-        None => Ok(chain),
-    };
-
-    Ok(match choice::latest(&catalog, store.keys().encrypts()).and_then(unless_copy) {
+    Ok(match choice::latest_for(&catalog, own_urls, store.keys().encrypts()) {
         Ok(chain) => {
             let (header, _) = format::timeline(store.open(&chain.base.name)?, &chain.base.path).map_err(as_damage)?;
             Finding::Restore(RestorePoint::of(chain, &catalog, &header))
