@@ -65,13 +65,18 @@ pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal>
     encrypted.and_then(|base| continued(catalog, base).ok()).ok_or_else(|| Refusal::Plain(newest.clone().into()))
 }
 
-/// As [`latest`], for the deployment with these peer URLs. A copy on a machine that has left the deployment since its last backup may be a
-/// trial or a real restore, so the operator has to choose.
+/// As [`latest`], for the deployment with these peer URLs.
 pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) -> Result<Chain, Refusal> {
     let chain = latest(catalog, has_key)?;
-    match lineage::own_original(&chain.base, &catalog.backups, own_urls) {
-        Some(original) => Err(Refusal::Diverged(vec![original.clone(), chain.base])),
-        None => Ok(chain),
+    refuse_copy(&chain.base, catalog, own_urls).map(|()| chain)
+}
+
+/// Refuses the backup of a copy on a machine that has left the deployment since its last backup. It may be a trial or a real restore, so
+/// the operator has to choose.
+pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
+    match lineage::own_original(base, &catalog.backups, own_urls) {
+        Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
+        None => Ok(()),
     }
 }
 

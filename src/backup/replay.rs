@@ -112,6 +112,7 @@ impl RestorePlan {
             Some(base) if base.state_ms < unix_ms(time) => base,
             Some(base) => return Err(Error::Config(format!("{} is later than --to-time; name its store instead", base.path.display()))),
             None => choice::before_time(&choice::without_bystanders(catalog.clone(), own_urls), time, store.keys().encrypts())
+                .and_then(|base| choice::refuse_copy(&base, &catalog, own_urls).map(|()| base))
                 .map_err(|refusal| Error::Config(refusal.explain(&*store).replace("--latest", "--to-time TIME")))?,
         };
         catalog.list_after(&*store, base.point())?;

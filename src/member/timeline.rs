@@ -32,10 +32,12 @@ impl Member {
         voter_urls(&self.membership.latest())
     }
 
-    /// Commits an id for the timeline, if it has none and the cluster is able to.
+    /// Commits an id and the voters' URLs for the timeline, if it lacks either and the cluster is able to.
     pub async fn name_timeline(&self) {
         let can_commit = self.leadership.has_leader() && !self.leadership.is_learner() && !self.fitness.is_disk_full();
-        if self.timeline().id == 0
+        let own = self.timeline();
+        let lacks_urls = own.peer_urls.is_empty() && !self.voter_urls().is_empty();
+        if (own.id == 0 || lacks_urls)
             && can_commit
             && let Err(error) = Box::pin(self.propose_timeline()).await
         {
@@ -56,7 +58,11 @@ impl Member {
         self.reads.barrier().await?;
         let mut own = self.timeline();
         if own.id != 0 {
-            return Ok(());
+            if !own.peer_urls.is_empty() {
+                return Ok(());
+            }
+            own.add_peer_urls(self.voter_urls().into_keys());
+            return self.proposer.propose_command(command(Change::Name(own), Vec::new())).await.map(drop);
         }
         let Some(mut others) = self.timelines_of_peers().await else {
             tracing::info!("the cluster's timeline gets its id once all members are upgraded");

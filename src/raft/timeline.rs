@@ -93,6 +93,10 @@ impl Timeline {
             Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => {
                 Timeline { first_revision: named.first_revision.max(self.first_revision), ..named.clone() }.with_forks(&self.forks)
             }
+            // A timeline that an earlier release has named gets its URLs later.
+            Change::Name(named) if named.id == self.id && self.peer_urls.is_empty() => {
+                Timeline { peer_urls: named.peer_urls.clone(), ..self.clone() }
+            }
             Change::Name(_) => return None,
             Change::ForcedFrom(cluster_id) => {
                 let point = TimelinePoint::at_entry(*cluster_id, self.id, revision, index);
@@ -225,6 +229,16 @@ mod tests {
             assert_eq!(timeline.predecessors[0].reaches(&saved), contains_saved);
             assert_eq!(timeline.forks[0].index >= saved.index, contains_saved);
         }
+    }
+
+    #[test]
+    fn timeline_of_an_earlier_release_gets_its_urls_once() {
+        let at = |id, url: &str| plain(Change::Name(Timeline { id, peer_urls: vec![url.into()], ..Timeline::default() }));
+        let mut timeline = Timeline { id: 7, ..Timeline::default() };
+        assert!(timeline.apply(&at(8, "a"), 5, 2, 10).is_none());
+        assert!(timeline.apply(&at(7, "b"), 5, 2, 11).is_some());
+        assert!(timeline.apply(&at(7, "c"), 5, 2, 12).is_none());
+        assert_eq!(timeline.peer_urls, ["b"]);
     }
 
     #[test]
