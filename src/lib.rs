@@ -52,18 +52,16 @@ pub mod backup;
 pub mod cli;
 pub mod client;
 pub mod config;
+// For the binary. Not part of the API.
+#[cfg(feature = "cli")]
 #[doc(hidden)]
-mod dev;
+pub mod ctl;
 pub mod embed;
 mod error;
 mod etcd_data;
 mod guards;
 mod member;
 mod net;
-// For the binary. Not part of the API.
-#[cfg(feature = "cli")]
-#[doc(hidden)]
-pub mod operator;
 pub mod proto;
 pub mod proxy;
 mod raft;
@@ -78,6 +76,7 @@ mod state;
 #[doc(hidden)]
 pub mod system;
 mod telemetry;
+mod test_support;
 mod util;
 // For the fuzz targets, which are a separate crate. Not part of the API.
 #[doc(hidden)]
@@ -93,15 +92,10 @@ pub mod reexports {
 pub use bytes::Bytes;
 pub use client::Client;
 pub use config::{Config, Url};
-#[cfg(fuzzing)]
+// The name up to release 0.1.5.
+#[cfg(feature = "cli")]
 #[doc(hidden)]
-pub use dev::fuzz;
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use dev::internals;
-#[cfg(feature = "simulation")]
-#[doc(hidden)]
-pub use dev::sim;
+pub use ctl as operator;
 pub use error::{ApplyError, Error, ErrorKind, Result};
 #[cfg(feature = "cli")]
 pub use raft::log_dump;
@@ -117,6 +111,15 @@ pub use state::mvcc::model;
 pub use state::snapshot;
 pub use telemetry::status::Readiness;
 pub use telemetry::{metrics, spans};
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub use test_support::fuzz;
+#[cfg(feature = "internals")]
+#[doc(hidden)]
+pub use test_support::internals;
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use test_support::sim;
 
 /// Compiles and runs the Rust code of the README and of the pages under `docs/`.
 #[cfg(doctest)]

@@ -16,8 +16,8 @@
 //!
 //! # Order
 //! - Start: [convert](from_etcd) an etcd directory; open and lock the directory; check that it is not [another member's](misplaced); open
-//!   the log and the state (a damaged state is fetched from another member: see [`recovery`]); start Raft and the peer listeners; check
-//!   that the state matches that of the other members; start the client listeners.
+//!   the log and the state (a damaged state is fetched from another member: see [`damaged_state`]); start Raft and the peer listeners;
+//!   check that the state matches that of the other members; start the client listeners.
 //! - Stop: hand over leadership; close client connections and peer streams; stop background tasks and Raft; close the state and the log;
 //!   release the lock.
 //!
@@ -47,7 +47,7 @@ use crate::telemetry::status::{Check, NotesSource, Readiness, StatusSource};
 use crate::util::sync::lock;
 use crate::util::threads;
 
-use recovery::Cancellation;
+use damaged_state::Cancellation;
 
 pub(crate) use bootstrap::{BOOTSTRAPPED, IdScheme, Promotion, bootstrap_identity, initial_members};
 #[cfg(feature = "simulation")]
@@ -67,6 +67,7 @@ mod bootstrap;
 #[cfg(test)]
 mod budget_tests;
 pub(crate) mod concurrency;
+mod damaged_state;
 mod discovery;
 mod election;
 mod force_new_cluster;
@@ -77,7 +78,6 @@ mod listen;
 mod lock;
 mod member;
 mod misplaced;
-mod recovery;
 #[cfg(feature = "dns")]
 mod srv;
 mod state;

@@ -1,4 +1,4 @@
-//! Decides where a command looks for its cluster; [`operator`](crate::operator) then connects to it. The first of these applies:
+//! Decides where a command looks for its cluster; [`ctl`](crate::ctl) then connects to it. The first of these applies:
 //!
 //! 1. `--endpoints`, or `ETCDCTL_ENDPOINTS` unless `--data-dir` is given.
 //! 2. The nodes of the embedded mode, if `--data-dir` or one of [`NODE_VARIABLES`] is set.

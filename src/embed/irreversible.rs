@@ -19,7 +19,7 @@
 //! | set data aside as replaced | the same | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |
 //! | set data aside as a copy, and take a new id | another run of the node has just answered, to this node or to a server with a leader | `cluster::identity` |
-//! | set a damaged state aside | the log or a peer can replace it | `server::recovery` |
+//! | set a damaged state aside | the log or a peer can replace it | `server::damaged_state` |
 //! | delete a node's old copy | a quorum of the same cluster has replaced the node's server three times since | `bootstrap::aside` |
 //! | turn read-only until `quorate node resume` | an older cluster has a quorum | `exchange::foreign` |
 //! | restore, force a new cluster, ban a node | an operator | `backup`, `server::force_new_cluster`, `membership` |

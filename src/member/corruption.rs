@@ -24,7 +24,7 @@
 //! etcd.
 //!
 //! A member whose state differs at startup refuses to start. To repair such a member, or a quarantined one, the operator stops it, moves
-//! its `state` directory away, and restarts it. The member then fetches the state again (see `server/recovery.rs`). `etcdctl alarm disarm`
+//! its `state` directory away, and restarts it. The member then fetches the state again (see `server/damaged_state.rs`). `etcdctl alarm disarm`
 //! clears the alarm.
 //!
 //! # Invariants

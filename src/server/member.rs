@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::bootstrap::{self, IdScheme, Promotion, initial_identity, initial_members_with, join_cluster, join_promoted};
 use super::discovery::discover;
 use super::state::{OpenError, StateOpener};
-use super::{from_etcd, recovery};
+use super::{damaged_state, from_etcd};
 use crate::api::peer::StreamHandler;
 use crate::config::{ClusterState, Config, ETCD_VERSION, MINOR_VERSION, Url};
 use crate::error::{Error, Result};
@@ -94,7 +94,7 @@ impl OpenMember {
         config: &Config,
         node_tls: Option<Tls>,
         origin: &Origin,
-        cancellation: recovery::Cancellation<'_>,
+        cancellation: damaged_state::Cancellation<'_>,
     ) -> Result<OpenMember> {
         #[cfg(feature = "testing")]
         if let Origin::Memory(memory) = origin {
@@ -149,13 +149,13 @@ impl OpenMember {
         }
         let cache_bytes = config.budget().log_cache_bytes;
         let wal_options = WalOptions { cache_bytes, clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
-        let peers = recovery::peer_urls(&dir, config, &identity);
+        let peers = damaged_state::peer_urls(&dir, config, &identity);
         let is_embedded = !matches!(origin, Origin::Configured);
-        let explain = |err| recovery::explain_lost_log(err, config, is_embedded, &peers, &identity);
+        let explain = |err| damaged_state::explain_lost_log(err, config, is_embedded, &peers, &identity);
         // The log is not modified until the state has been checked against it.
         let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(explain)?;
         let wal = Arc::new(wal);
-        recovery::check_log_exists(&dir, &recovered.state).map_err(explain)?;
+        damaged_state::check_log_exists(&dir, &recovered.state).map_err(explain)?;
 
         let history = history_options(config, &wal);
         let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
@@ -174,7 +174,7 @@ impl OpenMember {
         let machine = match opener.open().await {
             Ok(machine) => machine,
             Err(err) => {
-                recovery::replace_state(err, had_state, &dir, &identity, &peers, &opener, cancellation).await?;
+                damaged_state::replace_state(err, had_state, &dir, &identity, &peers, &opener, cancellation).await?;
                 opener.open().await.map_err(OpenError::into_error)?
             }
         };

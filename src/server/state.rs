@@ -10,7 +10,7 @@
 //! # Invariants
 //! - If opening fails partway, the state is closed again.
 //! - An error says whether the state or the log is damaged. A lost state is fetched from another member (see
-//!   [`recovery`](super::recovery)), but a lost log cannot be replaced.
+//!   [`damaged_state`](super::damaged_state)), but a lost log cannot be replaced.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -15,8 +15,8 @@ use std::time::{Duration, SystemTime};
 use quorate::Error;
 use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, LogInfo, Restored, Soundness};
 use quorate::cli::{BackupCommand, ClusterSource, RestoreCommand};
+use quorate::ctl::Cluster;
 use quorate::embed::EmbedConfig;
-use quorate::operator::Cluster;
 
 use super::output::as_columns;
 use super::progress::with_progress;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use quorate::Error;
 use quorate::cli::{TopCommand, UsageCommand};
-use quorate::operator::{Cluster, MissingMembers, TopReport, UsageReport};
+use quorate::ctl::{Cluster, MissingMembers, TopReport, UsageReport};
 
 use super::output::{complain, table};
 

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use quorate::Error;
 use quorate::cli::{ClusterSource, NodeCommand};
+use quorate::ctl::Cluster;
 use quorate::embed::Role;
 use quorate::embed::admin::{Admin, CredentialsSummary, NodeSummary};
 use quorate::embed::membership::MembershipChange;
-use quorate::operator::Cluster;
 
 use super::backups::time;
 use super::output::{complain, table};

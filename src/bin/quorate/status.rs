@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use quorate::Error;
 use quorate::cli::StatusCommand;
-use quorate::operator::{Cluster, ClusterStatus};
+use quorate::ctl::{Cluster, ClusterStatus};
 
 use super::output::{as_columns, complain, table};
 

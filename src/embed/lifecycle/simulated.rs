@@ -1,4 +1,4 @@
-//! A supervised node in a [simulation](crate::dev::sim).
+//! A supervised node in a [simulation](crate::test_support::sim).
 //!
 //! It runs the real [supervisor](super::run). A [`Machine`] takes the place of its peer port, and of its server's threads and disks. It has
 //! no TLS and no client port, so it does not probe the servers, and the status of a node without a server does not list them.

@@ -1,15 +1,16 @@
-//! Keeps the log filters of 0.1.4 and earlier releases working. A module's path is the target of its events, so a filter that names a
+//! Keeps the log filters of 0.1.5 and earlier releases working. A module's path is the target of its events, so a filter that names a
 //! module that has moved since would select nothing.
 
 use tracing_subscriber::filter::Targets;
 
 /// The former and the current target of each module whose events have moved.
-const MOVED: [(&str, &str); 6] = [
+const MOVED: [(&str, &str); 7] = [
     ("quorate::api::grpc::unary", "quorate::api::grpc::stats"),
     ("quorate::auth", "quorate::state::auth"),
     ("quorate::background", "quorate::member::background"),
     ("quorate::embed::exchange", "quorate::embed::peer_port"),
     ("quorate::peer", "quorate::net::peer"),
+    ("quorate::server::recovery", "quorate::server::damaged_state"),
     ("quorate::tls", "quorate::net::tls"),
 ];
 

@@ -77,7 +77,7 @@ impl Cluster {
     }
 
     /// Passes a call to a host's process. Returns its task, and the token that is cancelled when the process terminates.
-    pub(in crate::dev::sim) fn call_auto(
+    pub(in crate::test_support::sim) fn call_auto(
         &self,
         host: usize,
         message: Bytes,

@@ -24,7 +24,7 @@
 //! A damaged log or vote cannot be restored from other members: this member may have acknowledged entries that are in no other log, and
 //! voted for another member. The error explains the remedy: remove this member from the cluster, and add it as a new one.
 //!
-//! # Crashes during recovery
+//! # Crashes during the replacement
 //! - After the state was set aside: the next start finds an empty state that lags its log, and continues from there.
 //! - After the snapshot has replaced the empty state: the next start proceeds as after any
 //!   [snapshot installation](crate::raft::transfer::build).
