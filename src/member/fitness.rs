@@ -1,34 +1,42 @@
 //! Tracks fitness to lead and to serve: this member's own [`Condition`], and the leader's assessment of the cluster.
 //!
-//! Each member polls its disks, its links and the outcomes for its clients ([`service`]), and sends the result in its pings. The leader
-//! compares its own condition with the conditions of its followers ([`verdict`]), and [hands over or steps down](super::transfer) when
-//! another member would serve better. A member's [own problem](Fitness::problem) also delays its [candidacy](super::election). All findings
-//! appear in the log, the metrics, `/health` and the status page.
+//! Each member polls its disks, its links and the outcomes for its clients, and sends the result in its pings. The leader compares its own
+//! condition with the conditions of its followers, and [hands over or steps down](super::transfer) when another member would serve better.
+//! A member's [own problem](Fitness::problem) also delays its [candidacy](super::election). All findings appear in the log, the metrics,
+//! `/health` and the status page.
+//!
+//! | module | job |
+//! |---|---|
+//! | [`monitor`] | the polling loop, which collects the problems of all members |
+//! | [`stall`], [`lag`], [`outcome`], [`service`] | detect stalled work, late commits and unanswered requests |
+//! | [`own_problem`] | whether this member should lead, and whether it can serve |
+//! | [`leader_view`], [`verdict`] | whether another member would lead better |
+//! | [`room`] | whether puts may enter a log while disks are full |
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::context::MemberContext;
 use super::leader_client::LeaderClient;
-use super::leadership::matched;
 use super::lost_entries::LostEntries;
 use crate::member::background::BackgroundWriter;
 use crate::proto::stream::{Condition, Problem};
 use crate::util::sync::lock;
 
 pub(super) use room::needs_space;
-use service::{Findings, Service};
+use service::Service;
 use stall::StallDetector;
 pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
 
 mod lag;
 mod leader_view;
+mod monitor;
 mod outcome;
+mod own_problem;
 mod room;
 mod service;
 mod stall;
@@ -37,9 +45,6 @@ mod verdict;
 /// The number of polls per election timeout. `POLLS` applies on a leader or while a disk is busy; `IDLE_POLLS` applies on an idle follower.
 pub(super) const POLLS: u32 = 10;
 pub(super) const IDLE_POLLS: u32 = 2;
-
-/// The number of election timeouts without progress after which a disk counts as stalled. A shorter delay may just be a slow sync.
-const STALL_TIMEOUTS: u32 = 3;
 
 /// The maximum time by which a slow disk may extend election waits, in election timeouts.
 const EXTENSION_TIMEOUTS_MAX: u32 = 10;
@@ -113,65 +118,9 @@ impl Fitness {
         self.ctx.store().history().damage().first().is_some() || self.ctx.wal.is_damaged()
     }
 
-    /// The most serious reason why this member should not lead. A stall is remembered for a while after it has ended.
-    pub fn problem(&self) -> Problem {
-        let Disks { log, state, .. } = *lock(&self.disks);
-        let timeout = self.ctx.options.election_timeout;
-        let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
-        // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
-        let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
-        let problems = [
-            (self.is_stopping.load(Ordering::Relaxed), Problem::Stopping),
-            (self.ctx.is_quarantined(), Problem::Corrupt),
-            (self.ctx.machine.is_paused(), Problem::Rebuilding),
-            (self.lost_entries.is_catching_up(), Problem::LostEntries),
-            (self.is_disk_full(), Problem::DiskFull),
-            (log.recent() >= timeout, Problem::LogStalled),
-            (state.recent() >= state_limit, Problem::StateStalled),
-            (self.service.overdue_entry().is_some_and(has_entry), Problem::ApplyBacklog),
-            (self.is_damaged(), Problem::Damaged),
-        ];
-        problems.into_iter().find_map(|(holds, problem)| holds.then_some(problem)).unwrap_or(Problem::None)
-    }
-
-    /// Returns this member's problem if it prevents serving right now. A disk that is slow but makes progress does not count.
-    pub fn serious_problem(&self) -> Option<Problem> {
-        let Disks { log, state_steps, .. } = *lock(&self.disks);
-        let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
-
-        // `problem` also reports stalls that have ended, and they hide the problems after them. Only a stall in progress counts here.
-        match self.problem() {
-            Problem::Rebuilding => Some(Problem::Rebuilding),
-            _ if self.is_damaged() && log.current().max(state_steps.current()) < limit => Some(Problem::Damaged),
-            problem @ (Problem::DiskFull | Problem::LostEntries) => Some(problem),
-            _ if log.current() >= limit => Some(Problem::LogStalled),
-            _ if state_steps.current() >= limit => Some(Problem::StateStalled),
-            Problem::ApplyBacklog => Some(Problem::ApplyBacklog),
-            _ => self
-                .problem_of(self.ctx.id())
-                .filter(|problem| *problem == Problem::NotReplicating)
-                .or(outcome_problem(&self.service.condition())),
-        }
-    }
-
-    /// Whether this member is unfit only because a stall is still remembered.
-    pub(super) fn is_recovering(&self) -> bool {
-        let Disks { log, state, .. } = *lock(&self.disks);
-        matches!(self.problem(), Problem::LogStalled | Problem::StateStalled)
-            && log.current().max(state.current()) < self.ctx.options.election_timeout
-    }
-
     /// Records a commit that another member has announced, whether or not this member has the entry.
     pub(super) fn record_commit(&self, index: u64) {
         self.service.record_commit(index);
-    }
-
-    /// Returns the disk problem, if any, that would cause further entries or a snapshot to accumulate in memory.
-    pub(super) fn backlog(&self) -> Option<Problem> {
-        if self.ctx.store().history().is_far_behind() {
-            return Some(Problem::StateStalled);
-        }
-        (lock(&self.disks).log.current() >= self.ctx.request_timeout()).then_some(Problem::LogStalled)
     }
 
     /// The configured election timeout, plus the time for two syncs of this member's log at its present speed.
@@ -243,96 +192,9 @@ impl Fitness {
         lock(&self.problems).get(&id).copied()
     }
 
-    // ---- Polling
-
-    /// Polls this member's disks, links and outcomes for as long as the cluster has other members.
-    pub(super) async fn monitor(self: Arc<Self>) {
-        let timeout = self.ctx.options.election_timeout;
-        let mut links = self.ctx.network.transport.changes();
-        let mut period = timeout / POLLS;
-        loop {
-            self.lost_entries.clear_if_caught_up().await;
-            self.announce();
-            let is_joining = self.ctx.identity.joined && !self.ctx.leadership.is_member();
-            if !self.ctx.leadership.has_peers() && !is_joining {
-                *lock(&self.disks) = Disks::default();
-                self.service.reset();
-                self.publish(BTreeMap::new());
-                self.ctx.leadership.peers().await;
-            }
-
-            // A link that comes or goes changes the voters that this member reaches, and the others learn that at once.
-            let mut tick = std::pin::pin!(self.ctx.next_tick(period));
-            while tokio::select! { biased; () = &mut tick => false, _ = links.changed() => true } {
-                self.announce();
-            }
-
-            let log_at = self.ctx.wal.waits_at();
-            let state_at = self.background.works_at();
-            let state_progress = self.background.progress();
-            {
-                let mut disks = lock(&self.disks);
-                disks.log.poll(log_at, period, timeout);
-                disks.state.poll(state_at, period, timeout);
-                disks.state_steps.poll(state_progress, period, timeout);
-            }
-            let is_waiting = self.service.poll(self.findings(), period);
-            self.publish(self.find_problems(period));
-
-            let is_busy = is_waiting || log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
-            period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
-        }
-    }
-
-    fn findings(&self) -> Findings {
-        let is_named = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
-        Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_named && self.problem() == Problem::None }
-    }
-
-    /// The problems that the members report, and the followers whose replication has stalled.
-    fn find_problems(&self, period: Duration) -> BTreeMap<u64, Problem> {
-        let own = Condition { problem: self.problem().into(), ..self.service.condition() };
-        let timeout = self.ctx.options.election_timeout;
-        let metrics = self.ctx.raft.metrics();
-        let now = metrics.borrow_watched();
-        let membership = now.membership_config.membership();
-        lock(&self.replication).retain(|id, _| membership.get_node(id).is_some());
-
-        let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
-        let problems = membership.nodes().map(|(&id, _)| {
-            let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
-
-            // A follower's silence is a matter for elections, and a transfer in progress is no stall.
-            let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
-            let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
-            lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
-
-            let is_stalled = self.has_stopped_replicating(id) || named_by_leader.contains(&id);
-            let problem = match reported.problem() {
-                Problem::None if is_stalled => Problem::NotReplicating,
-                Problem::None => outcome_problem(&reported).unwrap_or(Problem::None),
-                problem => problem,
-            };
-            (id, problem)
-        });
-
-        // A corrupt member is reported by its alarm, and stopping is not a fault.
-        problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
-    }
-
     /// Whether a follower responds to this leader but acknowledges no entries, whatever problem it reports.
     fn has_stopped_replicating(&self, id: u64) -> bool {
         lock(&self.replication).get(&id).is_some_and(|stall| stall.current() >= REPLICATION_TIMEOUTS * self.ctx.options.election_timeout)
-    }
-
-    /// Whether a large append or a snapshot to a follower is making progress. Without streams, any snapshot is assumed to.
-    fn is_receiving(&self, id: u64) -> bool {
-        let Some(link) = self.ctx.network.transport.get(id) else { return false };
-        let timeout = self.ctx.options.election_timeout;
-        if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
-            return link.round_trip().is_none() || link.has_transferred_within(timeout);
-        }
-        link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)
     }
 
     /// Logs the problems that have begun or ended, and updates the metrics.

@@ -27,7 +27,7 @@ impl Member {
             is_quarantined: self.is_quarantined(),
             is_inconsistent: self.machine.is_all_corrupt(),
             divergence: self.controls().divergence(),
-            unfit: self.fitness.serious_problem(),
+            unfit: self.fitness.serving_problem(),
             low_memory: super::memory::low_memory(&self.ctx),
             is_damaged: self.fitness.is_damaged(),
             is_disk_full: self.is_disk_full(),

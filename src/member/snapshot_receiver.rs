@@ -116,7 +116,7 @@ impl SnapshotReceiver {
         if self.fetching.try_lock().is_err() {
             return refused(Problem::Rebuilding.description().into());
         }
-        if let Some(problem @ (Problem::LogStalled | Problem::StateStalled)) = self.fitness.serious_problem() {
+        if let Some(problem @ (Problem::LogStalled | Problem::StateStalled)) = self.fitness.serving_problem() {
             return refused(problem.description().into());
         }
 

@@ -1,0 +1,101 @@
+//! The polling loop: feeds the detectors, announces this member's condition, and collects the problems of all members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ServerState;
+use openraft::async_runtime::watch::WatchReceiver;
+
+use super::super::leadership::matched;
+use super::service::Findings;
+use super::{Disks, Fitness, IDLE_POLLS, POLLS, outcome_problem};
+use crate::proto::stream::{Condition, Problem};
+use crate::util::sync::lock;
+
+impl Fitness {
+    /// Polls this member's disks, links and outcomes for as long as the cluster has other members.
+    pub(in crate::member) async fn monitor(self: Arc<Self>) {
+        let timeout = self.ctx.options.election_timeout;
+        let mut links = self.ctx.network.transport.changes();
+        let mut period = timeout / POLLS;
+        loop {
+            self.lost_entries.clear_if_caught_up().await;
+            self.announce();
+            let is_joining = self.ctx.identity.joined && !self.ctx.leadership.is_member();
+            if !self.ctx.leadership.has_peers() && !is_joining {
+                *lock(&self.disks) = Disks::default();
+                self.service.reset();
+                self.publish(BTreeMap::new());
+                self.ctx.leadership.peers().await;
+            }
+
+            // A link that comes or goes changes the voters that this member reaches, and the others learn that at once.
+            let mut tick = std::pin::pin!(self.ctx.next_tick(period));
+            while tokio::select! { biased; () = &mut tick => false, _ = links.changed() => true } {
+                self.announce();
+            }
+
+            let log_at = self.ctx.wal.waits_at();
+            let state_at = self.background.works_at();
+            let state_progress = self.background.progress();
+            {
+                let mut disks = lock(&self.disks);
+                disks.log.poll(log_at, period, timeout);
+                disks.state.poll(state_at, period, timeout);
+                disks.state_steps.poll(state_progress, period, timeout);
+            }
+            let is_waiting = self.service.poll(self.findings(), period);
+            self.publish(self.find_problems(period));
+
+            let is_busy = is_waiting || log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
+            period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
+        }
+    }
+
+    fn findings(&self) -> Findings {
+        let is_named = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
+        Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_named && self.problem() == Problem::None }
+    }
+
+    /// The problems that the members report, and the followers whose replication has stalled.
+    fn find_problems(&self, period: Duration) -> BTreeMap<u64, Problem> {
+        let own = Condition { problem: self.problem().into(), ..self.service.condition() };
+        let timeout = self.ctx.options.election_timeout;
+        let metrics = self.ctx.raft.metrics();
+        let now = metrics.borrow_watched();
+        let membership = now.membership_config.membership();
+        lock(&self.replication).retain(|id, _| membership.get_node(id).is_some());
+
+        let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
+        let problems = membership.nodes().map(|(&id, _)| {
+            let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
+
+            // A follower's silence is a matter for elections, and a transfer in progress is no stall.
+            let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
+            let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
+            lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
+
+            let is_stalled = self.has_stopped_replicating(id) || named_by_leader.contains(&id);
+            let problem = match reported.problem() {
+                Problem::None if is_stalled => Problem::NotReplicating,
+                Problem::None => outcome_problem(&reported).unwrap_or(Problem::None),
+                problem => problem,
+            };
+            (id, problem)
+        });
+
+        // A corrupt member is reported by its alarm, and stopping is not a fault.
+        problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
+    }
+
+    /// Whether a large append or a snapshot to a follower is making progress. Without streams, any snapshot is assumed to.
+    fn is_receiving(&self, id: u64) -> bool {
+        let Some(link) = self.ctx.network.transport.get(id) else { return false };
+        let timeout = self.ctx.options.election_timeout;
+        if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
+            return link.round_trip().is_none() || link.has_transferred_within(timeout);
+        }
+        link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)
+    }
+}
